@@ -1,4 +1,4 @@
-# The gate for each change, and both lanes each night. CONTRIBUTING.md describes the stages.
+# The gate for each change, and all jobs each night. `.ci/run` defines the jobs.
 name: checks
 on:
   push:
@@ -9,8 +9,24 @@ on:
   workflow_dispatch:
 permissions:
   contents: read
+env:
+  SCOPE: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 'gate' || 'all' }}
 jobs:
+  plan:
+    runs-on: ubuntu-24.04
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "jobs=$(.ci/run --jobs "$SCOPE")" >>"$GITHUB_OUTPUT"
   run:
+    needs: plan
+    name: ${{ matrix.job }}
+    strategy:
+      fail-fast: false
+      matrix:
+        job: ${{ fromJSON(needs.plan.outputs.jobs) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -18,8 +34,6 @@ jobs:
       # The tests create namespaces, mounts and loop devices. containerd cannot keep its images on
       # the container's own overlay.
       options: --privileged --init --volume /dev:/dev --volume /var/tmp
-    env:
-      LANE: ${{ contains(fromJSON('["push", "pull_request"]'), github.event_name) && 'gate' || 'all' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -30,7 +44,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: git config --global safe.directory "$PWD" && rustup component add clippy rustfmt
-      - run: .ci/run "$LANE"
+      - run: .ci/run ${{ matrix.job }}
       # A new advisory is no fault of a change, so only the nightly run fails on one.
-      - if: env.LANE == 'all'
+      - if: env.SCOPE == 'all' && matrix.job == 'lint'
         run: target/tools/conda/bin/cargo-deny --locked check advisories

@@ -13,6 +13,7 @@ use core::cmp::Ordering;
 
 /// A member of a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, PartialOrd, Ord, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Member {
     /// The ID of the replica.
     pub node: NodeId,
@@ -23,6 +24,7 @@ pub struct Member {
 
 /// The addresses of a member. The core only stores them.
 #[derive(Clone, PartialEq, Eq, Debug, PartialOrd, Ord)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Address {
     /// The member.
     pub node: NodeId,
@@ -35,6 +37,7 @@ pub struct Address {
 
 /// The members of the cluster, in force from the slot after its own.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Configuration {
     /// 1 for the first configuration. Each change increments it.
     pub id: u64,
@@ -42,6 +45,7 @@ pub struct Configuration {
     /// be shut down.
     pub finalized: bool,
     /// The slot of the change that this entry proves to be chosen (rule C7); 0 for none.
+    #[cfg_attr(feature = "serde", serde(skip))]
     pub change_slot: Slot,
     /// Members that vote, sorted by node.
     pub voters: Vec<Member>,

@@ -77,6 +77,8 @@ mod payload;
 pub mod prng;
 mod protocol_version;
 mod role;
+#[cfg(feature = "serde")]
+mod serialize;
 pub mod session;
 mod settings;
 pub mod trace;

@@ -205,6 +205,8 @@ impl Leader {
 /// The public name of a role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "lowercase"))]
 pub enum RoleName {
     /// Votes, and follows a leader or waits for one.
     Follower,

@@ -5,6 +5,7 @@ use core::fmt;
 
 /// The ID of a cluster member, 1..=65535. 0 is no replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u16);
 
 impl From<u16> for NodeId {
@@ -52,6 +53,7 @@ impl Ballot {
 
 /// A position in the log, starting at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Slot(pub u64);
 
 impl Slot {

@@ -67,7 +67,7 @@ rdma:
   # Whole processors, in place of those in `resources`. The replica's thread polls on one of them.
   cores: 4
 
-# Further keys of the configuration file, by section: {timers: {heartbeat_ms: 50}}.
+# Further keys of the configuration file, by section: {timers: {election_timeout: 500ms}}.
 config: {}
 
 # The wait between two pods of a rolling restart. A restarted pod has a new IP address, so this must

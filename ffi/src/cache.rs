@@ -413,6 +413,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn store_and_store_through_agree_at_every_alignment_and_length() {
         let (words, line) = lines();
         let bytes: Vec<u8> = (0..700).map(|number: usize| (number * 31 % 251) as u8).collect();

@@ -5,10 +5,11 @@
 //! its memory away, and a device gets the right to read only.
 
 use crate::memory::SharedMemory;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Buffers start at a multiple of this, and their lengths are rounded up to one.
 const GRANULE_BYTES: usize = 4096;
@@ -62,7 +63,7 @@ impl BufferPool {
     }
 
     fn free(&self) -> MutexGuard<'_, BTreeMap<usize, usize>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+        self.free.lock()
     }
 }
 

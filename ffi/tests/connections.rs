@@ -206,9 +206,10 @@ fn the_death_of_a_process_is_a_disconnect() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_process_of_another_user_is_rejected() {
     if !rustix::process::geteuid().is_root() {
-        quorate_support_checks::skip("only root can start a process of another user");
+        quorate_support::skip("only root can start a process of another user");
         return;
     }
     let mut listener = End::new().listen("127.0.0.1:0");

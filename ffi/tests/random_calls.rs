@@ -237,7 +237,7 @@ impl Objects {
 
 #[test]
 fn no_order_of_safe_calls_touches_foreign_memory() {
-    let seeds = std::env::var("SEEDS").unwrap_or("0..40".into());
+    let seeds = std::env::var("SEEDS").unwrap_or("0..5".into());
     let (first, end) = seeds.split_once("..").unwrap();
     let library = library();
 

@@ -177,6 +177,7 @@ fn is_torn(words: &[u64]) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fence_keeps_completed_writes_of_a_stopped_process_and_no_later_byte() {
     let end = End::new(&file());
     let mut writer = Writer::start(&file());

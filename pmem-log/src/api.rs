@@ -5,22 +5,31 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+/// The file whose presence makes a directory a log.
+pub(crate) const SUPERBLOCK_NAME: &str = "superblock";
+
 /// The failure that an acknowledged write survives. Opening a log fails if the medium does not
 /// provide it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Durability {
     /// None: the log is in the process's memory.
+    #[cfg_attr(feature = "serde", serde(rename = "no crash (lost with the process)"))]
     Volatile,
     /// A crash of the process, but not of the machine: the data is in the page cache.
+    #[cfg_attr(feature = "serde", serde(rename = "process crash (lost with the machine)"))]
     ProcessCrash,
     /// A power failure: `fdatasync` returned, or cache lines were flushed to persistent memory.
+    #[cfg_attr(feature = "serde", serde(rename = "power failure"))]
     PowerFailure,
 }
 
 /// The medium of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "lowercase"))]
 pub enum MediumKind {
     /// Preallocated segment files, aligned batched `pwrite`, `fdatasync` with group commit:
     /// [`Durability::PowerFailure`].
@@ -58,15 +67,20 @@ impl fmt::Display for MediumKind {
     }
 }
 
+/// A name that is not a [`MediumKind`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("unknown durability '{0}': use file, dax, emulated or memory")]
+pub struct UnknownMedium(String);
+
 impl FromStr for MediumKind {
-    type Err = String;
-    fn from_str(word: &str) -> Result<Self, String> {
+    type Err = UnknownMedium;
+    fn from_str(word: &str) -> Result<Self, UnknownMedium> {
         match word {
             "file" => Ok(Self::File),
             "dax" => Ok(Self::Dax),
             "emulated" => Ok(Self::Emulated),
             "memory" => Ok(Self::Memory),
-            _ => Err(format!("unknown durability '{word}': use file, dax, emulated or memory")),
+            _ => Err(UnknownMedium(word.into())),
         }
     }
 }
@@ -109,7 +123,7 @@ impl LogOptions {
     /// Whether a log has been created in the directory.
     #[must_use]
     pub fn has_log(&self) -> bool {
-        self.medium != MediumKind::Memory && self.directory.join(crate::superblock::NAME).exists()
+        self.medium != MediumKind::Memory && self.directory.join(SUPERBLOCK_NAME).exists()
     }
 }
 
@@ -194,6 +208,7 @@ pub struct Damage {
 
 /// Counters since the log was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogStatistics {
     /// Records appended.
     pub records: u64,
@@ -202,8 +217,10 @@ pub struct LogStatistics {
     /// Payload bytes of the appended entries.
     pub payload_bytes: u64,
     /// Flushes of the medium: `fdatasync`, or write-back and store fence.
+    #[cfg_attr(feature = "serde", serde(rename = "fsyncs"))]
     pub flushes: u64,
     /// Duration of the last timed flush, in nanoseconds. With a sync thread every flush is timed,
     /// otherwise one in 16.
+    #[cfg_attr(feature = "serde", serde(rename = "last_fsync_nanos"))]
     pub last_flush_nanos: u64,
 }

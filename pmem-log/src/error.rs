@@ -291,3 +291,24 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
 pub(crate) fn is_lost(error: &io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }
+
+/// Why a write or a sync failed.
+#[derive(Clone, Debug)]
+pub(crate) enum Failure {
+    /// A shortage, usually of space. No data was lost, and the write can be retried.
+    Full(Arc<str>),
+    /// The device failed.
+    Fatal(Arc<str>),
+}
+
+impl Failure {
+    /// A failed write. Only a shortage is temporary.
+    pub(crate) fn of_write(error: &io::Error) -> Self {
+        if is_shortage(error) { Self::Full(error.to_string().into()) } else { Self::of_sync(error) }
+    }
+
+    /// A failed sync. It is always fatal: the state of the synced range is unknown.
+    pub(crate) fn of_sync(error: &io::Error) -> Self {
+        Self::Fatal(error.to_string().into())
+    }
+}

@@ -344,6 +344,6 @@ mod tests {
         let record = Header { overlap: 6, ..header() };
         let segment = SegmentHeader { number: 3, previous_end: 190_000, recycled: true };
         let encodings = [record.encode(&GEOMETRY, 65_600), segment.encode(&GEOMETRY)];
-        quorate_support_checks::assert_recorded("log-headers.hex", encodings);
+        quorate_support::assert_recorded("log-headers.hex", encodings);
     }
 }

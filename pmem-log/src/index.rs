@@ -199,7 +199,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(200))]
         /// Compares the index with a map from each slot to its newest record. Stepping from the
         /// start of a run over the records appended after it must reach the newest record.
         #[test]

@@ -73,7 +73,7 @@ mod watermark;
 
 pub use api::{
     Damage, Durability, End, Identity, LogOptions, LogStatistics, Lsn, MediumKind, Record,
-    Recovered,
+    Recovered, UnknownMedium,
 };
 pub use boot::Boot;
 pub use checkpoint::{

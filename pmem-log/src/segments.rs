@@ -1,17 +1,22 @@
 //! The segment allocator: creates, fills, recycles and removes segment files.
 
+mod pending;
+
+pub(crate) use pending::Retired;
+
 use crate::api::Durability;
+use crate::error::Failure;
 use crate::error::is_shortage;
 use crate::format::{Geometry, STATED_MAX, SegmentHeader};
 use crate::medium::{Area, Medium};
 use crate::superblock::SuperblockStore;
-use crate::sync::group::Failure;
-use crate::sync::pending::{PendingWork, Retired};
 use crate::watermark::Watermark;
+use parking_lot::{Mutex, MutexGuard};
+use pending::PendingWork;
 use quorate_consensus::Ballot;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
@@ -124,22 +129,20 @@ impl SegmentAllocator {
     }
 
     pub(crate) fn superblock(&self) -> MutexGuard<'_, SuperblockStore> {
-        // Poison can be ignored: the next write replaces a half-written copy.
-        self.superblock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.superblock.lock()
     }
 
     fn spares(&self) -> MutexGuard<'_, Spares> {
-        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+        self.spares.lock()
     }
 
     /// Whether the next segment's file exists. Says no rather than wait for another thread.
     pub(crate) fn has_spare(&self) -> bool {
-        self.spares.try_lock().is_ok_and(|it| !it.ready.is_empty() || it.filling.is_some())
+        self.spares.try_lock().is_some_and(|it| !it.ready.is_empty() || it.filling.is_some())
     }
 
     pub(crate) fn pending(&self) -> MutexGuard<'_, PendingWork> {
-        // Poison can be ignored: a panic cannot leave the queue half-updated.
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     /// Records outside the segments that the log is durable up to `end`, where its promise is

@@ -26,7 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The area's name.
-pub(crate) const NAME: &str = "superblock";
+pub(crate) const NAME: &str = crate::api::SUPERBLOCK_NAME;
 /// The area's name during creation. Ignored after a crash.
 pub(crate) const NAME_UNFINISHED: &str = "superblock.new";
 /// The size of one copy.
@@ -539,6 +539,6 @@ mod tests {
             assert_eq!(Superblock::decode(&bytes), Ok(sample));
             bytes
         });
-        quorate_support_checks::assert_recorded("log-superblocks.hex", encodings);
+        quorate_support::assert_recorded("log-superblocks.hex", encodings);
     }
 }

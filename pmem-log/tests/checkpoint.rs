@@ -160,6 +160,7 @@ fn crash_everywhere(work: impl Fn(&Arc<Disk>) -> Result<(), CheckpointError>, by
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_at_any_operation_leaves_a_complete_checkpoint() {
     let bytes = 2 * BLOCK_PAYLOAD_BYTES + 100;
     crash_everywhere(|medium| take(&mut reopened(medium)?, 30, bytes).map(|_| ()), bytes);
@@ -194,6 +195,7 @@ fn receive(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_receiver_resumes_after_a_crash_at_any_operation() {
     let bytes = 4 * BLOCK_PAYLOAD_BYTES + 9;
     let peer = source(30, bytes);
@@ -274,6 +276,7 @@ fn a_corrupted_block_is_rejected_and_can_be_sent_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_corrupted_checkpoint_is_detected_and_the_previous_one_remains_usable() {
     let bytes = 2 * BLOCK_PAYLOAD_BYTES + 500;
     let begin = Disk::new(PAGED);

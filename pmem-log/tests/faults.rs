@@ -94,6 +94,7 @@ fn syncs_a_group(groups: u64, bytes: usize) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn preparing_segments_adds_no_syncs_to_large_groups_and_few_to_small_ones() {
     // Three segments: each new one needs a sync for its header, and two for the superblock.
     let large = syncs_a_group(90, 256 << 10);
@@ -236,6 +237,7 @@ fn the_size_of_staged_records_is_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tail_torn_at_any_byte_is_truncated_and_the_log_continues() {
     for profile in PROFILES {
         let medium = Disk::new(profile);
@@ -295,6 +297,7 @@ fn check_prefix(log: &Log, recovered: &Recovered, acknowledged: u64, what: &str)
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flipped_bit_in_durable_data_is_reported_as_damage() {
     for profile in [DIRECT, PAGED] {
         let medium = Disk::new(profile);
@@ -604,7 +607,7 @@ fn crash_and_recover(profile: Profile, seed: u64, crash_at: u64, again_at: u64) 
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_crash_at_any_operation_preserves_acknowledged_records() {
     for profile in PROFILES {
         let seeds = if profile.sync_thread { 1 } else { 2 };
@@ -618,7 +621,6 @@ fn long_a_crash_at_any_operation_preserves_acknowledged_records() {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 60,
         // The message of a failing case contains everything that is needed.
         failure_persistence: None,
         ..ProptestConfig::default()

@@ -37,7 +37,7 @@ impl Disk {
 
         let Err(why) = mounted else { return Some(disk) };
 
-        quorate_support_checks::skip(format!(
+        quorate_support::skip(format!(
             "this needs root, loop devices and mkfs.{file_system} ({why})"
         ));
         None
@@ -151,6 +151,7 @@ fn full_and_free_again(file_system: &str, kind: MediumKind) {
 }
 
 #[test]
+#[ignore = "needs root, for mounts"]
 fn the_log_continues_when_a_full_disk_has_space_again() {
     for kind in [MediumKind::File, MediumKind::Emulated] {
         full_and_free_again("ext4", kind);
@@ -160,6 +161,7 @@ fn the_log_continues_when_a_full_disk_has_space_again() {
 /// This file system cannot reserve blocks: when the disk is full, a write to a new segment is cut
 /// short, and the next write fails.
 #[test]
+#[ignore = "needs root, for mounts"]
 fn a_short_write_on_a_full_disk_is_not_damage() {
     full_and_free_again("ext2", MediumKind::File);
 }

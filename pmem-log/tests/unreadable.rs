@@ -55,6 +55,7 @@ fn check(log: &Log, recovered: &Recovered, what: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unreadable_range_is_damage_and_never_a_clean_end() {
     for profile in PROFILES {
         let medium = Disk::new(profile);

@@ -3,6 +3,8 @@
 use super::links::{Multiplexer, ShardId};
 use super::members_file::MembersFile;
 use super::{HostRunner, SyncPool};
+use parking_lot::Mutex;
+use quorate::hosting::RouteError;
 use quorate::hosting::{Listener, Router, Template};
 use quorate::options::NodeOptions;
 use quorate::{Builder, Handle, NodeId, StartError, StateMachine};
@@ -11,7 +13,7 @@ use quorate_pmem_log::{Log, LogOptions};
 use quorate_replica::Node;
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Default limits of a shard, so that a process can have a thousand of them. [`Builder::options`]
@@ -67,20 +69,15 @@ struct Handles(Arc<Mutex<BTreeMap<u16, Handle>>>);
 impl Handles {
     fn get(&self, id: u16) -> Option<Handle> {
         // A shard may have ended without `Host::close`, by a panic.
-        lock(&self.0).get(&id).filter(|handle| !handle.is_stopped()).cloned()
+        self.0.lock().get(&id).filter(|handle| !handle.is_stopped()).cloned()
     }
 }
 
 impl Router for Handles {
-    fn route(&self, shard: Option<u16>) -> Result<Handle, String> {
-        let id = shard.ok_or("this is a host of shards: set `ClientOptions::shard`")?;
-        self.get(id).ok_or_else(|| format!("shard {id} is not open on this host"))
+    fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError> {
+        let id = shard.ok_or(RouteError::NoShard)?;
+        self.get(id).ok_or(RouteError::NotOpen { id })
     }
-}
-
-/// Poison can be ignored: a panic leaves neither the builder nor the handles half-updated.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Host {
@@ -165,7 +162,7 @@ impl Host {
     /// ([`Handle::is_stopped`]), which includes a running call of its state machine. After the
     /// replica was removed from the shard's members, close it and delete its directory.
     pub fn close(&self, id: u16) {
-        let mut handles = lock(&self.handles.0);
+        let mut handles = self.handles.0.lock();
         handles.remove(&id);
         self.runner.stop_shard(ShardId(id));
     }
@@ -204,13 +201,13 @@ impl ShardBuilder<'_> {
             let message = "the host has ended by a panic: start it again";
             return Err(StartError::Thread(std::io::Error::other(message)));
         }
-        let mut log = lock(&host.builder).log_options()?;
+        let mut log = host.builder.lock().log_options()?;
         log.directory.push(format!("shard-{id}"));
         let file = MembersFile::read(&log)?;
         let given = file.complete(members);
 
         let mut members = given.clone();
-        let builder = lock(&host.builder);
+        let builder = host.builder.lock();
         let own = builder.node();
         if members.is_empty() {
             members = builder.members().to_vec();
@@ -236,7 +233,7 @@ impl ShardBuilder<'_> {
 
         // The lock is held until the shard runs, so that a concurrent `close` stops it if and only
         // if it removes the handle.
-        let mut handles = lock(&host.handles.0);
+        let mut handles = host.handles.0.lock();
         handles.insert(id, node.handle());
         Ok(host.runner.run(ShardId(id), node))
     }

@@ -98,6 +98,6 @@ mod tests {
         let members = vec![(NodeId(1), "one:3".to_owned()), (NodeId(12), "other:4".to_owned())];
         let mut bytes = Vec::new();
         write_to(&members, &mut bytes).unwrap();
-        quorate_support_checks::assert_recorded("shards-members.hex", [bytes]);
+        quorate_support::assert_recorded("shards-members.hex", [bytes]);
     }
 }

@@ -1,11 +1,12 @@
 //! [`SyncPool`]: a few threads that run the sync workers of many logs.
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_pmem_log::{SyncExecutor, SyncWorker};
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
 /// Threads that write and sync for all logs opened with the pool, instead of one thread per log.
@@ -89,8 +90,7 @@ impl Drop for Pool {
 
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Poison can be ignored: a panic cannot leave the queue half-updated.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn put(&self, worker: &Arc<PooledWorker>) {
@@ -104,7 +104,7 @@ impl Queue {
         while let Some(pooled) = self.next() {
             // Tasks that arrive from here on queue the worker again.
             pooled.queued.store(false, Ordering::Release);
-            let is_due = pooled.worker.lock().unwrap_or_else(PoisonError::into_inner).step();
+            let is_due = pooled.worker.lock().step();
             if is_due {
                 self.put(&pooled);
             }
@@ -120,7 +120,7 @@ impl Queue {
             if state.stop {
                 return None;
             }
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
     }
 }

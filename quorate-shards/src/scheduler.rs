@@ -17,15 +17,16 @@
 
 use super::links::{Multiplexer, SHARDS_MAX, ShardError, ShardId, ShardTransport};
 use crossbeam_queue::ArrayQueue;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::threads::{Hosted, Parking, Replicas};
 use quorate_replica::{Clock, Node, Task, Turn};
 use quorate_transport::Wake;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -189,7 +190,7 @@ impl Control {
     }
 
     fn wakers(&self) -> MutexGuard<'_, BTreeMap<ShardId, Arc<ShardWaker>>> {
-        self.wakers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.wakers.lock()
     }
 }
 

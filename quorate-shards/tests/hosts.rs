@@ -4,7 +4,7 @@ use quorate::NodeId;
 use quorate_rig::{members, peers_of, random};
 use quorate_shards::HostRunner;
 use quorate_shards::links::Multiplexer;
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::time::Duration;
 
 /// One shard host per replica, each on its own thread, which sleeps when idle.

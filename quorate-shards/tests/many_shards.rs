@@ -79,7 +79,7 @@ fn increment_all(when: &str, handles: &[Handle], count: &str) {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_thousand_shards_reply_are_small_and_idle_and_survive_a_host() {
     let directory = std::env::var_os("SHARDS_ON_DISK").map(|_| tempfile::tempdir().unwrap());
     let peers = loopback_addresses(3);

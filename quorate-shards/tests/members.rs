@@ -6,7 +6,7 @@ use quorate_replica::{CheckpointView, Consistency, Context, Handle, StateMachine
 use quorate_rig::{Start, random, until};
 use quorate_shards::HostRunner;
 use quorate_shards::links::{Multiplexer, ShardId};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -193,7 +193,7 @@ fn addresses(numbers: &[u16]) -> Vec<Address> {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_replacing_a_member_of_a_shard_does_not_affect_other_shards() {
     let network = MemoryNetwork::new(51);
     let mut hosts: Vec<HostRunner> = (1..=3).map(|node| host(&network, node)).collect();

@@ -8,7 +8,7 @@ use quorate_rig::machines::Counter;
 use quorate_rig::{Start, until};
 use quorate_shards::HostRunner;
 use quorate_shards::links::ShardId;
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 
 fn run(host: &HostRunner, node: u16, shard: u16) -> Handle {
     let mut start = Start::at_random(NodeId(node));
@@ -20,7 +20,7 @@ fn run(host: &HostRunner, node: u16, shard: u16) -> Handle {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_shards_are_independent() {
     let network = MemoryNetwork::new(21);
     let hosts = hosts(&network);

@@ -40,7 +40,7 @@ fn shard(multiplexer: &Multiplexer, id: u16, peers: &[(NodeId, String)]) -> Shar
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_conformance_of_a_shard_beside_another() {
     let mut others = Vec::new();
     let mut build = |count| {
@@ -88,6 +88,7 @@ fn a_shard_finds_a_peer_at_its_configured_address() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_outdated_address_of_one_shard_does_not_affect_the_others() {
     let (listening, address, outdated) = moved();
     let left = Multiplexer::new(Box::new(listening), 1);

@@ -223,7 +223,7 @@ impl Simulation {
 
     /// Tests a state machine with its own storage. `open` opens it in a directory, which is empty
     /// at the first start of a replica and must hold all of its files. The generators are those of
-    /// [`Simulation::new`]. `quorate/examples/services/sqlite_simulation.rs` is an example.
+    /// [`Simulation::new`]. `examples/sqlite_simulation.rs` is an example.
     ///
     /// Equal states may have different bytes, so replicas are compared by their replies alone.
     /// **The queries must reveal the whole state,** for example with a checksum of each table.

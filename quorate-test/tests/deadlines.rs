@@ -50,7 +50,7 @@ impl Timers for Sessions {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_expiry_is_deterministic() {
     Simulation::typed(Sessions::default, |random, _| random.u64(1..500), |_, _| ()).run(0..100);
 }
@@ -110,6 +110,7 @@ impl Timers for Lease {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_deadline_that_never_fires_and_a_query_that_changes_the_state_are_found() {
     let check = |mistake| {
         let lease = move || Lease { mistake, end_ms: Cell::default() };

@@ -293,12 +293,13 @@ fn a_correct_storage_passes_although_its_bytes_differ() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_correct_storage_passes_fifty_seeds() {
     simulation(Defect::None).run(0..50);
 }
 
 #[test]
+#[ignore = "slow"]
 fn defects_of_commits_are_found() {
     let restart = "a restart must find all of the last commit";
     assert_found(&[

@@ -17,6 +17,7 @@ impl StateMachine for Mirror {
 }
 
 #[test]
+#[ignore = "slow"]
 fn generators_receive_the_newest_replies_of_a_cluster() {
     let longest = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&longest);

@@ -292,7 +292,7 @@ fn simulation(variant: Variant) -> Simulation {
 fn has_hosts() -> bool {
     let is_available = quorate_interpose::is_available();
     if !is_available {
-        quorate_support_checks::skip("no replaced C functions here");
+        quorate_support::skip("no replaced C functions here");
     }
     is_available
 }
@@ -349,6 +349,7 @@ fn local_deadlines_are_found() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fields_that_a_checkpoint_omits_are_found() {
     assert_found(&[CounterNotSaved, SmallQuotaNotSaved, LargeQuotaNotSaved], REPLY);
     assert_found(&[IndexNotSaved], ", query ");
@@ -390,22 +391,26 @@ fn a_panic_at_one_variable_does_not_hide_another() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_static_that_is_initialized_once_is_not_found() {
     simulation(StaticVariable).check([0]).unwrap();
 }
 
 #[test]
+#[ignore = "slow"]
 fn defects_after_thousands_of_commands_are_found() {
     assert_found(&[PanicAfterThousands], "): panic: too many grants");
     simulation(PanicAfterThousands).history_commands_max(5000).check([2]).unwrap();
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_defect_after_months_is_found() {
     assert_found(&[PanicAfter50Days], "): panic: too old");
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_difference_between_two_checkpoints_is_traced_to_its_command() {
     if !has_hosts() {
         return;
@@ -423,19 +428,21 @@ fn a_defect_behind_a_token_is_found() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_defects_of_large_states_are_found() {
     assert_found(&[OverflowOfSixteenBits], "TryFromIntError");
     assert_found(&[PanicAtLongBacklog], "panic: the backlog is too long");
 }
 
 #[test]
+#[ignore = "slow"]
 fn reading_the_host_without_an_effect_passes() {
     simulation(Logs).check(0..2).unwrap();
     simulation(ValidatesSetting).check(0..2).unwrap();
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_variable_that_is_declared_equal_passes() {
     if !has_hosts() {
         return;
@@ -445,7 +452,7 @@ fn a_variable_that_is_declared_equal_passes() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_correct_state_machines_pass() {
     simulation(Correct).check(0..100).unwrap();
     simulation(Logs).check(100..150).unwrap();

@@ -3,6 +3,7 @@
 use crate::options::{Durability, MediumKind, NodeOptions};
 use crate::status::Status;
 use crate::{Failure, Handle, NodeId, Pending, Reason, StateMachine};
+use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{Log, LogOptions, OpenError};
 use quorate_replica::{
@@ -12,7 +13,7 @@ use quorate_transport::Transport;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Default size of a log segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
@@ -492,7 +493,7 @@ impl Builder {
             Some(address) => Some(self.listen_for_clients(address, node.handle())?),
             None => None,
         };
-        let front_end = self.front_end.and_then(|front_end| front_end.into_inner().ok());
+        let front_end = self.front_end.map(Mutex::into_inner);
         #[cfg(feature = "client")]
         let front_end = front_end.or_else(|| listener.as_ref()?.front_end());
         Ok(Replica {

@@ -1,8 +1,9 @@
 //! [`Executor`]: async tasks on a thread that belongs to something else.
 
 use async_task::Runnable;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -117,6 +118,6 @@ impl Executor {
     }
 
     fn ready(&self) -> MutexGuard<'_, Option<VecDeque<Runnable>>> {
-        self.0.ready.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.ready.lock()
     }
 }

@@ -1,7 +1,7 @@
 //! What the crate `quorate-shards` needs of a [`Builder`], to start many replicas from one.
 
 use crate::options::{NodeOptions, OptionError};
-pub use crate::remote::{Listener, Router};
+pub use crate::remote::{Listener, RouteError, Router};
 use crate::{Builder, NodeId, StartError};
 use quorate_pmem_log::LogOptions;
 use quorate_transport::Transport;

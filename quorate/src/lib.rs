@@ -216,7 +216,7 @@ pub mod repair {
 
 /// The causes of a [`StartError`].
 pub mod errors {
-    pub use quorate_pmem_log::{CheckpointError, Fault, LogError, OpenError};
+    pub use quorate_pmem_log::{CheckpointError, Fault, LogError, OpenError, UnknownMedium};
     pub use quorate_replica::NodeError;
 }
 

@@ -6,9 +6,10 @@
 //! slowly a stranger sends or reads. The port for peers has no async runtime, and applies the same
 //! two rules in its own loop (`transport-tcp/src/links.rs`).
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -56,7 +57,7 @@ impl Strangers {
     pub const TIMEOUT: Duration = Duration::from_secs(10);
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Adds a connection. `close` is called if it is displaced, or if its time is over.

@@ -424,6 +424,7 @@ fn silent_strangers_displace_each_other_and_no_client() {
 
 #[cfg(feature = "shm")]
 #[test]
+#[ignore = "slow"]
 fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("shm");

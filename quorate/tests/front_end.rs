@@ -195,6 +195,7 @@ fn the_main_thread_gets_the_last_rejection_of_the_standby_front_end() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn turns_continue_while_the_standby_front_end_repeats_a_rejected_proposal() {
     let (replica, _) = start_on_standby(|release| {
         Box::new(move |client| {

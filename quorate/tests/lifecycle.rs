@@ -57,7 +57,7 @@ async fn shutdown_releases_the_port_without_blocking_the_runtime() {
 
 #[test]
 fn the_last_choice_of_a_transport_counts() {
-    let network = quorate_support_network::MemoryNetwork::new(1);
+    let network = quorate_support::network::MemoryNetwork::new(1);
     let custom = || Box::new(network.endpoint(quorate::NodeId(1), &[]));
     let builder = || Replica::builder(1).members(["127.0.0.1:0"]);
     assert!(builder().transport(custom()).rdma().rdma_options().unwrap().is_some());

@@ -1,6 +1,7 @@
 //! A storage service: state on disk, snapshots, leaderships, the log as data, and operations.
 
 mod restarts;
+mod slow_backups;
 
 use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 use quorate::errors::NodeError;
@@ -578,19 +579,6 @@ fn during_a_backup(site: &Site, replica: &Replica, meanwhile: impl FnOnce()) {
 }
 
 #[test]
-fn a_slow_backup_outlasts_a_fast_one() {
-    let site = Site::new(1);
-    let replica = site.start(1);
-    // Backups share a snapshot only at the same slot.
-    until_settled(&replica.handle());
-    during_a_backup(&site, &replica, || {
-        replica.handle().backup(io::sink()).unwrap();
-        // A snapshot is dropped 1 s after its last reader. No event shows that it stays.
-        std::thread::sleep(Duration::from_millis(1_500));
-    });
-}
-
-#[test]
 fn a_failed_backup_does_not_delay_the_next() {
     let site = Site::new(1);
     site.disk(1).with(|disk| disk.padding = 3 << 20);
@@ -600,24 +588,6 @@ fn a_failed_backup_does_not_delay_the_next() {
     replica.handle().propose(b"a").wait().unwrap();
     replica.handle().backup(io::sink()).unwrap();
     assert!(failed_at.elapsed() < Duration::from_secs(25), "it waited for the timeout of a reader");
-}
-
-#[test]
-fn a_member_joins_during_a_slow_backup() {
-    let site = Site::new(1);
-    let replicas = [site.start(1)];
-    let handle = replicas[0].handle();
-    fill(&replicas);
-    during_a_backup(&site, &replicas[0], || {
-        let taken = handle.status().checkpoints.taken;
-        until("the log would be trimmed beyond the snapshot", || {
-            handle.propose(&[b'f'; 10_000]).wait().unwrap();
-            handle.status().checkpoints.taken > taken + 8
-        });
-        let joined = site.start(2);
-        outcome(handle.add_member(2, &site.addresses[1])).unwrap();
-        assert_eq!(read(&joined), read(&replicas[0]));
-    });
 }
 
 #[test]

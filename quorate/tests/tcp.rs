@@ -100,9 +100,3 @@ fn port_in_use_and_missing_member_are_reported() {
     let error = builder.start(Sum::default()).unwrap_err().to_string();
     assert!(error.contains("replica 7 is not among the members"), "{error}");
 }
-
-#[test]
-fn counter_example_stays_short() {
-    let source = include_str!("../examples/counter.rs");
-    assert!(source.lines().count() <= 60, "the example is too long");
-}

@@ -237,7 +237,7 @@ fn new_commands_wait_until_every_replica_is_upgraded() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_remote_client_cannot_activate_a_version() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let replica = start::<1>(1, &loopback_addresses(1), directory.path());
@@ -250,5 +250,5 @@ fn long_a_remote_client_cannot_activate_a_version() {
 fn commands_and_checkpoints_have_the_recorded_format() {
     let command = Typed::<Sum<3>>::encode_command(&Command::Add(5)).unwrap();
     let encodings = [command.to_vec(), image(&Typed::new(Sum::<3>(7)))];
-    quorate_support_checks::assert_recorded("typed.hex", encodings);
+    quorate_support::assert_recorded("typed.hex", encodings);
 }

@@ -37,11 +37,12 @@ pub mod threads;
 
 pub use checkpoint::view::CheckpointView;
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
+pub use client::admin::{BackupError, INIT_GRACE};
 pub use client::commands::Commands;
 pub use client::handle::Handle;
 pub use client::leadership::Leadership;
 pub use client::local_client::{LocalClient, Reply};
-pub use client::operations::{BackupError, INIT_GRACE, Initialized};
+pub use client::operations::Initialized;
 pub use client::outcome::{Committed, Failure, GroupOutcome, LogEvent, Reason};
 pub use client::pending::{Pending, PendingReplies, Responder, WaitingWork};
 pub use client::request::{Consistency, Notification, REQUEST_BYTES_MAX};

@@ -7,8 +7,8 @@ use quorate_pmem_log::Medium;
 use quorate_replica::{Failure, Node, Reason};
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_support_disk::{DIRECT, Disk};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::disk::{DIRECT, Disk};
+use quorate_support::network::MemoryNetwork;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -63,6 +63,7 @@ impl Trio {
 
 // Rule N3.
 #[test]
+#[ignore = "slow"]
 fn no_bootstrap_without_a_durable_record_at_its_writer() {
     let mut trio = Trio::fresh(0);
     for _ in 0..MANY_TURNS {

@@ -164,7 +164,7 @@ fn busy_state_machines_leave_the_leader_in_office() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_followers_answer_reads_during_ten_slow_commands_of_the_leader() {
     let cluster = Running::with(patient);
     let leader = cluster.leader();

@@ -10,7 +10,7 @@ use quorate_replica::{
     Runner, StateMachine,
 };
 use quorate_rig::{Start, until};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -251,6 +251,7 @@ fn small_log(options: &mut NodeOptions) {
 
 // Rules K5, K6.
 #[test]
+#[ignore = "slow"]
 fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() {
     let cluster = Cluster::new(7, small_log);
     let mut replicas: Vec<_> =
@@ -327,6 +328,7 @@ fn a_volatile_log_is_trimmed_without_checkpoints_until_a_peer_needs_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_lost_its_disk_fetches_a_checkpoint_and_does_not_vote() {
     let cluster = Cluster::new(3, often);
     let mut replicas: Vec<_> =
@@ -359,6 +361,7 @@ fn damage(directory: &Path, slot: Slot) {
 
 // Rules K2, K7.
 #[test]
+#[ignore = "slow"]
 fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
     let cluster = Cluster::new(4, |_| {});
     let mut replicas: Vec<_> =

@@ -9,7 +9,7 @@ use quorate_replica::{
     Runner, StateMachine,
 };
 use quorate_rig::{Start, until};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,7 +3,7 @@
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 
 /// Turns of 10 µs within the delay of a commit notice, 1 ms.
 const SOON: usize = 50;
@@ -21,6 +21,7 @@ fn start() -> (Driven, usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_that_forwarded_a_command_learns_of_its_commit_at_once() {
     let (mut cluster, leader) = start();
     let follower = (leader + 1) % 3;
@@ -36,6 +37,7 @@ fn a_follower_that_forwarded_a_command_learns_of_its_commit_at_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_for_a_follower_outside_the_quorum_travel_with_its_commit_notice() {
     let (mut cluster, leader) = start();
     let last = |cluster: &Driven, at: usize| cluster.node(at).status().last_slot;

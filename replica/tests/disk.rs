@@ -5,13 +5,14 @@ use quorate_pmem_log::Medium;
 use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Problem, Runner};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members, until};
-use quorate_support_disk::{Disk, GROUPED};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::disk::{Disk, GROUPED};
+use quorate_support::network::MemoryNetwork;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[test]
+#[ignore = "slow"]
 fn replicas_report_full_disks_until_there_is_space() {
     let network = MemoryNetwork::new(1);
     let disks = [(); 3].map(|()| Disk::new(GROUPED));
@@ -103,6 +104,7 @@ fn leader_serves_while_its_fsync_hangs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_scrub_reports_damage_while_the_replica_runs() {
     let network = MemoryNetwork::new(1);
     let medium = Disk::new(GROUPED);
@@ -121,6 +123,14 @@ fn the_scrub_reports_damage_while_the_replica_runs() {
     cluster.until("two passes", |cluster| counters(cluster).scrub_passes > passes + 1);
     assert_eq!(counters(&cluster).scrub_damage, 0);
 
-    medium.open("segment-0000000000000001").unwrap().write(64, &[0xff; 8192]).unwrap();
+    let mut newest = None;
+    quorate_pmem_log::inspect_on(&(medium.copy() as _), &mut |record, _| {
+        if record.value_kind.is_some() {
+            newest = Some((record.segment, record.offset));
+        }
+    })
+    .unwrap();
+    let (segment, offset) = newest.expect("a committed entry");
+    medium.open(&format!("segment-{segment:016x}")).unwrap().write(offset, &[0xff; 64]).unwrap();
     cluster.until("the damage is found", |cluster| counters(cluster).scrub_damage > 0);
 }

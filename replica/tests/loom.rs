@@ -63,6 +63,7 @@ impl Parked {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_never_blocks_with_a_request_in_its_queue() {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);

@@ -3,7 +3,7 @@
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members, peers_of};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use quorate_transport::Channel;
 
 const VALUE_BYTES: usize = 400 << 10;

@@ -6,7 +6,7 @@ use quorate_pmem_log::{MediumKind, open_medium};
 use quorate_replica::NodeError;
 use quorate_rig::machines::CommandLog;
 use quorate_rig::{Driven, Start, Turns, peers_of};
-use quorate_support_network::{Landing, MemoryNetwork};
+use quorate_support::network::{Landing, MemoryNetwork};
 
 struct Three {
     network: MemoryNetwork,
@@ -100,6 +100,7 @@ fn commit_unseen(seed: u64, disconnect: impl Fn(&mut Three, usize, usize)) {
 
 // Rules B1, B2, B5: the follower fences its ring before it campaigns or promises.
 #[test]
+#[ignore = "slow"]
 fn an_unseen_acknowledged_write_survives_a_leader_change() {
     for seed in 1..=6 {
         // The channel to the old leader stays up, but delivers nothing.

@@ -9,7 +9,7 @@ use quorate_pmem_log::{
     CheckpointId, CheckpointStore, Log, LogOptions, LogReader, MediumKind, Record, open_medium,
 };
 use quorate_replica::{RecoverError, Recovery};
-use quorate_support_disk::{Disk, Image, PAGED};
+use quorate_support::disk::{Disk, Image, PAGED};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -196,7 +196,7 @@ fn a_log_that_a_lost_snapshot_has_replaced_is_not_recovered() {
 fn damage(directory: &Path, text: &[u8]) {
     for file in std::fs::read_dir(directory).unwrap().flatten() {
         let mut bytes = std::fs::read(file.path()).unwrap();
-        if let Some(offset) = bytes.windows(text.len()).position(|window| window == text) {
+        if let Some(offset) = bytes.windows(text.len()).rposition(|window| window == text) {
             bytes[offset] ^= 1;
             return std::fs::write(file.path(), bytes).unwrap();
         }

@@ -3,7 +3,7 @@
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 
 // Rule C8.
 #[test]

@@ -5,7 +5,7 @@ use quorate_consensus::Nanos;
 use quorate_consensus::batch::{put_item, take_item};
 use quorate_replica::{Consistency, Context, Extensions, StateMachine, Tuning};
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::cell::Cell;
 use std::time::Duration;
 

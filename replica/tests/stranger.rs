@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Ballot, Incarnation, Message, Nanos, NodeId, Slot, Value};
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, peers_of};
-use quorate_support_network::{MemoryNetwork, MemoryTransport};
+use quorate_support::network::{MemoryNetwork, MemoryTransport};
 use quorate_transport::ring::RingWriter;
 use quorate_transport::row::ROW_BYTES;
 use quorate_transport::{Channel, Event, RegionId, Transport, codec};

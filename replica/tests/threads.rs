@@ -5,7 +5,7 @@ use quorate_consensus::NodeId;
 use quorate_pmem_log::{MediumKind, open_medium};
 use quorate_replica::{Node, NodeOptions, Runner, StateMachine};
 use quorate_rig::Start;
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::path::PathBuf;
 use std::time::Duration;
 

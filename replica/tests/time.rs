@@ -8,7 +8,7 @@ use quorate_replica::{
 };
 use quorate_replica::{Extensions, Timers};
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -4,7 +4,7 @@ use quorate_consensus::Nanos;
 use quorate_replica::{COMMAND_BYTES_LIMIT, Failure, Pending, Reason};
 use quorate_rig::machines::CommandLog;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;

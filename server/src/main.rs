@@ -6,7 +6,7 @@ use quorate_cli::admin::{checkpoint, init, members, rebuild, reset_time, status,
 use quorate_cli::arguments::{Cli, Command, ConfigCommand};
 use quorate_cli::config::Config;
 use quorate_cli::local::cluster;
-use quorate_cli::{advice, command_docs, doctor, logging};
+use quorate_cli::{command_docs, doctor, hint, logging};
 use quorate_server::backup;
 use quorate_server::node::serve;
 use quorate_server::offline::{log_command, recover, replay, restore};
@@ -29,7 +29,10 @@ fn main() -> ExitCode {
     // New files contain data of users, or the way to it.
     umask(Mode::RWXG | Mode::RWXO);
     let code = run(&cli).unwrap_or_else(|error| {
-        logging::print(&format!("error: {}", advice::for_text(&chain(&error))));
+        logging::print(&format!("error: {}", chain(&error)));
+        if let Some(hint) = hint::find(&error) {
+            logging::print(&format!("hint: {hint}"));
+        }
         ExitCode::from(2)
     });
     logging::finish();

@@ -35,6 +35,7 @@ fn start(node: u16, ports: &Ports, root: &Path, machine: Slow) -> Replica {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn commands_are_rejected_until_the_log_is_applied() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let ports = Ports::reserve();

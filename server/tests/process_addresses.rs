@@ -35,6 +35,7 @@ fn transfer_until_redirected(leader: &str, follower: &str, others: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let mut cluster = Cluster::prepare("addresses", "file", |config| {
         config.client.on_follower = quorate_cli::config::OnFollower::Redirect;
@@ -85,6 +86,6 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let printed = ran(&["member", "ensure", &file, "--timeout", "60"]);
     assert!(printed.contains("nothing to do"), "{printed}");
     let report = quorate_cli::admin::status(&client).expect("it answers");
-    let members = report.configuration.expect("members");
+    let members = report.configuration.clone().expect("members");
     assert_eq!((process::voters(&members), members.id), (Some(vec![1, 2, 3, 4]), before + 1));
 }

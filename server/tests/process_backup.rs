@@ -39,7 +39,7 @@ fn write(address: &str, acknowledged: &Arc<AtomicU64>, stop: &Arc<AtomicBool>) -
 type Writer = std::thread::JoinHandle<()>;
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
     let mut cluster = Cluster::start("backup", "file");
     let leader = cluster.leader();
@@ -126,6 +126,7 @@ fn incomplete_backup_is_rejected_and_leaves_nothing() {
 
 // Rule N8.
 #[test]
+#[ignore = "slow"]
 fn a_restore_on_every_replica_gives_one_cluster() {
     let mut cluster = Cluster::start("restore-all", "file");
     let files = ["older", "newer"].map(|name| text(&cluster.root.path().join(name)));
@@ -159,6 +160,7 @@ fn a_restore_on_every_replica_gives_one_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rdb_file_becomes_a_new_cluster_unless_it_is_damaged() {
     let old = Cluster::start("export", "file");
     let mut client = Client::new(&old.address(1));

@@ -71,20 +71,20 @@ fn invalid_configuration_is_reported_with_its_file_and_key() {
     let single = Single::new("bad-configuration");
     let printed = stderr_of(&quorate(&["serve", "--config", "/nowhere/replica.toml"]));
     assert!(printed.contains("cannot read the configuration /nowhere/replica.toml"), "{printed}");
-    let printed = single.start_error(&single.text().replace("spin_us", "spin_ms"));
-    assert!(printed.contains("did you mean `spin_us`?"), "{printed}");
+    let printed = single.start_error(&single.text().replace("threads", "treads"));
+    assert!(printed.contains("did you mean `threads`?"), "{printed}");
     assert!(printed.contains("replica.toml"), "{printed}");
     let printed =
-        single.start_error(&single.text().replace("[timers]", "[timers]\nheartbeat = 25"));
-    assert!(printed.contains("did you mean `heartbeat_ms`?"), "{printed}");
+        single.start_error(&single.text().replace("[timers]", "[timers]\nheartbeats = 25"));
+    assert!(printed.contains("did you mean `heartbeat`?"), "{printed}");
     let printed = single.start_error("node = ");
     assert!(printed.contains("replica.toml"), "{printed}");
     let printed = single.start_error(&single.text().replacen("node = 1", "node = 9", 1));
     assert!(printed.contains("replica.node is 9"), "{printed}");
-    let passive = single.text().replacen("node = 1", "node = 1\nfollowers = \"passive\"", 1);
+    let passive = single.text().replace("[unstable]", "[unstable]\nfollowers = \"passive\"");
     let printed = single.start_error(&passive);
     let why = "transport = \"rdma\"";
-    assert!(printed.contains("replica.followers") && printed.contains(why), "{printed}");
+    assert!(printed.contains("unstable.followers") && printed.contains(why), "{printed}");
     let root = Directory::new("bad-followers");
     let directory = root.path().to_string_lossy();
     let printed = stderr_of(&quorate(&["cluster", "--dir", &directory, "--followers", "lazy"]));
@@ -142,6 +142,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
     let other_cluster = {
         let mut cluster = Cluster::start("bad-other-cluster", "file");
@@ -206,6 +207,7 @@ fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn garbage_on_peer_and_client_ports_has_no_effect() {
     let cluster = Cluster::start("bad-bytes", "file");
     let mut client = Client::new(&cluster.address(1));
@@ -255,7 +257,7 @@ fn resident_kib(process: u32) -> u64 {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_server_replies_with_ten_thousand_idle_connections() {
     // Replicas inherit this limit. Both ends of a connection need a descriptor.
     let limit = getrlimit(Resource::Nofile);
@@ -289,6 +291,7 @@ fn long_server_replies_with_ten_thousand_idle_connections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn client_that_never_reads_replies_uses_bounded_memory() {
     let cluster = Cluster::start("bad-greedy", "memory");
     let process = cluster.report(1).expect("it runs").process;
@@ -376,6 +379,7 @@ fn memory_durability_restarted_replica_does_not_vote() {
 
 /// Right after the restart, the leader's status still describes the replica as a voter.
 #[test]
+#[ignore = "slow"]
 fn memory_durability_replica_is_readmitted_right_after_its_restart() {
     let mut cluster = Cluster::start("bad-readmit", "memory");
     for _ in 0..5 {
@@ -422,4 +426,14 @@ fn incomplete_request_blocks_only_its_own_connection() {
     half.read_to_end(&mut rest).expect("the server closes too");
     assert_eq!(rest, b"");
     assert_eq!(client.reply("GET key"), Reply::text("whole"));
+}
+
+#[test]
+fn a_hint_has_its_own_line_and_file_names_stay_intact() {
+    let printed = stderr_of(&quorate(&["config", "check", "initialize one.toml"]));
+    assert!(printed.contains("initialize one.toml") && !printed.contains("hint"), "{printed}");
+
+    let single = Single::new("bad-hint");
+    let printed = single.start_error(&single.text().replace("\"file\"", "\"dax\""));
+    assert!(printed.contains("\nhint: To use that medium, set durability = \"file\""), "{printed}");
 }

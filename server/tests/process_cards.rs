@@ -8,7 +8,7 @@ use crate::process_linearizability::judge;
 use quorate_cards::{Card, Cards};
 use quorate_cli::config::{Config, TransportKind};
 use quorate_linearizability::History;
-use quorate_support_server::Process;
+use quorate_support::server::Process;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -69,6 +69,7 @@ fn start_with_rdma_clients(name: &str) -> (Cluster, Cards, Process, Vec<String>)
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_over_rdma_are_served_again_after_a_reset_of_the_card() {
     let (_cluster, cards, _relay, addresses) = start_with_rdma_clients("mlx5-roce");
     let mut client = Client::new(&addresses[0]).timeout(PATIENCE);
@@ -81,10 +82,12 @@ fn clients_over_rdma_are_served_again_after_a_reset_of_the_card() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_late_packet_does_not_corrupt_a_value_that_contains_checksums() {
     // A polling follower reads the ring while the packet is missing.
-    let (mut cluster, cards) =
-        prepare_with("mlx5-infiniband", "file", |config| config.replica.spin_us = 5_000);
+    let (mut cluster, cards) = prepare_with("mlx5-infiniband", "file", |config| {
+        config.unstable.spin = Some(Duration::from_millis(5))
+    });
     cluster.start_all();
     cluster.carried_by("rdma");
     let leader = cluster.leader();
@@ -130,6 +133,7 @@ fn serves_over(name: &str, carrier: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mlx5_on_infiniband_replicates_by_rdma() {
     serves_over("mlx5-infiniband", "rdma");
 }
@@ -140,36 +144,43 @@ fn mlx5_on_ethernet_replicates_by_rdma() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rxe_replicates_by_rdma() {
     serves_over("rxe", "rdma");
 }
 
 #[test]
+#[ignore = "slow"]
 fn irdma_replicates_by_rdma() {
     serves_over("irdma", "rdma");
 }
 
 #[test]
+#[ignore = "slow"]
 fn bnxt_re_replicates_by_rdma() {
     serves_over("bnxt_re", "rdma");
 }
 
 #[test]
+#[ignore = "slow"]
 fn qedr_replicates_by_rdma() {
     serves_over("qedr", "rdma");
 }
 
 #[test]
+#[ignore = "slow"]
 fn mana_replicates_by_rdma_without_inline_data() {
     serves_over("mana", "rdma");
 }
 
 #[test]
+#[ignore = "slow"]
 fn efa_without_reliable_connections_uses_tcp() {
     serves_over("efa", "tcp");
 }
 
 #[test]
+#[ignore = "slow"]
 fn siw_replicates_by_rdma() {
     serves_over("siw", "rdma");
 }
@@ -187,6 +198,7 @@ fn erdma_carries_the_messages_too() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn doctor_measures_the_connection_between_two_hosts() {
     let (cluster, _cards) = prepare("irdma");
     let address = cluster.ports.peer(1);
@@ -357,7 +369,7 @@ fn survives_all_faults(name: &str) {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_service_continues_during_every_fault_of_mlx5() {
     survives_all_faults("mlx5-roce");
 }

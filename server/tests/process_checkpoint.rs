@@ -13,14 +13,12 @@ use std::time::{Duration, Instant};
 const SEGMENT: u64 = 512 << 10;
 const LOG_BYTES: u64 = 512 << 10;
 
-/// Small segments, a checkpoint every 512 KiB of log, and no log tail for lagging replicas.
+/// Small segments, a checkpoint every 512 KiB of log, and therefore a short log tail.
 pub(crate) fn frequent_checkpoints(config: &mut Config) {
     config.client.value_bytes_max = Some(64 << 10);
-    config.limits.batch_bytes_max = Some(64 << 10);
-    config.limits.cache_bytes_max = Some(1 << 10);
-    config.replica.segment_bytes = SEGMENT;
+    config.unstable.batch_bytes_max = Some(64 << 10);
+    config.unstable.segment_bytes = SEGMENT;
     config.checkpoints.log_bytes = Some(LOG_BYTES);
-    config.checkpoints.log_tail_bytes = Some(0);
     config.checkpoints.bytes_per_second = Some(0);
 }
 
@@ -50,9 +48,13 @@ fn trim_beyond(cluster: &Cluster, load: &Load, node: u16, had: Slot) {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_disk_usage_is_bounded_and_lagging_replicas_catch_up_with_a_checkpoint() {
-    let mut cluster = Cluster::prepare("checkpoints", "file", frequent_checkpoints);
+    let mut cluster = Cluster::prepare("checkpoints", "file", |config| {
+        frequent_checkpoints(config);
+        // This also limits the cache, from which the replica could otherwise catch up.
+        config.unstable.window_bytes_max = Some(1 << 10);
+    });
     cluster.start_all();
     let leader = cluster.leader();
     let lagging = cluster.follower(&[]);
@@ -133,12 +135,13 @@ fn fill(address: &str, values: usize, bytes: usize) {
 
 fn slow_checkpoints(config: &mut Config) {
     frequent_checkpoints(config);
-    config.checkpoints.log_bytes = Some(0);
+    // Rare automatic checkpoints, but a log tail that is shorter than what the test writes.
+    config.checkpoints.log_bytes = Some(32 << 20);
     config.checkpoints.bytes_per_second = Some(2 << 20);
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_kill_while_a_checkpoint_is_taken_or_received_loses_nothing() {
     let rounds = environment("QUORATE_ROUNDS", 2);
     let mut cluster = Cluster::prepare("checkpoint-kill", "file", slow_checkpoints);
@@ -201,8 +204,7 @@ fn commits_continue_while_a_large_checkpoint_is_taken() {
     let mebibytes = environment("QUORATE_STATE_MB", 200) as usize;
     let mut cluster = Cluster::prepare("checkpoint-stall", "file", |config| {
         config.checkpoints.log_bytes = Some(0);
-        config.checkpoints.interval_s = Some(0);
-        config.checkpoints.replay_s = Some(0);
+        config.checkpoints.replay_time = Some(Duration::ZERO);
     });
     cluster.start_all();
     let leader = cluster.leader();
@@ -261,6 +263,7 @@ fn commits_continue_while_a_large_checkpoint_is_taken() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replica_that_restarts_often_takes_checkpoints() {
     let mut cluster = Cluster::prepare("checkpoint-restarts", "file", frequent_checkpoints);
     cluster.start_all();

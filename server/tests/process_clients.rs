@@ -25,10 +25,7 @@ pub(crate) fn run(
         .stderr(Stdio::piped())
         .spawn();
     let Ok(mut child) = child else {
-        quorate_support_checks::skip(format!(
-            "{} is not installed",
-            interpreter.get_program().display()
-        ));
+        quorate_support::skip(format!("{} is not installed", interpreter.get_program().display()));
         return;
     };
 
@@ -43,7 +40,7 @@ pub(crate) fn run(
     child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
     let status = child.wait().unwrap();
     if status.code() == Some(NO_MODULE) {
-        quorate_support_checks::skip(format!("modules of {program} are not installed"));
+        quorate_support::skip(format!("modules of {program} are not installed"));
         return;
     }
     assert!(status.success() && last == "ok", "{last}\n{errors}");
@@ -56,6 +53,7 @@ fn replace_leader(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "needs client libraries"]
 fn redis_py_works_at_every_replica() {
     let mut cluster = Cluster::start("redis-py", "file");
     run(Command::new("python3"), "redis_py.py", &mut cluster, |_| {});
@@ -63,6 +61,7 @@ fn redis_py_works_at_every_replica() {
 }
 
 #[test]
+#[ignore = "needs client libraries"]
 fn locks_and_limits_of_python_libraries_survive_a_killed_leader() {
     let mut cluster = Cluster::start("locks-python", "file");
     run(Command::new("python3"), "locks.py", &mut cluster, replace_leader);
@@ -70,6 +69,7 @@ fn locks_and_limits_of_python_libraries_survive_a_killed_leader() {
 }
 
 #[test]
+#[ignore = "needs client libraries"]
 fn locks_and_limits_of_node_libraries_survive_a_killed_leader() {
     let mut cluster = Cluster::start("locks-node", "file");
     run(Command::new("node"), "locks.js", &mut cluster, replace_leader);

@@ -58,6 +58,7 @@ fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replies_stay_in_order_while_connections_move_between_threads() {
     for threads in [1, 3] {
         let name = format!("event-loop-order-{threads}");

@@ -8,7 +8,7 @@ use crate::process_linearizability::judge;
 use quorate::NodeId;
 use quorate::status::{Problem, RoleName};
 use quorate_cards::Cards;
-use quorate_cli::config::{Config, Followers, Millis};
+use quorate_cli::config::{Config, Followers};
 use quorate_linearizability::History;
 use quorate_linearizability::generate::Random;
 use std::time::{Duration, Instant};
@@ -22,12 +22,11 @@ fn start(card: &str, durability: &str, adjust: impl Fn(&mut Config)) -> (Cluster
 
 /// Large values and pauses then cause no election, also on a busy machine.
 fn slow_elections(config: &mut Config) {
-    config.timers.election_timeout_min_ms = Some(Millis(Duration::from_millis(2_000)));
-    config.timers.election_timeout_max_ms = Some(Millis(Duration::from_millis(4_000)));
+    config.timers.election_timeout = Some(Duration::from_millis(2_000));
 }
 
 fn passive(config: &mut Config) {
-    config.replica.followers = Followers::Passive;
+    config.unstable.followers = Followers::Passive;
 }
 
 /// The leader and its followers.
@@ -60,7 +59,7 @@ fn a_replica_starts_without_its_card_reports_that_and_uses_it_later() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_links_follow_their_address_to_another_device() {
     let (cluster, cards) = start("mlx5-roce", "file", |_| {});
     cards.card(1).move_address();
@@ -71,10 +70,10 @@ fn long_links_follow_their_address_to_another_device() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_silent_link_does_not_hold_the_send_memory_of_the_other() {
     let (cluster, cards) = start("mlx5-roce", "memory", |config| {
-        config.rdma.stall_ms = Some(600_000);
+        config.rdma.stall_timeout = Some(Duration::from_millis(600_000));
         slow_elections(config);
     });
     let [leader, silent, _] = roles(&cluster);
@@ -94,13 +93,13 @@ fn long_a_silent_link_does_not_hold_the_send_memory_of_the_other() {
 
 // Rule K10.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_follower_at_half_the_speed_slows_no_writes() {
     let (cluster, cards) = start("mlx5-roce", "file", |config| {
         // Over TCP the follower would not be slow.
-        config.rdma.stall_ms = Some(600_000);
+        config.rdma.stall_timeout = Some(Duration::from_millis(600_000));
         // A follower counts as catching up only when the leader's cache no longer has its values.
-        config.limits.cache_bytes_max = Some(1 << 20);
+        config.unstable.window_bytes_max = Some(1 << 20);
         slow_elections(config);
     });
     let [leader, slow, _] = roles(&cluster);
@@ -125,7 +124,7 @@ fn long_a_follower_at_half_the_speed_slows_no_writes() {
 
 // Rule E5.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_the_return_to_rdma_deposes_no_leader() {
     let (cluster, cards) = start("mlx5-roce", "file", slow_elections);
     let ballot = |node| cluster.report(node).unwrap().ballot;
@@ -163,7 +162,7 @@ fn votes_are_inline_on_cards_with_a_low_limit() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_card_that_loses_completed_writes_has_no_passive_follower() {
     let (mut cluster, cards) = prepare_with("mlx5-roce", "memory", passive);
     cards.way(1, 1).set_placement_delay(Duration::from_secs(60));
@@ -174,11 +173,11 @@ fn long_a_card_that_loses_completed_writes_has_no_passive_follower() {
 
 // Rule B9.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_reset_card_loses_no_acknowledged_write() {
     let (mut cluster, cards) = start("mlx5-roce", "memory", |config| {
         passive(config);
-        config.rdma.stall_ms = Some(60_000);
+        config.rdma.stall_timeout = Some(Duration::from_millis(60_000));
         slow_elections(config);
     });
     let [leader, reset, other] = roles(&cluster);
@@ -214,7 +213,7 @@ fn long_a_reset_card_loses_no_acknowledged_write() {
 
 // Rule B9.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_followers_whose_cards_were_all_reset_elect_their_leader_again() {
     let (mut cluster, cards) = start("mlx5-roce", "memory", passive);
     let mut client = Client::new(&cluster.address(cluster.leader()));
@@ -296,13 +295,13 @@ fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run longest`"]
+#[ignore = "very slow"]
 fn long_storms_of_the_fabric_lose_nothing_with_active_followers() {
     storm("file", |_| {});
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run longest`"]
+#[ignore = "very slow"]
 fn long_storms_of_the_fabric_lose_nothing_with_passive_followers() {
     storm("memory", passive);
 }

@@ -4,14 +4,14 @@ use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
 use quorate_cli::config::Config;
-use quorate_support_checks::recorded;
+use quorate_support::recorded;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// One replica that has not started, and its data directory.
 fn replica() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::prepare_of(1, "formats", "file", |config| {
-        config.replica.segment_bytes = 256 << 10;
+        config.unstable.segment_bytes = 256 << 10;
     });
     let directory = cluster.replica(1).config.replica.directory.clone();
     (cluster, directory)

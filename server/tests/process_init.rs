@@ -9,6 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 fn init(address: &str, timeout: &str) -> (Option<i32>, String) {
     let output = quorate(&["init", "--addr", address, "--timeout", timeout]);
@@ -24,7 +25,7 @@ fn waits(status: &Status) -> bool {
 #[test]
 fn replicas_wait_for_init_which_can_be_repeated() {
     let mut cluster = Cluster::prepare("init", "memory", |config| {
-        config.client.request_timeout_ms = Some(100);
+        config.client.request_timeout = Some(Duration::from_millis(100));
     });
     cluster.spawn_all();
     cluster.wait("all members", || cluster.report(1).filter(waits));
@@ -76,7 +77,7 @@ fn run_local(root: &Path, durability: &str, port: u16, check: impl FnOnce(&str))
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_local_cluster_is_created_only_with_its_directory() {
     let root = Directory::new("init-local");
     let port = free_base_port();

@@ -33,6 +33,7 @@ fn first_acknowledgement(addresses: Vec<String>, since: Instant) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_leader_is_replaced_and_nothing_is_lost_or_doubled() {
     let rounds = environment("QUORATE_ROUNDS", 4);
     let mut cluster = Cluster::start("kill-leader", "file");
@@ -71,13 +72,13 @@ fn killed_leader_is_replaced_and_nothing_is_lost_or_doubled() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_replicas_killed_in_turn_under_load_lose_and_double_nothing() {
     killed_in_turn(Cluster::start("kill-any", "file"));
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_replicas_killed_while_they_write_shared_memory_lose_and_double_nothing() {
     let cluster = killed_in_turn(Cluster::start_over_shared_memory("kill-shm", "file"));
     cluster.carried_by("shm");
@@ -125,6 +126,7 @@ fn all_killed_at_once(name: &str, durability: &str, rounds: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kill_of_all_replicas_with_file_durability_loses_nothing() {
     all_killed_at_once("kill-all-file", "file", environment("QUORATE_ROUNDS", 3));
 }

@@ -2,7 +2,6 @@
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE};
-use quorate_cli::config::Millis;
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
@@ -22,13 +21,14 @@ fn wait_for_limit(cluster: &Cluster, bytes: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
     // The rings of replica 1 have 4 MiB, and those of the others more.
     let mut cluster = Cluster::prepare("limits-unequal", "file", |config| {
         let node = usize::from(config.replica.node);
         config.client.value_bytes_max = Some(node * MIB);
-        config.replica.segment_bytes = (node * MIB / 4) as u64;
-        config.limits.window_bytes_max = Some(node * 1000);
+        config.unstable.segment_bytes = (node * MIB / 4) as u64;
+        config.unstable.window_bytes_max = Some(node * 1000);
     });
     cluster.start_all();
     let follower = cluster.follower(&[]);
@@ -74,12 +74,12 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
 
 // Rule S13.
 #[test]
+#[ignore = "slow"]
 fn the_effects_of_a_script_span_entries_and_survive_a_restart() {
     let mut cluster = Cluster::prepare("limits-parts", "file", |config| {
         // A busy machine takes many seconds for these 34 MiB, and each election begins them again.
-        config.timers.election_timeout_min_ms = Some(Millis(Duration::from_secs(2)));
-        config.timers.election_timeout_max_ms = Some(Millis(Duration::from_secs(4)));
-        config.client.request_timeout_ms = Some(60_000);
+        config.timers.election_timeout = Some(Duration::from_secs(2));
+        config.client.request_timeout = Some(Duration::from_millis(60_000));
         config.client.value_bytes_max = Some(MIB);
     });
     cluster.start_all();

@@ -123,7 +123,7 @@ impl Nemesis {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_history_is_linearizable_while_replicas_are_killed_and_paused() {
     let seconds = environment("QUORATE_SECONDS", 20);
     let operations = environment("QUORATE_OPERATIONS", 20_000);
@@ -131,7 +131,7 @@ fn long_history_is_linearizable_while_replicas_are_killed_and_paused() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_history_is_linearizable_over_shared_memory() {
     let seconds = environment("QUORATE_SECONDS", 10);
     let operations = environment("QUORATE_OPERATIONS", 10_000);

@@ -197,7 +197,7 @@ impl Changes {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_membership_changes_under_load_lose_and_double_nothing() {
     let mut cluster = Cluster::start("members", "file");
     let first = cluster.leader();
@@ -238,11 +238,9 @@ fn membership_changes_under_a_constant_load() {
     let mebibytes = environment("QUORATE_STATE_MB", 64);
     let durability = std::env::var("QUORATE_DURABILITY").unwrap_or_else(|_| "file".into());
     let mut cluster = Cluster::prepare("members-load", &durability, |config| {
-        config.replica.segment_bytes = 64 << 20;
+        config.unstable.segment_bytes = 64 << 20;
         config.checkpoints.log_bytes = Some(0);
-        config.checkpoints.interval_s = Some(0);
-        config.checkpoints.replay_s = Some(0);
-        config.checkpoints.log_tail_bytes = Some(64 << 20);
+        config.checkpoints.replay_time = Some(Duration::ZERO);
     });
     cluster.start_all();
     let first = cluster.leader();
@@ -311,6 +309,7 @@ fn fill(address: &str, mebibytes: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transfer_is_repeated_until_the_successor_can_lead() {
     let mut cluster = Cluster::start("members-late-successor", "file");
     let successor = cluster.follower(&[]);
@@ -336,6 +335,7 @@ fn transfer_to_a_stranger_fails_without_a_wait() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_with_readmit_votes_again_after_the_loss_of_its_disk() {
     let mut cluster = Cluster::prepare("readmit", "file", |config| config.replica.readmit = true);
     cluster.start_all();

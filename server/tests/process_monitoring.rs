@@ -56,7 +56,7 @@ fn promtool(arguments: &[&str], input: &str) -> Option<(bool, String)> {
         .spawn();
     let mut child = match command {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            quorate_support_checks::skip("no promtool here");
+            quorate_support::skip("no promtool here");
             return None;
         }
         child => child.expect("promtool runs"),
@@ -82,6 +82,7 @@ fn names(text: &str) -> BTreeSet<&str> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn probes_and_metrics_follow_the_state_of_the_cluster() {
     let ports = process::Ports::reserve();
     let endpoint = ports.client(1);
@@ -127,8 +128,8 @@ fn probes_and_metrics_follow_the_state_of_the_cluster() {
     assert_eq!(get(&endpoint, "/healthz").0, 200, "a restart would not help");
 }
 
-#[test]
-fn metrics_count_clients_and_match_the_documentation_alerts_and_dashboard() {
+/// The metrics page of a new replica, after checking that it has counted a few requests.
+fn page_after_requests() -> String {
     let ports = process::Ports::reserve();
     let endpoint = ports.client(1);
     let mut cluster = Cluster::prepare_of(1, "monitoring-metrics", "file", |config| {
@@ -162,7 +163,12 @@ fn metrics_count_clients_and_match_the_documentation_alerts_and_dashboard() {
     assert_eq!(grown("quorate_client_errors_total"), 3.0);
     assert_eq!(grown("quorate_client_logins_failed_total"), 1.0);
     assert!(value(&page, "quorate_disk_available_bytes") > 0.0);
+    page
+}
 
+#[test]
+fn metrics_count_clients_and_match_the_documentation_alerts_and_dashboard() {
+    let page = page_after_requests();
     let typed = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metrics: BTreeSet<_> = typed.collect();
     let documented = read("docs/metrics.md");
@@ -176,12 +182,18 @@ fn metrics_count_clients_and_match_the_documentation_alerts_and_dashboard() {
         let unknown: Vec<_> = names(&text).difference(&samples).copied().collect();
         assert!(unknown.is_empty(), "{file} names unknown metrics: {unknown:?}");
     }
-    if let Some((is_valid, complaints)) = promtool(&["check", "metrics"], &page) {
+}
+
+#[test]
+#[ignore = "needs promtool"]
+fn promtool_accepts_the_metrics() {
+    if let Some((is_valid, complaints)) = promtool(&["check", "metrics"], &page_after_requests()) {
         assert!(is_valid && complaints.is_empty(), "{complaints}");
     }
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn alert_rules_and_queries_of_the_dashboard_are_valid() {
     let Some((is_valid, printed)) = promtool(&["test", "rules", "alerts_test.yml"], "") else {
         return;

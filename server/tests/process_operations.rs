@@ -202,11 +202,12 @@ fn files_of_the_cluster_command_are_private() {
 }
 
 #[test]
+#[ignore = "needs prlimit"]
 fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     let mut cluster = Cluster::prepare_of(1, "operations-files", "file", |config| {
-        config.replica.segment_bytes = 1 << 20;
+        config.unstable.segment_bytes = 1 << 20;
         config.client.value_bytes_max = Some(64 << 10);
-        config.client.request_timeout_ms = Some(1_000);
+        config.client.request_timeout = Some(Duration::from_millis(1_000));
     });
     cluster.replica(1).descriptors = Some(512);
     cluster.start_all();

@@ -5,7 +5,7 @@
 //! - `toml` and `text` blocks that begin with a path are files on each machine.
 //! - Blocks with `no_run` need what this test does not have. The book marks them.
 //! - `rust` blocks belong to the library's tutorial, which `.ci/tutorial` executes. That of the
-//!   front page runs in `quorate/examples/services/front_pages`.
+//!   front page runs in `examples/front_pages`.
 //!
 //! `QUORATE_PAGE=backup` selects the pages with this word in their path.
 
@@ -160,11 +160,11 @@ fn pages() -> Vec<PathBuf> {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_commands_on_the_pages_work() {
     let namespaces = Command::new("unshare").args(NAMESPACES).arg("true").status();
     if !namespaces.is_ok_and(|status| status.success()) {
-        quorate_support_checks::skip("no namespaces here");
+        quorate_support::skip("no namespaces here");
         return;
     }
 

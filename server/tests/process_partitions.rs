@@ -26,7 +26,7 @@ fn assert_resumes(cluster: &Cluster, nodes: &[u16], after: &str) {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_service_returns_after_partitions() {
     let Some(mut cluster) = Cluster::prepare_on_network("partitions", "emulated") else { return };
     cluster.start_all();
@@ -60,7 +60,7 @@ fn long_service_returns_after_partitions() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_requests_that_have_waited_in_a_paused_process_take_no_effect() {
     let mut cluster = Cluster::start("paused", "file");
     let mut client = Client::new(&cluster.address(cluster.leader()));

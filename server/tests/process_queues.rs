@@ -43,6 +43,7 @@ impl Drop for StopOnDrop<'_> {
 
 // Rule S13.
 #[test]
+#[ignore = "slow"]
 fn scripts_take_effect_once_and_alike_while_leaders_are_killed() {
     let mut cluster = Cluster::start("queue-scripts", "file");
     let addresses = cluster.addresses();
@@ -104,10 +105,10 @@ fn blocking_pops_that_were_given_up_during_an_outage_take_nothing() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_workers_that_only_wait_take_nothing_while_their_replica_is_cut_off() {
     let mut cluster = Cluster::prepare("queue-idle-workers", "file", |config| {
-        config.client.request_timeout_ms = Some(1_000);
+        config.client.request_timeout = Some(Duration::from_millis(1_000));
     });
     cluster.start_all();
     let leader = cluster.leader();
@@ -192,7 +193,7 @@ fn scripts_whose_replies_exceed_a_log_entry_together_run_once_and_in_order() {
 #[test]
 fn a_quiescent_sentinel_stops_naming_a_leader_that_hangs() {
     let mut cluster = Cluster::prepare("hung-leader", "memory", |config| {
-        config.timers.quiesce_after_heartbeats = Some(2);
+        config.unstable.quiesce = true;
     });
     cluster.start_all();
     let leader = cluster.leader();
@@ -215,6 +216,7 @@ fn a_quiescent_sentinel_stops_naming_a_leader_that_hangs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sentinel_without_a_leader_names_no_master() {
     let mut cluster = Cluster::start("lonely-sentinel", "memory");
     let leader = cluster.leader();

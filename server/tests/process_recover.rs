@@ -40,15 +40,16 @@ fn leads(cluster: &Cluster, node: u16) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let mut cluster = Cluster::prepare_of(5, "recover", "file", |config| {
         config.client.value_bytes_max = Some(64 << 10);
-        config.limits.batch_bytes_max = Some(64 << 10);
-        config.replica.segment_bytes = 512 << 10;
-        config.limits.cache_bytes_max = Some(1 << 10);
+        config.unstable.batch_bytes_max = Some(64 << 10);
+        config.unstable.segment_bytes = 512 << 10;
         config.checkpoints.keep = Some(1);
-        config.checkpoints.log_bytes = Some(0);
-        config.checkpoints.log_tail_bytes = Some(0);
+        // A short log tail and a small cache, so that new members need a checkpoint.
+        config.checkpoints.log_bytes = Some(1 << 20);
+        config.unstable.window_bytes_max = Some(1 << 10);
     });
     cluster.start_all();
     cluster.leader();
@@ -120,8 +121,8 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
         (told.link.last_error.contains("lost its majority") && report.leader.is_none())
             .then_some(())
     });
-    wait("the command in the log of replica 4", PATIENCE, || {
-        cluster.replica(4).logged().contains("`quorate member add`").then_some(())
+    wait("the remedy in the log of replica 4", PATIENCE, || {
+        cluster.replica(4).logged().contains("then add it as a member").then_some(())
     });
     wait("a status that names replica 2 and the recovery", PATIENCE, || {
         let status = text(&cluster.status(false));

@@ -40,11 +40,12 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn directory_is_replayed_to_any_slot_and_not_changed() {
     let mut cluster = Cluster::prepare("replay", "file", |config| {
         config.client.value_bytes_max = Some(64 << 10);
-        config.limits.batch_bytes_max = Some(64 << 10);
-        config.replica.segment_bytes = 512 << 10;
+        config.unstable.batch_bytes_max = Some(64 << 10);
+        config.unstable.segment_bytes = 512 << 10;
         config.checkpoints.log_bytes = Some(0);
     });
     cluster.start_all();
@@ -126,13 +127,13 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unreachable_slots_are_rejected_with_the_available_range() {
     let mut cluster = Cluster::prepare("replay-trimmed", "file", |config| {
         config.client.value_bytes_max = Some(64 << 10);
-        config.limits.batch_bytes_max = Some(64 << 10);
-        config.replica.segment_bytes = 512 << 10;
+        config.unstable.batch_bytes_max = Some(64 << 10);
+        config.unstable.segment_bytes = 512 << 10;
         config.checkpoints.log_bytes = Some(256 << 10);
-        config.checkpoints.log_tail_bytes = Some(0);
         config.checkpoints.bytes_per_second = Some(0);
     });
     let directory = cluster.replica(2).config.replica.directory.to_string_lossy().into_owned();

@@ -62,9 +62,9 @@ fn configuration_is_checked_without_touching_the_data_directory() {
     let text = toml::to_string(&config).expect("TOML");
     let (code, message) = check(&text);
     assert_eq!((code, message.contains("is valid")), (Some(0), true), "{message}");
-    let (code, message) = check(&text.replace("spin_us", "spin_ms"));
+    let (code, message) = check(&text.replace("threads", "treads"));
     assert_eq!(code, Some(2), "{message}");
-    assert!(message.contains("did you mean `spin_us`?"), "{message}");
+    assert!(message.contains("did you mean `threads`?"), "{message}");
     let (code, message) = check(&text.replacen("node = 1", "node = 9", 1));
     assert_eq!((code, message.contains("replica.node is 9")), (Some(2), true), "{message}");
     assert!(!config.replica.directory.exists());

@@ -4,7 +4,7 @@ use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
 use quorate::NodeId;
-use quorate::status::Problem;
+use quorate_cli::problem::ServerProblem;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -26,7 +26,7 @@ impl Drop for Disk {
 /// checkpoints, which alone would need far larger ones. `None` where nothing can be mounted.
 fn start(name: &str, sizes_mib: [u64; 3]) -> Option<(Cluster, Vec<Disk>)> {
     let mut cluster = Cluster::prepare(name, "emulated", |config| {
-        config.replica.segment_bytes = 2 * MIB;
+        config.unstable.segment_bytes = 2 * MIB;
         config.client.value_bytes_max = Some(MIB as usize);
         config.replica.directory.push("data");
     });
@@ -37,7 +37,7 @@ fn start(name: &str, sizes_mib: [u64; 3]) -> Option<(Cluster, Vec<Disk>)> {
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={size}m"), "none"]).arg(&disk.0);
         if !mount.status().is_ok_and(|status| status.success()) {
-            quorate_support_checks::skip("no mounts here");
+            quorate_support::skip("no mounts here");
             return None;
         }
         disks.push(disk);
@@ -69,13 +69,16 @@ fn fill(client: &mut Client) -> i64 {
     }
 }
 
-fn wait_for_problem(cluster: &Cluster, node: u16, is_it: impl Fn(Option<Problem>) -> bool) {
-    cluster.wait("a status", || is_it(cluster.report(node)?.problem).then_some(()));
+fn wait_for_problem(cluster: &Cluster, node: u16, is_it: impl Fn(Option<&ServerProblem>) -> bool) {
+    cluster.wait("a status", || {
+        is_it(quorate_cli::admin::status(&cluster.address(node)).ok()?.server_problem())
+            .then_some(())
+    });
 }
 
 // Rule K15.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
     let Some((cluster, _disks)) = start("space-small", [300, 300, 48]) else { return };
     let mut client = client(&cluster, 1);
@@ -84,7 +87,7 @@ fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
     assert!(jobs >= 30, "only {jobs} jobs");
     for node in 1..=3 {
         wait_for_problem(&cluster, node, |it| {
-            matches!(it, Some(Problem::DiskLow { node: NodeId(3), .. }))
+            matches!(it, Some(ServerProblem::DiskLow { node: NodeId(3), .. }))
         });
     }
 
@@ -114,7 +117,7 @@ fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_small_disk_limits_the_data_while_its_replica_is_down_until_that_is_removed() {
     let Some((mut cluster, _disks)) = start("space-absent", [300, 300, 48]) else { return };
     let mut client = client(&cluster, 1);
@@ -126,12 +129,12 @@ fn long_a_small_disk_limits_the_data_while_its_replica_is_down_until_that_is_rem
     assert!(fill(&mut client) < 2 * jobs);
 
     assert!(cluster.member(&["remove", "3"]).status.success());
-    wait_for_problem(&cluster, 1, |it| !matches!(it, Some(Problem::DiskLow { .. })));
+    wait_for_problem(&cluster, 1, |it| !matches!(it, Some(ServerProblem::DiskLow { .. })));
     assert!(fill(&mut client) > 2 * jobs);
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_neither_scripts_nor_one_large_step_fill_the_disks() {
     let Some((cluster, _disks)) = start("space-ceiling", [48, 48, 48]) else { return };
     let mut client = client(&cluster, 1);
@@ -159,7 +162,7 @@ fn long_neither_scripts_nor_one_large_step_fill_the_disks() {
 
 // Rule K15.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_messages_do_not_fill_the_disks_while_the_leader_changes() {
     let Some((cluster, _disks)) = start("space-messages", [64, 64, 64]) else { return };
     fill(&mut client(&cluster, 1));
@@ -186,7 +189,7 @@ fn long_messages_do_not_fill_the_disks_while_the_leader_changes() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_other_files_limit_the_data_only_on_the_disks_of_a_majority() {
     let Some((cluster, disks)) = start("space-other-files", [100, 100, 100]) else { return };
     let mut client = client(&cluster, 1);
@@ -195,7 +198,7 @@ fn long_other_files_limit_the_data_only_on_the_disks_of_a_majority() {
     let crowd = |node| fs::write(ballast(node), vec![0; 80 * MIB as usize]).unwrap();
 
     crowd(3);
-    wait_for_problem(&cluster, 3, |it| matches!(it, Some(Problem::DiskTooSmall { .. })));
+    wait_for_problem(&cluster, 3, |it| matches!(it, Some(ServerProblem::DiskTooSmall { .. })));
     assert!(client.reply("SET key value").is_ok());
 
     crowd(2);

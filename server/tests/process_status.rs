@@ -3,9 +3,10 @@
 use crate::process::client::Client;
 use crate::process::{self, Cluster, quorate};
 use quorate::Slot;
-use quorate::status::{Problem, RoleName, Status};
+use quorate::status::{RoleName, Status};
 use quorate_cli::admin::{Poll, status};
 use quorate_cli::evidence::missing_evidence;
+use quorate_cli::problem::{ServerProblem, ServerStatus};
 use serde_json::Value;
 use std::process::Output;
 
@@ -72,7 +73,7 @@ fn killed_replica_is_reported_and_the_others_continue() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_paused_replica_is_unreachable_and_catches_up_after_it_resumes() {
     let mut cluster = Cluster::start("status-lagging", "file");
     let victim = cluster.follower(&[]);
@@ -130,7 +131,10 @@ fn without_problems(cluster: &Cluster) -> String {
 
 /// The output of the command for these replicas.
 fn output_for(replicas: &[Status]) -> String {
-    let poll = |one: &Status| Poll { address: one.node.to_string(), status: Ok(one.clone()) };
+    let poll = |one: &Status| Poll {
+        address: one.node.to_string(),
+        status: Ok(ServerStatus::new(one.clone(), one.problem.clone().map(Into::into))),
+    };
     status::text(&replicas.iter().map(poll).collect::<Vec<_>>(), &[])
 }
 
@@ -236,8 +240,26 @@ fn vote_of_an_earlier_ballot_is_no_evidence_unless_the_voter_knows_the_commit() 
     leader.ballot.round += 1;
     leader.peers[0].commit_slot = Slot::ZERO;
     leader.peers[1].commit_slot = slot;
-    assert_eq!(missing_evidence(&leader, slot), [Problem::VoterBehind { node, slot }]);
+    assert_eq!(missing_evidence(&leader, slot), [ServerProblem::VoterBehind { node, slot }]);
 
     leader.peers[0].vote = (leader.ballot, slot);
     assert_eq!(missing_evidence(&leader, slot), []);
+}
+
+#[test]
+fn a_server_problem_keeps_its_kind_and_its_hint_in_json() {
+    let cluster = Cluster::start("status-server-problem", "memory");
+    let address = cluster.address(1);
+    let mut client = Client::new(&address);
+    client.insist("SET key value");
+    client.insist("CONFIG SET maxmemory 1");
+
+    let replica = cluster.wait("the problem", || {
+        let output = quorate(&["status", "--json", "--addr", &address]);
+        let replicas: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
+        replicas.into_iter().find(|replica| replica["problem"]["kind"] == "memory_full")
+    });
+    assert_eq!(replica["problem"]["bytes"], 1);
+    let reason = replica["unhealthy_reason"].as_str().unwrap();
+    assert_eq!(reason.matches("`CONFIG SET maxmemory`").count(), 1, "{reason}");
 }

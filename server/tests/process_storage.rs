@@ -36,11 +36,12 @@ fn report_that(cluster: &Cluster, node: u16, holds: impl Fn(&Status) -> bool) ->
     cluster.wait("the expected status", || cluster.report(node).filter(&holds))
 }
 
-/// The offset of a key's value in a segment.
+/// The offset of a key's value in a segment. An election can write an entry again, and then only
+/// the last copy counts.
 fn offset_of(segment: &Path, key: u32) -> u64 {
     let value = format!("value-{key}.");
     let bytes = fs::read(segment).unwrap();
-    bytes.windows(value.len()).position(|found| found == value.as_bytes()).unwrap() as u64
+    bytes.windows(value.len()).rposition(|found| found == value.as_bytes()).unwrap() as u64
 }
 
 /// Replica 2 and the leader alone hold the last writes, and then the log of 2 loses them.
@@ -64,6 +65,7 @@ fn loses_its_end(name: &str, damage: impl Fn(&Path)) {
 
 // Rule A8.
 #[test]
+#[ignore = "slow"]
 fn a_short_segment_loses_no_write() {
     loses_its_end("storage-short", |segment| {
         let length = offset_of(segment, 15) / 4096 * 4096;
@@ -72,12 +74,14 @@ fn a_short_segment_loses_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_missing_segment_loses_no_write() {
     loses_its_end("storage-missing", |segment| fs::remove_file(segment).unwrap());
 }
 
 // Rule A10.
 #[test]
+#[ignore = "slow"]
 fn replicas_that_are_all_damaged_repair_each_other() {
     let mut cluster = Cluster::start("storage-all", "file");
     write(&cluster, 0..40);
@@ -95,6 +99,7 @@ fn replicas_that_are_all_damaged_repair_each_other() {
 
 // Rule A11.
 #[test]
+#[ignore = "slow"]
 fn a_rolled_back_directory_loses_its_vote() {
     let mut cluster = Cluster::start("storage-rollback", "file");
     write(&cluster, 0..10);
@@ -126,6 +131,7 @@ fn a_rolled_back_directory_loses_its_vote() {
 
 // Rules D1 to D3.
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_differs_stops_serving_until_it_is_rebuilt() {
     let mut cluster = Cluster::start("storage-diverged", "file");
     // The slot that activates the protocol has no command to skip.

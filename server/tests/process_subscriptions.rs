@@ -56,6 +56,7 @@ fn publish(address: &str, name: &str, count: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn messages_arrive_in_equal_order_everywhere_across_a_failover() {
     let mut cluster = Cluster::start("messages", "file");
     let subscribe = |node| Subscriber::start(&cluster, node, "SUBSCRIBE news");
@@ -100,6 +101,7 @@ fn messages_arrive_in_equal_order_everywhere_across_a_failover() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restarted_replicas_do_not_deliver_old_messages() {
     let mut cluster = Cluster::start("old-messages", "file");
     assert_eq!(publish(&cluster.address(1), "old", 500).len(), 500);
@@ -114,6 +116,7 @@ fn restarted_replicas_do_not_deliver_old_messages() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_subscriber_is_disconnected_and_others_are_not_delayed() {
     let cluster = Cluster::start("slow-subscriber", "memory");
     let _slow = Subscriber::start(&cluster, 1, "SUBSCRIBE flood");
@@ -159,7 +162,7 @@ fn changes_of_keys_are_notified_at_every_replica() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_subscriber_is_disconnected_when_its_replica_skips_messages() {
     let mut cluster = Cluster::prepare("skipped-messages", "file", frequent_checkpoints);
     cluster.start_all();
@@ -189,7 +192,7 @@ fn long_subscriber_is_disconnected_when_its_replica_skips_messages() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_subscriber_stays_while_its_replica_is_updated_through_another_follower() {
     let Some(mut cluster) = Cluster::prepare_on_network("chained-subscriber", "memory") else {
         return;

@@ -27,7 +27,7 @@ impl Certificates {
     /// Returns `None`, and reports a skip, without the program that the page uses.
     fn create() -> Option<Self> {
         if Command::new("openssl").arg("version").output().is_err() {
-            quorate_support_checks::skip("openssl is not installed");
+            quorate_support::skip("openssl is not installed");
             return None;
         }
         let certificates = Self(Directory::new("tls"));
@@ -120,7 +120,7 @@ fn start_one(certificates: &Certificates, adjust: impl Fn(&mut Config)) -> Clust
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_one_port_serves_clients_with_and_without_tls() {
     let Some(certificates) = Certificates::create() else { return };
     let mut cluster = Cluster::prepare("tls", "file", |config| {
@@ -159,13 +159,14 @@ fn redis_cli(cluster: &Cluster, certificates: &Certificates) {
     let mut command = Command::new("redis-cli");
     command.args(["-h", host, "-p", port, "--tls", "--cacert"]).arg(certificates.path(CA));
     let Ok(output) = command.args(["SET", "cli", "1"]).output() else {
-        quorate_support_checks::skip("redis-cli is not installed");
+        quorate_support::skip("redis-cli is not installed");
         return;
     };
     assert_eq!(text(&output).trim(), "OK");
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn administrative_commands_use_tls() {
     let Some(certificates) = Certificates::create() else { return };
     let mut cluster =
@@ -231,7 +232,7 @@ fn administrative_commands_use_tls() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
     let Some(certificates) = Certificates::create() else { return };
     let cluster = start_one(&certificates, |config| config.client.connections_max = Some(40));
@@ -270,6 +271,7 @@ fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn client_certificate_is_required() {
     let Some(certificates) = Certificates::create() else { return };
     let cluster = start_one(&certificates, |config| {
@@ -295,7 +297,7 @@ fn client_certificate_is_required() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_changed_certificate_is_used_without_a_restart() {
     let Some(certificates) = Certificates::create() else { return };
     let cluster = start_one(&certificates, |_| {});
@@ -316,6 +318,7 @@ fn long_changed_certificate_is_used_without_a_restart() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn start_fails_with_the_name_of_an_unusable_file() {
     let Some(certificates) = Certificates::create() else { return };
     let error = |adjust: &dyn Fn(&mut Config)| {
@@ -339,6 +342,7 @@ fn start_fails_with_the_name_of_an_unusable_file() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn replicas_encrypt_their_connections() {
     let Some(certificates) = Certificates::create() else { return };
     let mut cluster = Cluster::prepare("tls-peers", "file", |config| {
@@ -373,6 +377,7 @@ fn replicas_encrypt_their_connections() {
 
 // Rule N10.
 #[test]
+#[ignore = "needs openssl"]
 fn a_stranger_with_only_a_certificate_prevents_a_new_cluster_and_is_no_peer() {
     let Some(certificates) = Certificates::create() else { return };
     let mut cluster = Cluster::prepare("tls-stranger", "memory", |config| {

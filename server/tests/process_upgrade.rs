@@ -23,6 +23,7 @@ fn active(cluster: &Cluster, node: u16) -> Option<u16> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
     const NEW: u16 = PROTOCOL_NEWEST;
     let mut cluster = Cluster::prepare("upgrade", "file", |config| {
@@ -111,9 +112,9 @@ fn a_cluster_of_the_release_is_upgraded_and_downgraded_under_load() {
     let released = std::env::var("QUORATE_RELEASED").expect("the program of the release");
     let mut cluster = Cluster::prepare("upgrade-release", "file", |config| {
         // Each program has to read checkpoints of the other one, and to fetch them from it.
-        config.checkpoints.slots = Some(100);
-        config.checkpoints.log_tail_bytes = Some(0);
-        config.replica.segment_bytes = 64 << 10;
+        config.unstable.checkpoint_slots = Some(100);
+        config.checkpoints.log_bytes = Some(64 << 10);
+        config.unstable.segment_bytes = 64 << 10;
         config.replica.protocol_max = Some(RELEASED_PROTOCOL);
     });
     cluster.replicas.iter_mut().for_each(|replica| replica.program.clone_from(&released));

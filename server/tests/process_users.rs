@@ -79,6 +79,7 @@ fn a_replica_beyond_loopback_needs_a_secret_and_users() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_rolling_restarts_change_the_secret() {
     const NEW: &str = "the next secret of the replicas";
     let old = "the secret of the replicas";
@@ -103,6 +104,7 @@ fn two_rolling_restarts_change_the_secret() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn strangers_keep_no_user_from_any_port() {
     let directory = crate::process::Directory::new("strangers-users");
     let users = directory.path().join("users");

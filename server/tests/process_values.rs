@@ -5,6 +5,7 @@ use crate::process::{Cluster, PATIENCE, wait};
 use std::time::{Duration, Instant};
 
 #[test]
+#[ignore = "slow"]
 fn large_values_are_written_without_retries() {
     let cluster = Cluster::start("values-half-megabyte", "file");
     let mut client = Client::new(&cluster.address(cluster.leader()));

@@ -4,6 +4,7 @@ use crate::machine::{FORWARD_MAC, LAB_MAC};
 use crate::rxe::{self, Device, tool};
 use crate::wire::{self, Frame, Kind, PIECE_BYTES, PORT, Program, Ready, Status};
 use anyhow::{Context, Result, bail};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -13,8 +14,8 @@ use std::net::Ipv4Addr;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Mount point of the directory shared by the host and all guests of a lab.
@@ -213,7 +214,7 @@ fn has_file_system(device: &str) -> Result<bool> {
 type Output = Arc<Mutex<File>>;
 
 fn send(output: &Output, kind: Kind, id: u32, payload: &[u8]) {
-    let mut output = output.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut output = output.lock();
     // Fails if the host has gone.
     let _ = wire::write(&mut *output, kind, id, payload);
 }
@@ -234,7 +235,7 @@ fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
             Kind::Signal => {
                 let number = payload.try_into().map(i32::from_le_bytes).ok();
                 let signal = number.and_then(Signal::from_named_raw);
-                let group = groups.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
+                let group = groups.lock().get(&id).copied();
                 if let (Some(signal), Some(group)) = (signal, group) {
                     // Fails if the group has just ended.
                     let _ = kill_process_group(group, signal);
@@ -279,14 +280,14 @@ fn start(program: Program, host: u16, id: u32, output: &Output, groups: &Groups)
     };
 
     if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-        groups.lock().unwrap_or_else(PoisonError::into_inner).insert(id, pid);
+        groups.lock().insert(id, pid);
     }
 
     let output = Arc::clone(output);
     let groups = Arc::clone(groups);
     std::thread::spawn(move || {
         let status = follow(child, id, &output);
-        groups.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        groups.lock().remove(&id);
         let status = serde_json::to_vec(&status).unwrap_or_default();
         send(&output, Kind::Exit, id, &status);
     });

@@ -1,7 +1,7 @@
 //! Faults of hosts and the network while a command runs: `quorate-soft-roce run --fault 'SECONDS
 //! FAULT'`.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use quorate_soft_roce::{Fault, Lab, Traffic};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -38,8 +38,8 @@ pub(crate) const VERBS: &str = "kill H, restart H, pause H, resume H, interface-
      cut-rdma FROM TO, loss FROM TO SHARE, fail-pair FROM TO, heal";
 
 /// Parses `SECONDS FAULT`.
-pub(crate) fn planned(text: &str) -> Result<Planned, String> {
-    let wrong = || format!("invalid fault {text:?}: expected SECONDS and one of: {VERBS}");
+pub(crate) fn planned(text: &str) -> Result<Planned> {
+    let wrong = || anyhow!("invalid fault {text:?}: expected SECONDS and one of: {VERBS}");
 
     let mut words = text.split_whitespace();
     let at = words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
@@ -192,7 +192,7 @@ mod tests {
             ["", "1", "kill 1", "1 kil 1", "1 kill", "1 kill 1 2", "-1 heal", "1 loss 1 2 3"]
         {
             let error = planned(wrong).unwrap_err();
-            assert!(error.contains("fail-pair FROM TO"), "{wrong}: {error}");
+            assert!(error.to_string().contains("fail-pair FROM TO"), "{wrong}: {error}");
         }
     }
 

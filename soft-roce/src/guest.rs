@@ -2,12 +2,13 @@
 
 use crate::wire::{self, Frame, Kind, Program, Ready, Status};
 use anyhow::{Context, Result, anyhow, bail};
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum output of a program that is kept. The rest is discarded.
@@ -121,7 +122,7 @@ impl Guest {
     pub(crate) fn spawn(&self, program: &Program) -> Result<Running> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, events) = channel();
-        self.programs.lock().unwrap_or_else(PoisonError::into_inner).insert(id, sender);
+        self.programs.lock().insert(id, sender);
         let running = Running { id, channel: Arc::clone(&self.channel), events };
         running.send(Kind::Run, &serde_json::to_vec(program)?)?;
         Ok(running)
@@ -129,7 +130,7 @@ impl Guest {
 
     /// Requests the machine to sync its file systems and power off.
     pub(crate) fn power_off(&self) -> Result<()> {
-        let mut channel = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channel = self.channel.lock();
         wire::write(&mut *channel, Kind::PowerOff, 0, &[]).context("the machine has ended")
     }
 }
@@ -146,7 +147,7 @@ fn forward_events(reader: &mut UnixStream, programs: &Programs) {
         };
 
         let ended = matches!(event, Event::Exit(_));
-        let mut programs = programs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut programs = programs.lock();
         if let Some(program) = programs.get(&id) {
             // Fails if the program's handle was dropped.
             let _ = program.send(event);
@@ -156,7 +157,7 @@ fn forward_events(reader: &mut UnixStream, programs: &Programs) {
         }
     }
     // Disconnects the remaining programs, whose handles then report that the machine has ended.
-    programs.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    programs.lock().clear();
 }
 
 /// A program that runs in a guest. It is killed when this value is dropped.
@@ -169,7 +170,7 @@ pub struct Running {
 
 impl Running {
     fn send(&self, kind: Kind, payload: &[u8]) -> Result<()> {
-        let mut channel = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channel = self.channel.lock();
         wire::write(&mut *channel, kind, self.id, payload).context("the machine has ended")
     }
 

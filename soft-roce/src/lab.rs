@@ -9,11 +9,12 @@ use crate::switch::Switch;
 use crate::wire::{Program, Ready};
 use crate::{initramfs, programs};
 use anyhow::{Context, Result, bail};
+use parking_lot::{Mutex, MutexGuard};
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum number of hosts in a lab.
@@ -447,11 +448,11 @@ impl Host {
     }
 
     fn machine(&self) -> MutexGuard<'_, Option<Machine>> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock()
     }
 
     fn guest(&self) -> MutexGuard<'_, Option<Arc<Guest>>> {
-        self.guest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.guest.lock()
     }
 
     fn power_on(&self, shared: &Shared, switch: Option<&Switch>) -> Result<UnixListener> {

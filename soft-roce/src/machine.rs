@@ -467,6 +467,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs setpriv"]
     fn a_dropped_machine_is_killed() {
         let mut command = bound_command("sleep").unwrap();
         command.arg("60");

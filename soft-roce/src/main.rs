@@ -4,6 +4,7 @@
 mod faults;
 mod run;
 
+use anyhow::{Context, Result, anyhow};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use quorate_soft_roce::requirements;
 use std::path::PathBuf;
@@ -111,20 +112,20 @@ struct RunArgs {
 }
 
 /// Parses `256M`, `1G`, or a plain number of mebibytes.
-fn mebibytes(text: &str) -> Result<u32, String> {
+fn mebibytes(text: &str) -> Result<u32> {
     let (digits, factor) = match text.strip_suffix(['G', 'g']) {
         Some(digits) => (digits, 1024),
         None => (text.strip_suffix(['M', 'm']).unwrap_or(text), 1),
     };
-    let invalid = || format!("invalid size {text}: expected a value such as 256M or 1G");
+    let invalid = || anyhow!("invalid size {text}: expected a value such as 256M or 1G");
     let number: u32 = digits.parse().map_err(|_| invalid())?;
     let size = number.checked_mul(factor).filter(|size| (1..=65_536).contains(size));
-    size.ok_or_else(|| format!("size {text} is out of range: use 1M to 64G"))
+    size.with_context(|| format!("size {text} is out of range: use 1M to 64G"))
 }
 
-fn variable(text: &str) -> Result<(String, String), String> {
+fn variable(text: &str) -> Result<(String, String)> {
     let (name, value) =
-        text.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, got `{text}`"))?;
+        text.split_once('=').with_context(|| format!("expected NAME=VALUE, got `{text}`"))?;
     Ok((name.into(), value.into()))
 }
 
@@ -140,7 +141,7 @@ fn main() -> ExitCode {
     })
 }
 
-fn check(install: bool) -> anyhow::Result<ExitCode> {
+fn check(install: bool) -> Result<ExitCode> {
     let mut found = requirements::check();
     if install {
         requirements::install(&found)?;
@@ -188,9 +189,9 @@ mod tests {
 
     #[test]
     fn sizes() {
-        assert_eq!(mebibytes("256M"), Ok(256));
-        assert_eq!(mebibytes("2g"), Ok(2048));
-        assert_eq!(mebibytes("64"), Ok(64));
+        assert_eq!(mebibytes("256M").unwrap(), 256);
+        assert_eq!(mebibytes("2g").unwrap(), 2048);
+        assert_eq!(mebibytes("64").unwrap(), 64);
         for wrong in ["", "M", "0", "-1", "1T", "100G", "99999999999G"] {
             assert!(mebibytes(wrong).is_err(), "{wrong}");
         }

@@ -8,12 +8,13 @@
 use crate::frame::{Class, class, receiver};
 use crate::nak;
 use anyhow::{Context, Result};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -160,7 +161,7 @@ impl Switch {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Sets the faults of the frames from host `from` to host `to`. Replaces earlier ones for the
@@ -292,7 +293,7 @@ impl Worker {
             .filter(|to| *to != from && receiver.is_none_or(|receiver| receiver == *to))
         {
             let shared = Arc::clone(&self.table);
-            let mut table = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut table = shared.lock();
             let fault = table.fault((from, to), class);
             let count = table.counts.entry((from, to)).or_default();
 

@@ -33,9 +33,8 @@ def program():
 
 def build():
     """The directory of the programs."""
-    # With the features of the tests, the build of `cargo test --workspace` is reused.
-    command = ["cargo", "build", "--message-format=json-render-diagnostics", "--workspace",
-               "--test", "scripts", "--bin", "steps", "--bin", "quorate-sim"]
+    command = ["cargo", "build", "--message-format=json-render-diagnostics", "--profile=checked",
+               "-p", "quorate-tests", "-p", "quorate-sim", "--bin", "steps", "--bin", "quorate-sim"]
     output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
     built = [json.loads(line) for line in output.splitlines()]
     steps = (item for item in built if item.get("executable") and item["target"]["name"] == "steps")

@@ -13,6 +13,7 @@
 //! 4. The stream ends with the epoch of the data channel, whose timeout therefore covers both.
 
 use crate::peer::{RETRY_MAX, RETRY_MIN};
+use crate::setup::error::SetupError;
 use crate::setup::handshake::Message;
 use crate::setup::tasks::Task;
 use crate::stream::{Acceptor, Connecting, Endpoint, Stream};
@@ -226,7 +227,7 @@ impl Connector for Carriers {
         self.tcp.accept(readiness)
     }
 
-    fn check_address(&self, address: &str) -> Result<(), String> {
+    fn check_address(&self, address: &str) -> io::Result<()> {
         self.tcp.check_address(address)
     }
 
@@ -293,7 +294,7 @@ impl RdmaTransport {
         } else {
             match self.start_binding() {
                 Ok(task) => self.tcp.connector_mut().set_route(peer, Route::Binding(task)),
-                Err(reason) => self.decline(index, &reason),
+                Err(error) => self.decline(index, &error.to_string()),
             }
         }
     }
@@ -329,8 +330,11 @@ impl RdmaTransport {
         }
     }
 
-    fn start_binding(&mut self) -> Result<Task<io::Result<(Acceptor, Invitation)>>, String> {
-        let open = self.hardware.get().ok_or_else(|| self.hardware.reason_of_loss())?;
+    fn start_binding(&mut self) -> Result<Task<io::Result<(Acceptor, Invitation)>>, SetupError> {
+        let open = self
+            .hardware
+            .get()
+            .ok_or_else(|| SetupError::NoDevice(self.hardware.reason_of_loss()))?;
         let adapter = Arc::clone(&open.adapter);
         let endpoint = self.tcp.connector().endpoint.clone();
         self.tasks.start(move || {

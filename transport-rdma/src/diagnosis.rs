@@ -203,7 +203,7 @@ fn pin(adapter: &Adapter, name: &str, found: &mut Diagnosis) -> Result<(), Verbs
 /// Connects the device to itself, exactly as two replicas connect. Returns whether this works.
 fn connect(adapter: &Arc<Adapter>, name: &str, found: &mut Diagnosis) -> bool {
     let tested = negotiation::self_test(adapter).and_then(|()| {
-        let (pair, _queue) = adapter.queue_pair().map_err(|error| error.to_string())?;
+        let (pair, _queue) = adapter.queue_pair()?;
         Ok(pair.depths())
     });
     let works = tested.is_ok();

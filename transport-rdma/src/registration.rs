@@ -6,6 +6,7 @@
 //! its key has never left this process, so that no fence has to wait for it.
 
 use crate::link::{Cause, Failure};
+use crate::setup::error::SetupError;
 use crate::setup::handshake::Message;
 use crate::transport::RdmaTransport;
 use quorate_consensus::NodeId;
@@ -66,8 +67,9 @@ impl RdmaTransport {
         now: Instant,
         events: &mut Vec<Event>,
     ) {
-        let finished = self.finish_registration(index).map_err(|error| error.to_string());
-        let Err(reason) = finished.and_then(|()| self.start_registration(index)) else { return };
+        let finished = self.finish_registration(index).map_err(SetupError::from);
+        let Err(error) = finished.and_then(|()| self.start_registration(index)) else { return };
+        let reason = error.to_string();
         if self.peers[index].link().is_some() {
             self.fail(index, &Failure { reason, cause: Cause::Unreachable });
         } else if self.peers[index].is_negotiating() {
@@ -84,7 +86,7 @@ impl RdmaTransport {
         Ok(())
     }
 
-    fn start_registration(&mut self, index: usize) -> Result<(), String> {
+    fn start_registration(&mut self, index: usize) -> Result<(), SetupError> {
         let peer = &mut self.peers[index];
         if peer.registering.is_none()
             && std::mem::take(&mut peer.is_registration_due)

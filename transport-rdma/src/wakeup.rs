@@ -112,6 +112,6 @@ mod tests {
         let numbers = [WAKEUPS_MAX, WAKEUP_IMMEDIATE, PROBE_IMMEDIATE].map(u64::from);
         let state = WakeUps { may_block: true, received: 3, ..WakeUps::default() }.state();
         let words = layout.into_iter().chain(numbers).chain([state]);
-        quorate_support_checks::assert_recorded("rdma-mailbox.hex", words.map(u64::to_le_bytes));
+        quorate_support::assert_recorded("rdma-mailbox.hex", words.map(u64::to_le_bytes));
     }
 }

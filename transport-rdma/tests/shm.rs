@@ -20,13 +20,13 @@ fn endpoints(count: u16) -> Vec<Box<dyn Transport>> {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_conformance_over_shared_memory() {
     conformance::run(&mut endpoints).assert_passed();
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_deregistration_is_a_fence() {
     for bytes in [512, 4096, 65_536] {
         let options = AdapterOptions::default();

@@ -2,6 +2,7 @@
 
 use crate::ByteStream;
 use crate::connection::{Connection, Ready};
+use crate::error::LinkError;
 use crate::greeting::Greeting;
 use crate::tcp::split_host;
 use crate::tokens;
@@ -188,18 +189,14 @@ impl Peer {
     /// kernel, or by a timeout.
     ///
     /// The error contains the address of the first process only if its reader `is_trusted`.
-    pub(crate) fn check_process(&self, process: u64, is_trusted: bool) -> Result<(), String> {
+    pub(crate) fn check_process(&self, process: u64, is_trusted: bool) -> Result<(), LinkError> {
         let other = self.channels.iter().find_map(|slot| slot.other_process(process));
         other.map_or(Ok(()), |stream| {
             let place = match stream.remote_address() {
                 Some(address) if is_trusted => format!(", at {address}"),
                 _ => String::new(),
             };
-            Err(format!(
-                "another process uses the replica ID {}{place}: stop one of them, or give it an ID \
-                 of its own",
-                self.id
-            ))
+            Err(LinkError::DuplicateId { id: self.id, place })
         })
     }
 

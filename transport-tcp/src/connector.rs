@@ -44,7 +44,7 @@ pub trait Connector: Send + 'static {
     ///
     /// # Errors
     /// What is wrong with it, for the operator.
-    fn check_address(&self, _address: &str) -> Result<(), String> {
+    fn check_address(&self, _address: &str) -> io::Result<()> {
         Ok(())
     }
 

@@ -1,16 +1,13 @@
 //! The greeting at the start of a connection, with which both ends identify themselves.
 
 use crate::connection::truncated;
+use crate::error::LinkError;
 use crate::receiver::printable;
 use crate::stream::Stream;
 use crate::wire::{HELLO_BYTES, Hello};
 use mio::Token;
 use std::io::{self, Read, Write};
 use std::time::Instant;
-
-/// A peer closes the connection without a reason if it cannot decode our greeting.
-const CLOSED: &str = "connection closed during the greeting; see the peer's log. If it runs a \
-    pre-release build, take a backup there and restore it with this version";
 
 /// A connection whose greeting is incomplete.
 #[derive(Debug)]
@@ -60,9 +57,9 @@ impl Greeting {
 
     /// Sends this end's greeting, as far as the stream accepts it. [`Self::receive`] or the
     /// connection sends the rest.
-    pub(crate) fn send(&mut self, hello: &Hello, reason: &str) -> Result<(), String> {
+    pub(crate) fn send(&mut self, hello: &Hello, reason: &str) -> Result<(), LinkError> {
         self.queue(hello, reason);
-        self.transmit().map_err(connection_lost)
+        self.transmit().map_err(LinkError::Lost)
     }
 
     /// Writes and flushes as many of the unsent bytes as the stream accepts.
@@ -87,17 +84,17 @@ impl Greeting {
 
     /// Reads the peer's greeting, and not a byte more. Returns `None` while it is incomplete. If
     /// the peer rejects this end, its reason is the error.
-    pub(crate) fn receive(&mut self) -> Result<Option<Hello>, String> {
-        self.transmit().map_err(connection_lost)?;
+    pub(crate) fn receive(&mut self) -> Result<Option<Hello>, LinkError> {
+        self.transmit().map_err(LinkError::Lost)?;
         loop {
             let mut wanted = HELLO_BYTES;
             if let Some(bytes) = self.received.first_chunk::<HELLO_BYTES>() {
-                let hello = Hello::decode(bytes).map_err(|error| error.to_string())?;
+                let hello = Hello::decode(bytes)?;
                 wanted += usize::from(hello.rejection.unwrap_or(hello.address_bytes));
                 if self.received.len() == wanted {
                     let text = printable(&self.received[HELLO_BYTES..]);
                     if hello.rejection.is_some() {
-                        return Err(format!("rejected by replica {}: {text}", hello.from));
+                        return Err(LinkError::RejectedByPeer { id: hello.from, text });
                     }
                     // The greeting with the proof does not repeat the address.
                     if !text.is_empty() {
@@ -111,21 +108,17 @@ impl Greeting {
             let mut buffer = [0; HELLO_BYTES];
             let missing = (wanted - self.received.len()).min(buffer.len());
             match self.stream.read(&mut buffer[..missing]) {
-                Ok(0) => return Err(CLOSED.into()),
+                Ok(0) => return Err(LinkError::Closed),
                 Ok(length) => self.received.extend_from_slice(&buffer[..length]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.ready = false;
                     return Ok(None);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(connection_lost(error)),
+                Err(error) => return Err(LinkError::Lost(error)),
             }
         }
     }
-}
-
-fn connection_lost(error: io::Error) -> String {
-    format!("connection lost during the greeting: {error}")
 }
 
 /// An accepted connection whose peer is not known yet.

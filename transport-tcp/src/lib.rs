@@ -20,6 +20,7 @@ pub mod connections;
 mod connector;
 #[cfg(feature = "tls")]
 mod encrypted;
+mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod greeting;

@@ -9,6 +9,7 @@
 
 use crate::channel::{BACK_OFF_MAX, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, host};
 use crate::connection::{Connection, Ready};
+use crate::error::LinkError;
 use crate::greeting::{Greeting, Pending};
 use crate::secret::{End, PROOF_REQUESTED, nonce};
 use crate::stream::Stream;
@@ -179,7 +180,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
     }
 
-    fn admit(&mut self, mut stream: Box<dyn ByteStream>, now: Instant) -> Result<(), String> {
+    fn admit(&mut self, mut stream: Box<dyn ByteStream>, now: Instant) -> Result<(), LinkError> {
         // The oldest one is not a peer, which completes its greeting in one round trip.
         if self.acceptor.pending.len() == PENDING_MAX {
             let pending = self.acceptor.pending.iter().enumerate();
@@ -189,7 +190,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
         let token = tokens::of_accepted(self.acceptor.accepted);
         self.acceptor.accepted = self.acceptor.accepted.wrapping_add(1);
-        stream.register(self.poller.readiness(token)).map_err(|error| error.to_string())?;
+        stream.register(self.poller.readiness(token))?;
 
         let stream = self.secure(stream, None)?;
         let greeting = Greeting::new(stream, now + GREETING_TIMEOUT, new_nonce()?);
@@ -216,7 +217,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 }
                 Ok(None) => {
                     self.acceptor.pending.swap_remove(index);
-                    Err("a connection sent no greeting in time".into())
+                    Err(LinkError::NoGreeting)
                 }
                 Err(reason) => {
                     self.acceptor.pending.swap_remove(index);
@@ -225,21 +226,21 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             };
 
             if let Err(reason) = outcome {
-                self.record_rejection(&reason);
+                self.record_rejection(&reason.to_string());
             }
         }
     }
 
     /// Answers a greeting, or rejects it with a reason. With a secret, the channel has to wait for
     /// the proof of the peer.
-    fn answer_greeting(&mut self, mut pending: Pending, hello: &Hello) -> Result<(), String> {
+    fn answer_greeting(&mut self, mut pending: Pending, hello: &Hello) -> Result<(), LinkError> {
         if let Some((secret, opening)) = self.secret.as_ref().zip(pending.unproven) {
             let Some(sent) = pending.greeting.sent else { return Ok(()) };
             let Some(key) = secret.proved_key(&hello.proof, End::Dialer, &opening, &sent) else {
                 let reason = "it has another secret: give all replicas the same one";
                 let _ = pending.greeting.send(&Hello { rejection: Some(0), ..sent }, reason);
                 let from = opening.from;
-                return Err(format!("replica {from} did not prove the secret of the cluster"));
+                return Err(LinkError::NoProof { from });
             };
             let proof = secret.proof(key, End::Listener, &opening, &sent);
             self.admit_or_reject(&mut pending.greeting, &opening, sent)?;
@@ -290,7 +291,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         greeting: &mut Greeting,
         hello: &Hello,
         reply: Hello,
-    ) -> Result<(), String> {
+    ) -> Result<(), LinkError> {
         if self.is_stranger(greeting, hello) {
             // Only the address of a known peer distinguishes its certificate from a client's.
             let is_replica = self.tls.is_none() || self.secret.is_some();
@@ -301,14 +302,14 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let checked = self.check_greeting(hello);
         if let Err(reason) = checked.and_then(|index| self.check_name(index, &greeting.stream)) {
             // The peer may already have closed the connection.
-            let _ = greeting.send(&Hello { rejection: Some(0), ..reply }, &reason);
-            return Err(format!("rejected replica {}: {reason}", hello.from));
+            let _ = greeting.send(&Hello { rejection: Some(0), ..reply }, &reason.to_string());
+            return Err(LinkError::Rejected { id: hello.from, reason: reason.into() });
         }
         Ok(())
     }
 
     /// Assigns a connection to its channel.
-    fn accept_peer(&mut self, pending: Pending, hello: &Hello) -> Result<(), String> {
+    fn accept_peer(&mut self, pending: Pending, hello: &Hello) -> Result<(), LinkError> {
         let index = self.check_greeting(hello)?;
         let Greeting { stream, unsent, nonce, .. } = pending.greeting;
 
@@ -332,20 +333,17 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     /// Returns the index of the peer that sent the greeting, or the reason to reject it.
-    fn check_greeting(&self, hello: &Hello) -> Result<usize, String> {
+    fn check_greeting(&self, hello: &Hello) -> Result<usize, LinkError> {
         if hello.to != self.local {
-            return Err(format!(
-                "this is replica {}, not {}: check the addresses",
-                self.local, hello.to
-            ));
+            return Err(LinkError::WrongReplica { local: self.local, to: hello.to });
         }
 
         // Checked first because it is the most specific reason.
         self.check_cluster(hello.cluster)?;
         let index = self.peer_index(hello.from);
-        let index = index.ok_or_else(|| format!("replica {} is not a peer", hello.from))?;
+        let index = index.ok_or(LinkError::UnknownPeer { id: hello.from })?;
         if hello.from < self.local {
-            return Err("the replica with the higher ID must dial".into());
+            return Err(LinkError::WrongDirection);
         }
         // A rejection is sent before the peer has proved the secret.
         self.peers[index].check_process(hello.process, self.secret.is_none())?;
@@ -354,36 +352,27 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
     /// Checks that the certificate of a dialing peer names its address. One CA may also sign the
     /// certificates of clients, which must not act as replicas.
-    fn check_name(&self, index: usize, stream: &Stream) -> Result<(), String> {
+    fn check_name(&self, index: usize, stream: &Stream) -> Result<(), LinkError> {
         let peer = &self.peers[index];
         let hosts = peer.hosts();
         match stream.certificate_names_any(&hosts) {
             Some(true) => Ok(()),
-            Some(false) => Err(format!(
-                "its certificate does not name the address of replica {} ({}): add that to its \
-                 subjectAltName",
-                peer.id,
-                hosts.join(" or ")
-            )),
+            Some(false) => Err(LinkError::WrongCertificate { id: peer.id, hosts }),
             None if self.tls.is_none() || self.secret.is_some() => Ok(()),
-            None => Err("it has no certificate: require one, or configure a secret".into()),
+            None => Err(LinkError::NoCertificate),
         }
     }
 
-    fn check_cluster(&self, theirs: u64) -> Result<(), String> {
+    fn check_cluster(&self, theirs: u64) -> Result<(), LinkError> {
         if theirs == 0 || self.cluster == 0 || theirs == self.cluster {
             return Ok(());
         }
         let ours = self.cluster;
 
         if self.recovered_from == Some(theirs) {
-            return Err(format!(
-                "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x}, \
-                 without the data of this replica: start it with an empty directory, then add it \
-                 as a member"
-            ));
+            return Err(LinkError::RecoveredCluster { theirs, ours });
         }
-        Err(format!("wrong cluster: {theirs:016x} there, {ours:016x} here"))
+        Err(LinkError::WrongCluster { theirs, ours })
     }
 
     fn record_rejection(&mut self, reason: &str) {
@@ -405,15 +394,13 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             Dial::Greeting(greeting) if greeting.ready => {
                 self.step_greeting(index, channel, greeting)
             }
-            Dial::Greeting(greeting) if greeting.deadline <= now => {
-                Err("the peer did not answer the greeting in time".into())
-            }
+            Dial::Greeting(greeting) if greeting.deadline <= now => Err(LinkError::NoReply),
             other => Ok(other),
         };
 
         match next {
             Ok(dial) => self.peers[index].channel(channel).dial = dial,
-            Err(reason) => self.dial_failed(index, channel, &reason),
+            Err(reason) => self.dial_failed(index, channel, &reason.to_string()),
         }
     }
 
@@ -432,7 +419,12 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     /// Requests a stream from the connector, and queues the greeting for it.
-    fn start_dial(&mut self, index: usize, channel: Channel, now: Instant) -> Result<Dial, String> {
+    fn start_dial(
+        &mut self,
+        index: usize,
+        channel: Channel,
+        now: Instant,
+    ) -> Result<Dial, LinkError> {
         let peer = self.peers[index].id;
         // The last connection of the channel may have been accepted, under another token.
         self.peers[index].channel(channel).token = tokens::of_channel(peer, channel);
@@ -448,9 +440,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 return Ok(Dial::Requested(now + CONNECT_TIMEOUT));
             }
-            Err(error) => return Err(cannot_connect(address, &error)),
+            Err(error) => return Err(cannot_connect(address, error)),
         };
-        stream.register(readiness).map_err(|error| cannot_connect(address, &error))?;
+        stream.register(readiness).map_err(|error| cannot_connect(address, error))?;
 
         let nonce = new_nonce()?;
         let stream = self.secure(stream, Some(host(address)))?;
@@ -475,7 +467,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         index: usize,
         channel: Channel,
         mut greeting: Greeting,
-    ) -> Result<Dial, String> {
+    ) -> Result<Dial, LinkError> {
         let received = greeting.receive();
         if received.is_err() && greeting.sent.is_some_and(|sent| sent.proof != NO_PROOF) {
             self.peers[index].channel(channel).failed_proofs += 1;
@@ -483,10 +475,10 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let Some(hello) = received? else { return Ok(Dial::Greeting(greeting)) };
         let id = self.peers[index].id;
         if hello.from != id {
-            return Err(format!("replica {} answers at the address of replica {id}", hello.from));
+            return Err(LinkError::WrongAddress { found: hello.from, id });
         }
         if hello.to != self.local || hello.channel != channel {
-            return Err(format!("replica {id} sent an answer to another greeting"));
+            return Err(LinkError::UnexpectedReply { id });
         }
 
         self.check_cluster(hello.cluster)?;
@@ -504,7 +496,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     /// Adds TLS to a stream, if it is configured. The dialing end passes the host name of the peer.
-    fn secure(&self, socket: Box<dyn ByteStream>, host: Option<String>) -> Result<Stream, String> {
+    fn secure(&self, socket: Box<dyn ByteStream>, host: Option<String>) -> io::Result<Stream> {
         match (&self.tls, host) {
             (None, _) => Ok(Stream::Plain(socket)),
             #[cfg(not(feature = "tls"))]
@@ -523,16 +515,16 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         key: usize,
         greeting: &mut Greeting,
         hello: &Hello,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, LinkError> {
         let id = hello.from;
         let Some((secret, sent)) = self.secret.as_ref().zip(greeting.sent) else {
             return match hello.proof {
                 NO_PROOF => Ok(true),
-                _ => Err(format!("replica {id} has a secret and this one has none: configure it")),
+                _ => Err(LinkError::NoOwnSecret { id }),
             };
         };
         if hello.proof == NO_PROOF {
-            return Err(format!("replica {id} has no secret: configure that of the cluster there"));
+            return Err(LinkError::NoPeerSecret { id });
         }
         if sent.proof == NO_PROOF {
             greeting
@@ -540,22 +532,26 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             return Ok(false);
         }
         if secret.proved_key(&hello.proof, End::Listener, &sent, hello).is_none() {
-            return Err(format!("replica {id} has another secret: give all replicas the same one"));
+            return Err(LinkError::WrongSecret { id });
         }
         Ok(true)
     }
 }
 
-fn new_nonce() -> Result<u64, String> {
-    nonce().map_err(|error| format!("the system provides no random numbers: {error}"))
+fn new_nonce() -> Result<u64, LinkError> {
+    nonce().map_err(|error| LinkError::Random { error })
 }
 
 /// Tries to write the greeting. A stream is established when it accepts the first byte; until then
 /// a write reports the failure of the attempt.
-fn step_connecting(mut greeting: Greeting, address: String, now: Instant) -> Result<Dial, String> {
+fn step_connecting(
+    mut greeting: Greeting,
+    address: String,
+    now: Instant,
+) -> Result<Dial, LinkError> {
     let queued = greeting.unsent.len();
     if greeting.ready {
-        greeting.transmit().map_err(|error| cannot_connect(&address, &error))?;
+        greeting.transmit().map_err(|error| cannot_connect(&address, error))?;
     }
     if greeting.unsent.len() < queued {
         greeting.deadline = now + GREETING_TIMEOUT;
@@ -563,12 +559,12 @@ fn step_connecting(mut greeting: Greeting, address: String, now: Instant) -> Res
     }
 
     if greeting.deadline <= now {
-        return Err(format!("the connection attempt to {address} timed out"));
+        return Err(LinkError::Timeout { address });
     }
     greeting.ready = false;
     Ok(Dial::Connecting { greeting, address })
 }
 
-fn cannot_connect(address: &str, error: &io::Error) -> String {
-    format!("cannot connect to {address}: {error}")
+fn cannot_connect(address: &str, error: io::Error) -> LinkError {
+    LinkError::Connect { address: address.into(), error }
 }

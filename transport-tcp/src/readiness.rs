@@ -3,9 +3,10 @@
 use crate::tokens;
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 /// Wakes the transport for one stream, one connection attempt, or the listener.
@@ -83,7 +84,7 @@ impl WakeUps {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Token>> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokens.lock()
     }
 }
 

@@ -109,10 +109,13 @@ impl Connector for Tcp {
         Ok(Box::new(self.listener.accept()?.0))
     }
 
-    fn check_address(&self, address: &str) -> Result<(), String> {
+    fn check_address(&self, address: &str) -> io::Result<()> {
         match split_host(address) {
             Some(_) => Ok(()),
-            None => Err(format!("\"{address}\" is not a valid host:port")),
+            None => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("\"{address}\" is not a valid host:port"),
+            )),
         }
     }
 

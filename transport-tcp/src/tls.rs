@@ -6,6 +6,7 @@ use crate::stream::Stream;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 
 /// The configuration of both ends of a connection.
@@ -41,28 +42,29 @@ impl Tls {
     }
 
     /// The dialing end. `host` must be in the certificate of the peer.
-    pub(crate) fn connect(
-        &self,
-        socket: Box<dyn ByteStream>,
-        host: &str,
-    ) -> Result<Stream, String> {
+    pub(crate) fn connect(&self, socket: Box<dyn ByteStream>, host: &str) -> io::Result<Stream> {
         let name = server_name(host)?;
         let connection = ClientConnection::new((self.0)().client, name);
-        let connection = connection.map_err(|error| error.to_string())?;
+        let connection = connection.map_err(io::Error::other)?;
         Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
 
     /// The listening end.
-    pub(crate) fn accept(&self, socket: Box<dyn ByteStream>) -> Result<Stream, String> {
+    pub(crate) fn accept(&self, socket: Box<dyn ByteStream>) -> io::Result<Stream> {
         let connection = ServerConnection::new((self.0)().server);
-        let connection = connection.map_err(|error| error.to_string())?;
+        let connection = connection.map_err(io::Error::other)?;
         Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
 }
 
 /// The name that the certificate of a peer at `host` must contain.
-pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, String> {
+pub(crate) fn server_name(host: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        format!("a certificate cannot name \"{host}\": with TLS, an address is HOST or HOST:PORT")
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!(
+                "a certificate cannot name \"{host}\": with TLS, an address is HOST or HOST:PORT"
+            ),
+        )
     })
 }

@@ -197,7 +197,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         for Peer { id, address, .. } in &transport.peers {
             let invalid = |error| BindError::Options(format!("replica {id}: {error}"));
-            transport.check_address(address).map_err(invalid)?;
+            transport.check_address(address).map_err(|error| invalid(error.to_string()))?;
         }
         for index in 0..transport.peers.len() {
             transport.dial_soon(index);
@@ -206,7 +206,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     /// Checks that the connector can dial `address`, and that a certificate can name it.
-    fn check_address(&self, address: &str) -> Result<(), String> {
+    fn check_address(&self, address: &str) -> io::Result<()> {
         if address.is_empty() {
             return Ok(());
         }
@@ -225,7 +225,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     pub fn set_peer_address(&mut self, peer: NodeId, address: &str) -> Result<(), BindError> {
         let unknown = || BindError::Options(format!("replica {peer} is not a peer"));
         let index = self.peer_index(peer).ok_or_else(unknown)?;
-        self.check_address(address).map_err(BindError::Options)?;
+        self.check_address(address).map_err(|error| BindError::Options(error.to_string()))?;
         self.peers[index].address = address.to_owned();
         self.dial_soon(index);
         Ok(())
@@ -502,7 +502,7 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
             return Err(unusable("a replica must not be its own peer, and IDs start at 1".into()));
         }
 
-        self.check_address(address).map_err(unusable)?;
+        self.check_address(address).map_err(|error| unusable(error.to_string()))?;
         let index = match self.peers.binary_search_by_key(&peer, |entry| entry.id) {
             Ok(index) => {
                 if address.is_empty() || address == self.peers[index].address {

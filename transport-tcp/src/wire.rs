@@ -295,7 +295,7 @@ mod tests {
         }
         encodings.push(secret.sign(b"a challenge for a client").to_vec());
         encodings.extend(kinds.map(|kind| Header { kind, ..HEADER }.encode(epoch).to_vec()));
-        quorate_support_checks::assert_recorded("tcp.hex", encodings);
+        quorate_support::assert_recorded("tcp.hex", encodings);
     }
 
     #[test]

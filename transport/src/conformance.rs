@@ -5,7 +5,7 @@
 //!
 //! ```
 //! use quorate_transport::{Transport, conformance};
-//! # use quorate_support_network::MemoryNetwork;
+//! # use quorate_support::network::MemoryNetwork;
 //! use quorate_consensus::NodeId;
 //!
 //! let mut build = |count: u16| {

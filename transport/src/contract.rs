@@ -227,6 +227,7 @@ pub trait Wake: Send + Sync {
 
 /// The state of a link, for the operator.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LinkStatus {
     /// Whether the control channel is up.
     pub control_up: bool,
@@ -234,23 +235,39 @@ pub struct LinkStatus {
     pub data_up: bool,
     /// The carrier of the data channel: "tcp", "rdma", "shm", "memory", or the name that a custom
     /// network chooses.
-    pub carrier: &'static str,
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "carrier"))]
+    pub carrier: CarrierName,
     /// The carrier of the control channel.
-    pub control_carrier: &'static str,
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "carrier"))]
+    pub control_carrier: CarrierName,
     /// The carrier that both channels should have. Empty if the transport has no fallback.
-    pub configured_carrier: &'static str,
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "carrier"))]
+    pub configured_carrier: CarrierName,
     /// Whether the device may be unable to carry the control channel, as most iWARP devices are.
     /// Another carrier of that channel is then no fallback, since no repair would end it.
+    #[cfg_attr(feature = "serde", serde(default))]
     pub control_may_differ: bool,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
     /// Bytes that were copied into registered memory for the peer. A copy that serves several
     /// peers counts for the first of them.
+    #[cfg_attr(feature = "serde", serde(default))]
     pub staged_bytes: u64,
     /// The number of times a channel was rebuilt after a failure.
     pub reconnects: u64,
     /// The last failure; empty if there was none.
     pub last_error: String,
+}
+
+/// An alias, because serde would try to borrow a field of type `&str` from its input.
+type CarrierName = &'static str;
+
+/// Reads the name of a built-in transport, or `other`.
+#[cfg(feature = "serde")]
+fn carrier<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
+    let name: String = serde::Deserialize::deserialize(from)?;
+    let mut known = ["", "tcp", "rdma", "shm", "memory"].into_iter();
+    Ok(known.find(|known| *known == name).unwrap_or("other"))
 }
 
 impl LinkStatus {

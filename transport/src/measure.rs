@@ -1,12 +1,29 @@
 //! Measurement of the connection between two hosts, with the operations that replication uses.
 //!
 //! One end answers ([`answer`]), the other one measures ([`measure`]). Both poll without blocking,
-//! as a replica with `spin_us` does.
+//! as a replica with `spin` does.
 
 use crate::{Channel, Event, PostError, RegionId, Transport};
 use bytes::Bytes;
 use quorate_consensus::NodeId;
 use std::time::{Duration, Instant};
+
+/// Why a connection could not be measured.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum MeasureError {
+    #[error("{what}: no result within {limit:?} ({})", .last_error)]
+    Timeout { what: String, limit: Duration, last_error: String },
+    #[error("the fence test did not end")]
+    FenceTimeout,
+    #[error("unexpected answer {text:?}")]
+    UnexpectedReply { text: String },
+    #[error(transparent)]
+    Region(#[from] crate::RegionError),
+    #[error(transparent)]
+    Post(#[from] PostError),
+}
 
 /// The end that answers.
 pub const ANSWERING: NodeId = NodeId(1);
@@ -79,10 +96,10 @@ struct End<'t> {
 }
 
 impl<'t> End<'t> {
-    fn new(transport: &'t mut dyn Transport, peer: NodeId) -> Result<Self, String> {
+    fn new(transport: &'t mut dyn Transport, peer: NodeId) -> Result<Self, MeasureError> {
         for (region, length) in [(ECHO, ECHO_BYTES), (BULK, BULK_BYTES), (FENCED, BULK_BYTES)] {
-            transport.register(region, length).map_err(|error| error.to_string())?;
-            transport.grant(region, peer).map_err(|error| error.to_string())?;
+            transport.register(region, length)?;
+            transport.grant(region, peer)?;
         }
         let events = Vec::new();
         let messages = Vec::new();
@@ -126,12 +143,16 @@ impl<'t> End<'t> {
         what: &str,
         limit: Duration,
         done: impl Fn(&Self) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), MeasureError> {
         let deadline = Instant::now() + limit;
         while !done(self) {
             if Instant::now() >= deadline {
                 let status = self.transport.status(self.peer);
-                return Err(format!("{what}: no result within {limit:?} ({})", status.last_error));
+                return Err(MeasureError::Timeout {
+                    what: what.into(),
+                    limit,
+                    last_error: status.last_error,
+                });
             }
             self.turn();
         }
@@ -139,7 +160,7 @@ impl<'t> End<'t> {
     }
 
     /// Posts a write, as soon as the queue has room.
-    fn write(&mut self, region: RegionId, bytes: &Bytes) -> Result<(), String> {
+    fn write(&mut self, region: RegionId, bytes: &Bytes) -> Result<(), MeasureError> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let posted = self.transport.write(self.peer, region, 0, std::slice::from_ref(bytes));
@@ -148,7 +169,7 @@ impl<'t> End<'t> {
                 Err(PostError::Full(_) | PostError::Down(_)) if Instant::now() < deadline => {
                     self.turn()
                 }
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
     }
@@ -176,7 +197,11 @@ impl<'t> End<'t> {
 ///
 /// # Errors
 /// The connection failed during the measurement, or no peer connected within `wait`.
-pub fn answer(transport: &mut dyn Transport, wait: Duration, report: &str) -> Result<(), String> {
+pub fn answer(
+    transport: &mut dyn Transport,
+    wait: Duration,
+    report: &str,
+) -> Result<(), MeasureError> {
     let mut end = End::new(transport, MEASURING)?;
     end.until("no peer connected", wait, |end| end.control_up && end.data_up)?;
     let mut last = 0;
@@ -209,7 +234,7 @@ pub fn answer(transport: &mut dyn Transport, wait: Duration, report: &str) -> Re
 ///
 /// Each round ends the data channel, and after some of them it may use another carrier: then the
 /// rest is not tested.
-fn fence(end: &mut End<'_>) -> Result<(u32, u32), String> {
+fn fence(end: &mut End<'_>) -> Result<(u32, u32), MeasureError> {
     let carrier = end.transport.status(end.peer).carrier;
     let mut rounds = 0;
     let mut late = 0;
@@ -221,7 +246,7 @@ fn fence(end: &mut End<'_>) -> Result<(u32, u32), String> {
         if end.transport.status(end.peer).carrier != carrier {
             break;
         }
-        end.transport.revoke(FENCED, end.peer).map_err(|error| error.to_string())?;
+        end.transport.revoke(FENCED, end.peer)?;
         rounds += 1;
 
         let mut then = vec![0; BULK_BYTES];
@@ -235,7 +260,7 @@ fn fence(end: &mut End<'_>) -> Result<(u32, u32), String> {
             changed |= now != then;
         }
         late += u32::from(changed);
-        end.transport.grant(FENCED, end.peer).map_err(|error| error.to_string())?;
+        end.transport.grant(FENCED, end.peer)?;
     }
     Ok((rounds, late))
 }
@@ -254,7 +279,7 @@ fn numbered(number: u64) -> Bytes {
 ///
 /// # Errors
 /// No connection, or it failed during the measurement.
-pub fn measure(transport: &mut dyn Transport, wanted: &str) -> Result<Measured, String> {
+pub fn measure(transport: &mut dyn Transport, wanted: &str) -> Result<Measured, MeasureError> {
     let mut end = End::new(transport, ANSWERING)?;
     end.until("the connection", CONNECT_TIMEOUT, |end| end.control_up && end.data_up)?;
     let settled = Instant::now() + SETTLE_TIME;
@@ -275,7 +300,7 @@ pub fn measure(transport: &mut dyn Transport, wanted: &str) -> Result<Measured, 
     result
 }
 
-fn measure_once(end: &mut End<'_>) -> Result<Measured, String> {
+fn measure_once(end: &mut End<'_>) -> Result<Measured, MeasureError> {
     end.until("the connection", STEP_TIMEOUT, |end| end.data_up)?;
     let status = end.transport.status(ANSWERING);
     let latencies = [latency(end, 8)?, latency(end, 1024)?];
@@ -292,7 +317,7 @@ fn measure_once(end: &mut End<'_>) -> Result<Measured, String> {
     })
 }
 
-fn latency(end: &mut End<'_>, bytes: usize) -> Result<Latency, String> {
+fn latency(end: &mut End<'_>, bytes: usize) -> Result<Latency, MeasureError> {
     let begin = Instant::now();
     let mut times = Vec::new();
     while begin.elapsed() < STEP_TIME {
@@ -309,7 +334,7 @@ fn latency(end: &mut End<'_>, bytes: usize) -> Result<Latency, String> {
     Ok(Latency { bytes, median: times[times.len() / 2], p99: times[times.len() * 99 / 100] })
 }
 
-fn bandwidth(end: &mut End<'_>) -> Result<f64, String> {
+fn bandwidth(end: &mut End<'_>) -> Result<f64, MeasureError> {
     let bytes = Bytes::from(vec![7; BULK_BYTES]);
     let begin = Instant::now();
     let mut written = 0;
@@ -333,13 +358,13 @@ fn bandwidth(end: &mut End<'_>) -> Result<f64, String> {
 }
 
 /// Writes until the peer has reported its fence test. Each revocation ends the channel.
-fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32, String), String> {
+fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32, String), MeasureError> {
     let mut requested_in = 0;
     let deadline = Instant::now() + STEP_TIMEOUT * FENCE_ROUNDS;
     let mut number = 0u64;
     while end.messages.is_empty() {
         if Instant::now() > deadline {
-            return Err("the fence test did not end".into());
+            return Err(MeasureError::FenceTimeout);
         }
         if requested_in != end.control_epochs {
             requested_in = end.control_epochs;
@@ -359,6 +384,6 @@ fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32, String), String> {
     let mut numbers = numbers.split(' ').map(str::parse);
     match (numbers.next(), numbers.next()) {
         (Some(Ok(rounds)), Some(Ok(late))) => Ok((rounds, late, report.to_owned())),
-        _ => Err(format!("unexpected answer {text:?}")),
+        _ => Err(MeasureError::UnexpectedReply { text }),
     }
 }

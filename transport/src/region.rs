@@ -6,6 +6,7 @@ use memmap2::MmapMut;
 use quorate_consensus::NodeId;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -53,10 +54,10 @@ enum Own {
 impl Own {
     /// # Errors
     /// If the memory is not available.
-    fn zeroed(length: usize) -> Result<Self, String> {
+    fn zeroed(length: usize) -> io::Result<Self> {
         match length {
             0..MAPPED_FROM => Ok(Own::Allocated(vec![0; length])),
-            _ => MmapMut::map_anon(length).map(Own::Mapped).map_err(|error| error.to_string()),
+            _ => MmapMut::map_anon(length).map(Own::Mapped),
         }
     }
 }
@@ -133,7 +134,7 @@ impl RegionTable {
         if length > REGION_BYTES_MAX {
             return Err(refuse(format!("the limit is {REGION_BYTES_MAX} bytes")));
         }
-        let bytes = Own::zeroed(length).map_err(refuse)?;
+        let bytes = Own::zeroed(length).map_err(|error| refuse(error.to_string()))?;
         self.regions.insert(region, Region { memory: Memory::Own(bytes), grants: Vec::new() });
         Ok(())
     }

@@ -6,7 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::*;
 use quorate_consensus::*;
-use quorate_support_checks::assert_recorded;
+use quorate_support::assert_recorded;
 use quorate_transport::codec::{decode, encode};
 
 const ORIGIN: Origin = Origin { slot: Slot(41), digest: 42, protocol: 2 };

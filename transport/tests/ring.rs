@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_consensus::{
     Accept, Ballot, Incarnation, Nanos, NodeId, Row, RowFlags, Slot, Value, ValueKind,
 };
-use quorate_support_network::{Landing, MemoryNetwork, MemoryTransport};
+use quorate_support::network::{Landing, MemoryNetwork, MemoryTransport};
 use quorate_transport::ring::*;
 use quorate_transport::row::{ROW_BYTES, RowReader, RowWriter};
 use quorate_transport::{Channel, Event, Level, RegionId, Transport};
@@ -481,5 +481,5 @@ fn one_sided_writes_have_the_recorded_format() {
     });
     assert_eq!(read, Some((row, 23)));
     encodings.push(contents(&rig, region, ROW_BYTES));
-    quorate_support_checks::assert_recorded("regions.hex", encodings);
+    quorate_support::assert_recorded("regions.hex", encodings);
 }

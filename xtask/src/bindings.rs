@@ -4,6 +4,7 @@
 //! from rdma-core 44: later versions only append fields to structures, so these declarations work
 //! with all newer libraries. Declarations from newer headers would not work with version 44.
 
+use anyhow::{Context, Result, anyhow, bail};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -61,10 +62,10 @@ const ARGUMENTS: &[&str] = &[
     "ibv_(event_type|device_cap_flags|port_attr)",
 ];
 
-pub(crate) fn run(check: bool) -> Result<Report, String> {
+pub(crate) fn run(check: bool) -> Result<Report> {
     let mut report = Report::new("bindings", "files");
     if let Some(missing) = missing() {
-        return Err(missing);
+        bail!(missing);
     }
     let made = generate()?;
     let path = root().join(OUTPUT);
@@ -74,7 +75,7 @@ pub(crate) fn run(check: bool) -> Result<Report, String> {
         report.fault(format!("{OUTPUT} differs from the headers: run `cargo xtask bindings`"));
     }
     if !check {
-        fs::write(&path, made).map_err(|error| format!("{}: {error}", path.display()))?;
+        fs::write(&path, made).with_context(|| path.display().to_string())?;
     }
     Ok(report)
 }
@@ -111,22 +112,22 @@ fn first_line(command: &mut Command) -> Option<String> {
     String::from_utf8(output.stdout).ok()?.lines().next().map(str::to_owned)
 }
 
-fn generate() -> Result<String, String> {
+fn generate() -> Result<String> {
     let directory = root().join("target");
     let header = directory.join(format!("{PACKAGE}.h"));
     let write = |path: &Path| fs::write(path, HEADER);
     fs::create_dir_all(&directory)
         .and_then(|()| write(&header))
-        .map_err(|error| format!("{}: {error}", header.display()))?;
+        .with_context(|| header.display().to_string())?;
     let mut command = Command::new(bindgen());
 
     command.arg(&header).args(COMMON).args(ARGUMENTS);
-    let output = command.output().map_err(|error| format!("bindgen cannot be started: {error}"))?;
+    let output = command.output().map_err(|error| anyhow!("bindgen cannot be started: {error}"))?;
     if !output.status.success() {
-        return Err(format!("bindgen: {}", String::from_utf8_lossy(&output.stderr)));
+        bail!("bindgen: {}", String::from_utf8_lossy(&output.stderr));
     }
 
-    let text = String::from_utf8(output.stdout).map_err(|_| "bindgen printed invalid UTF-8")?;
+    let text = String::from_utf8(output.stdout).context("bindgen printed invalid UTF-8")?;
     // The fake device builds this table itself.
     let text = text.replacen("    __library:", "    pub(crate) __library:", 1);
     let text = with_obligations(&text);

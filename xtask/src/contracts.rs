@@ -4,6 +4,7 @@
 //! contract that no test reaches. `tests/protocol/tests/contracts.rs` counts how often the scripts,
 //! random walks and property tests reach each contract.
 
+use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::report::Report;
@@ -58,16 +59,13 @@ pub(crate) fn check(sources: &[Source], known: &BTreeSet<&str>, report: &mut Rep
 }
 
 /// Runs the tests that count contracts, and reports those that no test reaches.
-pub(crate) fn check_reached(sources: &[Source], report: &mut Report) -> Result<(), String> {
+pub(crate) fn check_reached(sources: &[Source], report: &mut Report) -> Result<()> {
     let mut tests = cargo();
     // With the features of the whole workspace, the build of `cargo test --workspace` is reused.
     tests.args(["test", "-q", "--locked", "--workspace", "--test", "contracts"]);
     tests.args(["every_contract_is_reached", "--", "--nocapture"]);
 
-    let output_text = output(&mut tests);
-    let output_text = match output_text {
-        Ok(output_text) | Err(output_text) => output_text,
-    };
+    let output_text = output(&mut tests)?;
     let reached = reached(&output_text);
 
     for contract in contracts(sources) {

@@ -1,6 +1,5 @@
 //! Commands for contributors: `cargo xtask <command>`.
 //!
-//! - `deps`: `docs/dependencies.md` explains each direct dependency.
 //! - `tidy`: conventions of this repository that the compiler does not check.
 //! - `bindings [--check]`: generate the declarations of libibverbs.
 //! - `no-io`: prove that `consensus` cannot do I/O.
@@ -16,7 +15,6 @@
 
 mod bindings;
 mod contracts;
-mod dependencies;
 mod mutations;
 mod no_io;
 mod report;
@@ -29,13 +27,12 @@ use std::process::ExitCode;
 use mutations::Selection;
 use report::Report;
 
-const USAGE: &str = "usage: cargo xtask <deps|tidy|no-io|rules\
+const USAGE: &str = "usage: cargo xtask <tidy|no-io|rules\
     |mutations [--check|--only NAME|--random COUNT]|bindings [--check]>";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let result = match arguments.as_slice() {
-        [command] if command == "deps" => dependencies::run(),
         [command] if command == "bindings" => bindings::run(false),
         [command, check] if command == "bindings" && check == "--check" => bindings::run(true),
         [command] if command == "tidy" => tidy::run(),
@@ -46,19 +43,19 @@ fn main() -> ExitCode {
             [only, name] if only == "--only" => mutations::run(&Selection::Only(name.clone())),
             [random, count] if random == "--random" => match count.parse() {
                 Ok(count) => mutations::run(&Selection::Random(count)),
-                Err(_) => Err(USAGE.to_owned()),
+                Err(_) => Err(anyhow::anyhow!(USAGE)),
             },
-            _ => Err(USAGE.to_owned()),
+            _ => Err(anyhow::anyhow!(USAGE)),
         },
         [command] if command == "no-io" => no_io::run(),
-        _ => Err(USAGE.to_owned()),
+        _ => Err(anyhow::anyhow!(USAGE)),
     };
 
     match result.map(Report::finish) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("{error}");
+            eprintln!("{error:#}");
             ExitCode::from(2)
         }
     }

@@ -18,6 +18,7 @@
 //! The tests compile libraries that use `std` or declare `getpid`, and verify that the check
 //! refuses them.
 
+use anyhow::{Context, Result, anyhow, bail};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,13 +47,13 @@ const MAY_CALL: [&str; 8] = [
     "rust_eh_personality",
 ];
 
-pub(crate) fn run() -> Result<Report, String> {
+pub(crate) fn run() -> Result<Report> {
     let mut report = Report::new("no-io", "things");
     check_links(&mut report)?;
 
     let libraries = build()?;
     let directory = libraries.core.with_file_name("no-io");
-    fs::create_dir_all(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+    fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
 
     report.checked(1);
     if let Err(why) = compiles_without_std(&libraries.core, &directory)? {
@@ -69,7 +70,7 @@ pub(crate) fn run() -> Result<Report, String> {
 }
 
 /// Step 1: checks the packages and features in the core's build.
-fn check_links(report: &mut Report) -> Result<(), String> {
+fn check_links(report: &mut Report) -> Result<()> {
     let tree = ["tree", "--locked", "-p", CORE, "-e", "normal", "--prefix", "none"];
     let text = output(cargo().args(tree).args(["--format", "{p}|{f}"]))?;
     for line in text.lines() {
@@ -101,14 +102,14 @@ struct Libraries {
     all: Vec<PathBuf>,
 }
 
-fn build() -> Result<Libraries, String> {
+fn build() -> Result<Libraries> {
     let arguments = ["build", "--locked", "--quiet", "-p", CORE];
     let format = "--message-format=json-render-diagnostics";
     let text = output(cargo().args(arguments).arg(format))?;
     let mut all = Vec::new();
     let mut core = None;
     for line in text.lines() {
-        let message: Value = serde_json::from_str(line).map_err(|e| format!("cargo build: {e}"))?;
+        let message: Value = serde_json::from_str(line).map_err(|e| anyhow!("cargo build: {e}"))?;
         let files = message["filenames"].as_array().into_iter().flatten();
         let names = files.filter_map(Value::as_str).filter(|name| name.ends_with(".rlib"));
         for path in names.map(PathBuf::from) {
@@ -119,12 +120,12 @@ fn build() -> Result<Libraries, String> {
         }
     }
 
-    let core = core.ok_or("cargo build reported no library of the core")?;
+    let core = core.context("cargo build reported no library of the core")?;
     Ok(Libraries { core, all })
 }
 
 /// Step 2. The inner error is the compiler's output.
-fn compiles_without_std(library: &Path, directory: &Path) -> Result<Result<(), String>, String> {
+fn compiles_without_std(library: &Path, directory: &Path) -> Result<Result<()>> {
     let fixture = root().join("xtask/fixtures/no_io.rs");
     let mut subject = std::ffi::OsString::from("subject=");
     subject.push(library);
@@ -142,14 +143,14 @@ fn compiles_without_std(library: &Path, directory: &Path) -> Result<Result<(), S
         .arg(dependency_path(&beside.join("deps")))
         .arg(fixture)
         .output()
-        .map_err(|error| format!("rustc cannot be started: {error}"))?;
+        .map_err(|error| anyhow!("rustc cannot be started: {error}"))?;
 
     if result.status.success() {
         return Ok(Ok(()));
     }
     let stderr = String::from_utf8_lossy(&result.stderr).into_owned();
     // Any error other than duplicate panic handlers means that the proof itself is broken.
-    if stderr.contains("panic_impl") { Ok(Err(stderr)) } else { Err(stderr) }
+    if stderr.contains("panic_impl") { Ok(Err(anyhow!(stderr))) } else { bail!(stderr) }
 }
 
 fn dependency_path(directory: &Path) -> std::ffi::OsString {
@@ -165,19 +166,19 @@ fn rustc() -> Command {
 }
 
 /// Step 3: returns calls to functions that are neither Rust code nor in `MAY_CALL`.
-fn foreign_calls(library: &Path) -> Result<Vec<String>, String> {
+fn foreign_calls(library: &Path) -> Result<Vec<String>> {
     // `nm` would load a plugin for the embedded bitcode, which may come from another LLVM version.
     let mut readelf = Command::new("readelf");
     readelf.args(["--symbols", "--wide"]).arg(library);
     let result = readelf.output().map_err(|error| {
-        format!("readelf cannot be started: {error}; install the package binutils")
+        anyhow!("readelf cannot be started: {error}; install the package binutils")
     })?;
     // readelf reports an error for the archive's metadata member, which is not an object file, and
     // continues.
 
     let text = String::from_utf8_lossy(&result.stdout);
     if !text.contains(" FUNC ") {
-        return Err(format!("readelf found no function in {}", library.display()));
+        bail!("readelf found no function in {}", library.display());
     }
 
     // Columns: number, value, size, type, binding, visibility, section, name.
@@ -218,7 +219,7 @@ mod tests {
     use super::*;
 
     /// Compiles a source into a library and runs steps 2 and 3 on it.
-    fn proofs(source: &str) -> (Result<(), String>, Vec<String>) {
+    fn proofs(source: &str) -> (Result<()>, Vec<String>) {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("subject.rs");
         fs::write(&file, source).unwrap();
@@ -238,14 +239,14 @@ mod tests {
             "#![no_std] extern crate alloc; use alloc::vec::Vec;
              pub fn twice(words: &[u64]) -> Vec<u64> { [words, words].concat() }",
         );
-        assert_eq!(std, Ok(()));
+        assert!(std.is_ok());
         assert_eq!(calls, [""; 0]);
     }
 
     #[test]
     fn naming_std_without_using_it_fails_the_first_proof() {
         let (std, _) = proofs("#![no_std] extern crate std; pub fn nothing() {}");
-        assert!(std.unwrap_err().contains("panic_impl"));
+        assert!(std.unwrap_err().to_string().contains("panic_impl"));
     }
 
     #[test]
@@ -262,7 +263,7 @@ mod tests {
             "#![no_std] unsafe extern \"C\" { safe fn getpid() -> i32; }
              pub fn process() -> i32 { getpid() }",
         );
-        assert_eq!(std, Ok(()));
+        assert!(std.is_ok());
         assert_eq!(calls, ["getpid"]);
     }
 

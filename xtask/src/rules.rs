@@ -12,6 +12,7 @@ use crate::contracts;
 use crate::mutations::broken_rules;
 use crate::report::Report;
 use crate::workspace::{Source, sources};
+use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The pages with the rules.
@@ -48,7 +49,7 @@ struct Rule {
     text: String,
 }
 
-pub(crate) fn run() -> Result<Report, String> {
+pub(crate) fn run() -> Result<Report> {
     let sources = sources()?;
     let mut report = Report::new("rules", "rules and contracts");
     check(&sources, &mut report);

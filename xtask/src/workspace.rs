@@ -1,5 +1,6 @@
 //! The repository's files, and calls of cargo.
 
+use anyhow::{Result, anyhow, bail};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -26,16 +27,16 @@ pub(crate) fn cargo() -> Command {
 }
 
 /// Runs a command and returns its standard output. Its standard error is inherited.
-pub(crate) fn output(command: &mut Command) -> Result<String, String> {
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let what = format!("{:?}", command.get_program());
     let result = command
         .stderr(std::process::Stdio::inherit())
         .output()
-        .map_err(|error| format!("{what} cannot be started: {error}"))?;
+        .map_err(|error| anyhow!("{what} cannot be started: {error}"))?;
     if !result.status.success() {
-        return Err(format!("{command:?} failed ({})", result.status));
+        bail!("{command:?} failed ({})", result.status);
     }
-    String::from_utf8(result.stdout).map_err(|_| format!("{what} printed invalid UTF-8"))
+    String::from_utf8(result.stdout).map_err(|_| anyhow!("{what} printed invalid UTF-8"))
 }
 
 /// A text file of the repository.
@@ -47,7 +48,7 @@ pub(crate) struct Source {
 }
 
 /// All text files of the repository, sorted by path, without build output.
-pub(crate) fn sources() -> Result<Vec<Source>, String> {
+pub(crate) fn sources() -> Result<Vec<Source>> {
     let root = root();
     let mut found = Vec::new();
     collect(&root, &root, &mut found)?;
@@ -55,8 +56,8 @@ pub(crate) fn sources() -> Result<Vec<Source>, String> {
     Ok(found)
 }
 
-fn collect(root: &Path, directory: &Path, found: &mut Vec<Source>) -> Result<(), String> {
-    let wrong = |error| format!("{}: {error}", directory.display());
+fn collect(root: &Path, directory: &Path, found: &mut Vec<Source>) -> Result<()> {
+    let wrong = |error| anyhow!("{}: {error}", directory.display());
     for entry in fs::read_dir(directory).map_err(wrong)? {
         let entry = entry.map_err(wrong)?;
         let name = entry.file_name().to_string_lossy().into_owned();

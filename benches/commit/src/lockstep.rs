@@ -11,12 +11,13 @@
 use crate::COMMAND;
 use crate::cluster::{Cluster, FOLLOWER, LEADER, Mode, Nothing};
 use anyhow::{Context, Result, ensure};
+use parking_lot::{Condvar, Mutex};
 use quorate::Failure;
 use quorate::front_end::{FrontEnd, LocalClient};
 use quorate::options::NodeOptions;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Commits before the count, in which buffers reach their final size.
@@ -89,16 +90,16 @@ struct Shared {
 impl Shared {
     /// Passes the baton from `own` to `other`, and blocks until it returns.
     fn pass(&self, own: Baton, other: Baton) {
-        let mut baton = self.baton.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut baton = self.baton.lock();
         if *baton == own {
             *baton = other;
             self.passed.notify_all();
         }
-        drop(self.passed.wait_while(baton, |baton| *baton == other));
+        self.passed.wait_while(&mut baton, |baton| *baton == other);
     }
 
     fn release(&self) {
-        *self.baton.lock().unwrap_or_else(PoisonError::into_inner) = Baton::Released;
+        *self.baton.lock() = Baton::Released;
         self.passed.notify_all();
     }
 }

@@ -13,13 +13,14 @@ use crate::FailoverArgs;
 use crate::scratch::{Scratch, manifest, settings};
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use quorate::Slot;
 use quorate::status::Status;
 use quorate_cli::admin;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -47,7 +48,7 @@ struct Acknowledgements(Arc<Mutex<Vec<Acknowledged>>>);
 
 impl Acknowledgements {
     fn with<T>(&self, use_all: impl FnOnce(&mut Vec<Acknowledged>) -> T) -> T {
-        use_all(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        use_all(&mut self.0.lock())
     }
 }
 

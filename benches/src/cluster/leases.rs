@@ -10,7 +10,6 @@ use anyhow::{Context, Result, bail};
 use quorate::options::{MediumKind, NodeOptions};
 use quorate::status::RoleName;
 use quorate::{BytesMut, Consistency, Handle, Replica};
-use quorate_cli::config::Millis;
 use quorate_machine::KvMachine;
 use quorate_rig::loopback_addresses;
 use quorate_store::{Command, Items, Limits, OwnedArgs};
@@ -146,7 +145,7 @@ fn measure_resp(args: &LeaseArgs) -> Result<Rates> {
         let mut manifest = manifest(&args.cluster, "memory");
         manifest.base_port += 400 * number as u16;
         let settings = settings(&manifest.timers);
-        manifest.timers.lease_ms = lease.then_some(Millis(settings.election_timeout_min));
+        manifest.timers.lease = lease.then_some(settings.election_timeout_min);
         clusters.push(Scratch::start(&args.cluster, manifest)?);
     }
 

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use procfs::process::{Process, Stat, StatFlags, all_processes};
 use procfs::{Current, CurrentSI, KernelStats, LoadAverage};
-use quorate_benches_report::{Conditions, median};
+use quorate_benches::{Conditions, median};
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{Read, Write};

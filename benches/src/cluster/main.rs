@@ -73,7 +73,7 @@ struct ClusterArgs {
     /// Run the servers from this `quorate` program [default: the built-in one].
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
-    /// Set a configuration key of the servers, as in `replica.spin_us=20`. Can be repeated.
+    /// Set a configuration key of the servers, as in `unstable.spin=20us`. Can be repeated.
     #[arg(long = "set", value_name = "TABLE.KEY=VALUE")]
     settings: Vec<String>,
 }

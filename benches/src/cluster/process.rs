@@ -1,7 +1,7 @@
 //! Addresses and readiness of the processes of a benchmark.
 
 use anyhow::{Context, Result, bail};
-pub(crate) use quorate_support_server::Process;
+pub(crate) use quorate_support::server::Process;
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 

@@ -23,6 +23,7 @@ pub(crate) fn manifest(args: &ClusterArgs, durability: &str) -> Manifest {
         durability: durability.parse().unwrap_or_else(|error| panic!("{error}")),
         transport: TransportKind::Tcp,
         followers: Followers::Active,
+        quiesce: true,
         timers: args.timers.config(),
     }
 }

@@ -6,11 +6,11 @@ use crate::provider::{
     Entry, Keys, Listed, Location, Overrun, Provider, Receive, Requests, Signal,
 };
 use crate::sys::verbs as sys;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use std::ffi::c_void;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 const NAME: &str = "shm0";
@@ -38,7 +38,7 @@ impl SharedMemoryDevice {
     }
 
     fn objects(&self) -> MutexGuard<'_, Objects> {
-        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.objects.lock()
     }
 }
 

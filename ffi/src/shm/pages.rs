@@ -20,6 +20,7 @@
 
 use super::table::Table;
 use core::ffi::c_void;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::fs::{
     MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate, memfd_create,
 };
@@ -28,7 +29,6 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr::null_mut;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 /// All memory of this process that peers may access. Several devices can register the same.
 static SHARED: Mutex<Vec<Pages>> = Mutex::new(Vec::new());
@@ -51,7 +51,7 @@ struct Pages {
 }
 
 fn shared() -> MutexGuard<'static, Vec<Pages>> {
-    SHARED.lock().unwrap_or_else(PoisonError::into_inner)
+    SHARED.lock()
 }
 
 /// Lets peers map the `length` bytes at `address` for the region `key`.

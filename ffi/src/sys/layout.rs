@@ -172,6 +172,7 @@ fn compile(header: &str, lines: &[String]) -> Verdict {
 }
 
 #[test]
+#[ignore = "needs rdma-core's headers"]
 fn structures_and_constants_are_those_of_the_headers() {
     let lines = lines();
     assert!(lines.len() > 150, "{}", lines.len());
@@ -179,6 +180,7 @@ fn structures_and_constants_are_those_of_the_headers() {
 }
 
 #[test]
+#[ignore = "needs rdma-core's headers"]
 fn declarations_of_the_connection_manager_are_those_of_its_header() {
     let lines = cm_lines();
     assert!(lines.len() > 55, "{}", lines.len());
@@ -188,9 +190,7 @@ fn declarations_of_the_connection_manager_are_those_of_its_header() {
 fn compare(header: &str, package: &str, mut lines: Vec<String>) {
     match compile(header, &lines) {
         Verdict::NoHeaders => {
-            quorate_support_checks::skip(format!(
-                "no rdma-core headers here: apt-get install {package}"
-            ));
+            quorate_support::skip(format!("no rdma-core headers here: apt-get install {package}"));
             return;
         }
         Verdict::Different(told) => panic!("{told}"),

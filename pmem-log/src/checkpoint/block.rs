@@ -275,6 +275,6 @@ mod tests {
         let checkpoint =
             Checkpoint { id: id(), blocks: 3, bytes: 140_000, checksum: 5, log_from: Slot(4) };
         let encodings = [header(false), header(true), Certificate::encode(&checkpoint).to_vec()];
-        quorate_support_checks::assert_recorded("log-checkpoints.hex", encodings);
+        quorate_support::assert_recorded("log-checkpoints.hex", encodings);
     }
 }

@@ -1,9 +1,9 @@
 //! What the replica records in the superblock.
 
 use super::Log;
+use crate::error::Failure;
 use crate::error::{LogError, is_shortage};
 use crate::superblock::BOOTSTRAP_RECORD_BYTES_MAX;
-use crate::sync::group::Failure;
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, Slot};
 

@@ -11,6 +11,7 @@ use crate::error::{OpenError, is_shortage};
 use crate::format::WORD_BYTES;
 use crate::shutdowns::UnsafeShutdowns;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_consensus::Value;
 use quorate_ffi::cache;
 use std::collections::BTreeMap;
@@ -18,8 +19,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// The smallest page size of any supported processor.
 const PAGE_BYTES: usize = 4096;
@@ -86,8 +87,7 @@ impl MappedMedium {
         areas: &Mutex<BTreeMap<String, Arc<MappedArea>>>,
         act: impl FnOnce(&mut BTreeMap<String, Arc<MappedArea>>) -> T,
     ) -> T {
-        // Poison can be ignored: a panic cannot leave the map half-updated.
-        act(&mut areas.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut areas.lock())
     }
 
     fn map(&self, backing: BackingFile, prefill: Option<Prefill>) -> io::Result<Arc<dyn Area>> {

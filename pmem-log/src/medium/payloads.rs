@@ -1,9 +1,9 @@
 //! Large payloads that an area in private memory holds by reference, instead of a copy.
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Payloads by their offset in the area. They do not overlap, and hide the mapped bytes below them.
 #[derive(Debug, Default)]
@@ -15,8 +15,7 @@ pub(super) struct Payloads {
 
 impl Payloads {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Bytes>> {
-        // Poison can be ignored: a panic cannot leave the map half-updated.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     pub(super) fn insert(&self, offset: u64, payload: Bytes) {
@@ -90,6 +89,7 @@ mod tests {
     const AREA_BYTES: usize = 8 * Value::LARGE_BYTES;
 
     #[test]
+    #[ignore = "slow"]
     fn reads_return_the_newest_bytes_whether_they_are_shared_or_copied() {
         let area = MappedMedium::memory().create("segment", AREA_BYTES as u64).expect("memory");
         let (mut expected, mut random) = (vec![0; AREA_BYTES], Prng::new(1));

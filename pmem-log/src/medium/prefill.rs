@@ -1,10 +1,10 @@
 //! Fills a new file with zeros through the page cache, ahead of stores through a mapping.
 
+use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// Bytes of zeros per write.
 const STEP_BYTES: u64 = 256 << 10;
@@ -41,8 +41,7 @@ impl Prefill {
             return Ok(());
         }
 
-        // Poison can be ignored: a panic cannot leave the state half-updated.
-        let _filling = self.filling.lock().unwrap_or_else(PoisonError::into_inner);
+        let _filling = self.filling.lock();
         let mut filled = self.filled.load(Ordering::Acquire);
         while filled < end.min(self.bytes) {
             let step = STEP_BYTES.min(self.bytes - filled);

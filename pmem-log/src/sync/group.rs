@@ -4,11 +4,10 @@
 //! other. Both threads share a group by `Arc`, so that entries in flight can be read. The sync
 //! thread drops its reference before it reports; the log's thread can then reuse the buffer.
 
-use crate::Lsn;
-use crate::error::is_shortage;
+use crate::api::Lsn;
+use crate::error::Failure;
 use crate::medium::Area;
 use quorate_consensus::Ballot;
-use std::io;
 use std::sync::Arc;
 
 /// Staged bytes from which `append` accepts no more records. One record may exceed the
@@ -111,25 +110,4 @@ pub(crate) struct Outcome {
     pub(crate) syncs: u64,
     pub(crate) nanos: u64,
     pub(crate) result: Result<(), Failure>,
-}
-
-/// Why a group was not written.
-#[derive(Clone, Debug)]
-pub(crate) enum Failure {
-    /// A shortage, usually of space. No data was lost, and the write can be retried.
-    Full(Arc<str>),
-    /// The device failed.
-    Fatal(Arc<str>),
-}
-
-impl Failure {
-    /// A failed write. Only a shortage is temporary.
-    pub(crate) fn of_write(error: &io::Error) -> Self {
-        if is_shortage(error) { Self::Full(error.to_string().into()) } else { Self::of_sync(error) }
-    }
-
-    /// A failed sync. It is always fatal: the state of the synced range is unknown.
-    pub(crate) fn of_sync(error: &io::Error) -> Self {
-        Self::Fatal(error.to_string().into())
-    }
 }

@@ -1,10 +1,11 @@
 //! The mailbox between a log's thread and its sync worker.
 
+use crate::segments::Retired;
 use crate::sync::group::{Group, Outcome};
-use crate::sync::pending::Retired;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 /// Requests to the worker, and its results.
 #[derive(Default)]
@@ -54,8 +55,7 @@ impl Messages {
 
 impl Mailbox {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Messages> {
-        // Poison can be ignored: a panic cannot leave the messages half-updated.
-        self.messages.lock().unwrap_or_else(PoisonError::into_inner)
+        self.messages.lock()
     }
 
     /// Publishes the outcome of a group.

@@ -29,7 +29,6 @@
 pub(crate) mod executor;
 pub(crate) mod group;
 pub(crate) mod mailbox;
-pub(crate) mod pending;
 pub(crate) mod staging;
 pub(crate) mod sync_thread;
 pub(crate) mod worker;

@@ -1,16 +1,18 @@
 //! The log's handle of its sync worker, and the ways to run that worker.
 
+use crate::error::Failure;
 use crate::medium::Area;
+use crate::segments::Retired;
 use crate::segments::SegmentAllocator;
 use crate::sync::executor::{SyncExecutor, SyncWorker};
-use crate::sync::group::{Failure, Group, Outcome};
+use crate::sync::group::{Group, Outcome};
 use crate::sync::mailbox::Mailbox;
-use crate::sync::pending::Retired;
 use crate::sync::worker::{Wake, Worker};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::Buggify;
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -110,7 +112,9 @@ impl SyncThread {
     fn notify_worker(&self) {
         match &self.running {
             Some(Running::Executor { notify, .. }) => notify(),
-            _ => self.mailbox.changed.notify_all(),
+            _ => {
+                self.mailbox.changed.notify_all();
+            }
         }
     }
 
@@ -161,8 +165,7 @@ impl SyncThread {
         let mut messages = self.mailbox.lock();
         while self.in_flight.is_some() && messages.outcome.is_none() && !messages.stop {
             messages.is_awaited = true;
-            let waited = self.mailbox.changed.wait(messages);
-            messages = waited.unwrap_or_else(PoisonError::into_inner);
+            self.mailbox.changed.wait(&mut messages);
         }
     }
 
@@ -180,8 +183,7 @@ impl SyncThread {
             Some(Running::Executor { alive, notify: _keeps_the_executor }) => {
                 let mut messages = self.mailbox.lock();
                 while alive.strong_count() > 0 {
-                    let waited = self.mailbox.changed.wait_timeout(messages, END_POLL_INTERVAL);
-                    messages = waited.unwrap_or_else(PoisonError::into_inner).0;
+                    self.mailbox.changed.wait_for(&mut messages, END_POLL_INTERVAL);
                 }
             }
             None => {}
@@ -212,7 +214,7 @@ impl fmt::Debug for SyncSteps {
 
 impl SyncSteps {
     fn worker(&self) -> MutexGuard<'_, Option<Worker>> {
-        self.worker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.worker.lock()
     }
 
     /// Whether a task is available.

@@ -1,11 +1,12 @@
 //! The sync worker of a log: writes groups, retires segments and prepares the next one.
 
+use crate::error::Failure;
 use crate::medium::Area;
+use crate::segments::Retired;
 use crate::segments::{SegmentAllocator, ZeroFill};
-use crate::sync::group::{Failure, Group, Outcome, Piece};
+use crate::sync::group::{Group, Outcome, Piece};
 use crate::sync::mailbox::{Mailbox, Task};
-use crate::sync::pending::Retired;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
@@ -116,8 +117,7 @@ impl Worker {
             if let Some(task) = messages.next_task(self.should_prepare()) {
                 return task;
             }
-            let waited = self.mailbox.changed.wait(messages);
-            messages = waited.unwrap_or_else(PoisonError::into_inner);
+            self.mailbox.changed.wait(&mut messages);
         }
     }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_consensus::prng::Prng;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{Log, LogOptions, Medium, MediumKind, OpenError, Recovered};
-pub use quorate_support_disk::{DIRECT, Disk, GROUPED, PAGED, PROFILES};
+pub use quorate_support::disk::{DIRECT, Disk, GROUPED, PAGED, PROFILES};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

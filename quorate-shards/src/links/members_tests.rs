@@ -6,7 +6,7 @@ use super::multiplexer::Multiplexer;
 use super::*;
 use bytes::Bytes;
 use quorate_consensus::{Nanos, NodeId};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use quorate_transport::{Channel, Event, OpNumber, PostError, RegionError, Transport, Wake};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

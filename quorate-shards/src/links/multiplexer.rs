@@ -3,12 +3,13 @@
 use super::detachments::{DetachMessages, Detachments};
 use super::{SHARDS_MAX, ShardError, ShardId, ShardTransport, shard_of};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Incarnation, Nanos, NodeId};
 use quorate_transport::integrity::{Randomness, mix};
 use quorate_transport::{Channel, Event, Level, OpNumber, PostError, RegionId, Transport, Wake};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
 /// The delay before a shard reconnects to a peer after a reset. It limits the cost of a permanent
@@ -240,12 +241,11 @@ impl Multiplexer {
     /// thread, for example one that opens a shard, first wakes the driving thread.
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
         match self.inner.try_lock() {
-            Ok(inner) => inner,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => {
+            Some(inner) => inner,
+            None => {
                 self.waiting_threads.fetch_add(1, Ordering::SeqCst);
                 self.waker.wake();
-                let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+                let inner = self.inner.lock();
                 self.waiting_threads.fetch_sub(1, Ordering::SeqCst);
                 inner
             }

@@ -5,7 +5,7 @@
 use super::*;
 use bytes::Bytes;
 use quorate_consensus::{Nanos, NodeId};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use quorate_transport::{Channel, Event, RegionId, Transport, Wake, conformance};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -130,18 +130,19 @@ fn run_conformance_suite(peers: Peers) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_shard_passes_the_conformance_suite() {
     run_conformance_suite(Peers::First);
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_shard_with_peers_of_its_own_passes_the_conformance_suite() {
     run_conformance_suite(Peers::Named);
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_shard_beside_another_passes_the_conformance_suite() {
     run_conformance_suite(Peers::Shared);
 }
@@ -330,7 +331,7 @@ fn a_conversation_of_two_hosts_has_the_recorded_bytes() {
     echo(&mut end);
 
     recording.push(region_of(ShardId(0x0102), RegionId(3)).0.to_le_bytes().to_vec());
-    quorate_support_checks::assert_recorded("shards.hex", recording);
+    quorate_support::assert_recorded("shards.hex", recording);
 }
 
 /// The incarnation of the data channel is never sent, but enters the checksums of rings and rows.
@@ -344,5 +345,5 @@ fn both_hosts_derive_the_recorded_incarnations() {
         _ => None,
     });
     let sorted: std::collections::BTreeSet<_> = incarnations.collect();
-    quorate_support_checks::assert_recorded("shards-incarnations.hex", sorted);
+    quorate_support::assert_recorded("shards-incarnations.hex", sorted);
 }

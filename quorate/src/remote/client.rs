@@ -2,9 +2,10 @@
 
 use super::driver::Driver;
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
+use parking_lot::Mutex;
 use quorate_replica::{COMMAND_BYTES_LIMIT, Consistency, Failure, Pending, Reason, WaitingWork};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Sender, channel, error::TrySendError};
@@ -107,7 +108,7 @@ impl Client {
     /// What carries the current connection: `tcp`, `rdma` or `shm`. `None` without a connection.
     #[must_use]
     pub fn carrier(&self) -> Option<&'static str> {
-        *self.carrier.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.carrier.lock()
     }
 
     /// Proposes a command. Resolves to its reply when the command is committed and applied.

@@ -7,12 +7,13 @@ use super::state::{ClientState, Disconnect};
 use super::upgrade::Dialer;
 use super::wire::{ReplicaMessage, StreamOffer};
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use quorate_consensus::Nanos;
 use quorate_replica::Reason;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::Receiver;
@@ -79,7 +80,7 @@ impl Driver {
     }
 
     fn set_carrier(&self, carrier: Option<&'static str>) {
-        *self.carrier.lock().unwrap_or_else(PoisonError::into_inner) = carrier;
+        *self.carrier.lock() = carrier;
     }
 
     /// It never resolves unless both ends have another network than TCP.
@@ -101,8 +102,7 @@ impl Driver {
             let made = self.while_serving_callers(attempt).await;
             let made = made.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
 
-            let greeting =
-                made.as_ref().map(|(_, message, _)| message).map_err(ToString::to_string);
+            let greeting = made.as_ref().map(|(_, message, _)| message);
             if let Err(pause) = self.state.on_greeting(greeting) {
                 self.while_serving_callers(sleep(Duration::from_nanos(pause.0))).await;
             } else if let Ok((socket, ReplicaMessage::Welcome { streams, .. }, ip)) = made {

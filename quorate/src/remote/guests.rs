@@ -9,12 +9,13 @@
 //! thread checks it each [`WATCH_INTERVAL`], and no task waits for more than two of those.
 
 use crate::front_end::Executor;
+use parking_lot::Mutex;
 use quorate_replica::{FrontEnd, LocalClient, WaitingWork};
 use quorate_transport_rdma::stream::Poller;
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -86,7 +87,7 @@ impl StreamTasks {
     /// The loop of the home thread. It never ends. When it is dropped, no task runs any more.
     pub(super) async fn run(&self) {
         let Shared { executor, poller, runtime, home, .. } = &*self.0;
-        *runtime.lock().unwrap_or_else(PoisonError::into_inner) = Some(Handle::current());
+        *runtime.lock() = Some(Handle::current());
         let _closes = Closing(&self.0);
         loop {
             executor.run_for(TIME_SLICE);
@@ -148,7 +149,7 @@ impl StreamTasks {
     /// Runs tasks on the calling thread for a few microseconds, and leaves the rest to the home
     /// thread.
     fn run_tasks(&self) {
-        if let Ok(runtime) = self.0.runtime.try_lock()
+        if let Some(runtime) = self.0.runtime.try_lock()
             && let Some(runtime) = &*runtime
         {
             let _timers = runtime.enter();
@@ -165,7 +166,7 @@ struct Closing<'a>(&'a Shared);
 
 impl Drop for Closing<'_> {
     fn drop(&mut self) {
-        self.0.runtime.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.0.runtime.lock().take();
         // First, since a wake-up during a poll would from then on drop a stream under its lock.
         self.0.poller.clear();
         self.0.executor.close();

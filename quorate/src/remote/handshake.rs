@@ -266,6 +266,6 @@ mod tests {
             transcript(false, [2, 3], Destination::Certified),
             transcript(true, [2, 3], Destination::Stream(44)),
         ];
-        quorate_support_checks::assert_recorded("client-transcripts.hex", transcripts);
+        quorate_support::assert_recorded("client-transcripts.hex", transcripts);
     }
 }

@@ -57,14 +57,27 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Selects the replica that serves a connection.
 pub trait Router: Send + Sync + 'static {
     /// `shard` is what the client addresses. An error is sent to the client.
-    fn route(&self, shard: Option<u16>) -> Result<Handle, String>;
+    fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError>;
+}
+
+/// Why no replica can serve a client's connection.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum RouteError {
+    #[error("this replica has no shards: omit `ClientOptions::shard`")]
+    NotSharded,
+    #[error("this is a host of shards: set `ClientOptions::shard`")]
+    NoShard,
+    #[error("shard {id} is not open on this host")]
+    NotOpen { id: u16 },
 }
 
 impl Router for Handle {
-    fn route(&self, shard: Option<u16>) -> Result<Handle, String> {
+    fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError> {
         match shard {
             None => Ok(self.clone()),
-            Some(_) => Err("this replica has no shards: omit `ClientOptions::shard`".into()),
+            Some(_) => Err(RouteError::NotSharded),
         }
     }
 }
@@ -352,7 +365,9 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
     // Only now: a stranger must not learn which shards exist.
     let handle = match port.router.route(greeting.shard) {
         Ok(handle) => handle,
-        Err(text) => return timeout(TRANSFER_TIMEOUT, greeting.refuse(&text)).await?,
+        Err(error) => {
+            return timeout(TRANSFER_TIMEOUT, greeting.refuse(&error.to_string())).await?;
+        }
     };
     let Greeting { stream, incoming, .. } = greeting;
     let (reader, writer) = tokio::io::split(stream);

@@ -18,7 +18,7 @@
 //! When the connection between a client and its replica breaks, the outcome of the last commands is
 //! unknown. If they belonged to the session of that replica, no other replica could determine it.
 //! With its own session, the client sends the same group to the next replica, whose session proxy
-//! (`replica/src/node/sessions/proxy.rs`) replies with the first outcome.
+//! (`replica/src/node/requests/sessions/proxy.rs`) replies with the first outcome.
 //!
 //! Two alternatives were rejected. If only the leader replied, a client that cannot reach the
 //! leader would get no service. One session per command would give no order between commands, and
@@ -50,7 +50,7 @@ pub mod protocol {
 pub use client::{Client, ConnectError};
 pub(crate) use handshake::Guard;
 pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
-pub use listener::{Listener, Router};
+pub use listener::{Listener, RouteError, Router};
 pub use request::{ClientNetwork, ClientOptions};
 #[cfg(feature = "rdma")]
 pub(crate) use upgrade::StreamPort;

@@ -26,7 +26,7 @@ impl Builder {
     }
 
     /// What the port at `address` requires of its clients.
-    fn guard(&self, address: SocketAddr) -> Result<Guard, String> {
+    fn guard(&self, address: SocketAddr) -> Result<Guard, StartError> {
         let guard = Guard {
             #[cfg(feature = "tls")]
             tls: self.tls.clone(),
@@ -34,21 +34,24 @@ impl Builder {
         };
         let is_local = address.ip().to_canonical().is_loopback();
         let may_be_open = self.is_network_trusted || is_local && self.secret.is_none();
+        let invalid = |message: String| Err(StartError::option("client_secret", message));
         match &guard.secret {
             None if guard.has_tls() || may_be_open => Ok(guard),
-            None => Err(format!(
+            None => invalid(format!(
                 "anything that reaches {address} could change the replicated state: set \
                  `Builder::client_secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, \
                  or call `Builder::trusted_network`"
             )),
-            Some(own) if !own.is_long_enough() => Err(
+            Some(own) if !own.is_long_enough() => invalid(
                 "the clients' secret has fewer than 16 bytes: `openssl rand -hex 32` creates one"
                     .into(),
             ),
             Some(own) if self.secret.as_ref().is_some_and(|secret| secret.overlaps(own)) => {
-                Err("with the secret of the replicas a client could act as one: give \
+                invalid(
+                    "with the secret of the replicas a client could act as one: give \
                  `Builder::client_secret` another one"
-                    .into())
+                        .into(),
+                )
             }
             Some(_) => Ok(guard),
         }
@@ -60,8 +63,7 @@ impl Builder {
         router: impl Router,
     ) -> Result<Listener, StartError> {
         let resolved = resolve("clients", address)?;
-        let guard =
-            self.guard(resolved).map_err(|message| StartError::option("client_secret", message))?;
+        let guard = self.guard(resolved)?;
         #[cfg(feature = "rdma")]
         let streams = match &self.network {
             crate::builder::Network::Rdma(device, _) => {

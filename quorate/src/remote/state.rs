@@ -163,7 +163,10 @@ impl ClientState {
     ///
     /// # Errors
     /// The connection is useless. The next one is due after this pause.
-    pub fn on_greeting(&mut self, greeting: Result<&ReplicaMessage, String>) -> Result<(), Nanos> {
+    pub fn on_greeting(
+        &mut self,
+        greeting: Result<&ReplicaMessage, impl std::fmt::Display>,
+    ) -> Result<(), Nanos> {
         let was_moving = std::mem::take(&mut self.is_moving);
         let error = match greeting {
             Ok(&ReplicaMessage::Welcome {
@@ -186,7 +189,7 @@ impl ClientState {
                 why.to_string()
             }
             Ok(_) => "it has another version of the client protocol".into(),
-            Err(error) => error,
+            Err(error) => error.to_string(),
         };
 
         if was_moving {
@@ -473,7 +476,7 @@ mod tests {
             if let Some(to_leader) = state.poll_transmit(&mut BytesMut::new(), now) {
                 attempts += 1;
                 state.on_disconnect(to_leader, now);
-                assert!(state.on_greeting(Err("timed out".into())).is_err());
+                assert!(state.on_greeting(Err("timed out")).is_err());
             }
         }
         assert_eq!(attempts, 2);

@@ -373,7 +373,7 @@ mod tests {
 
     #[test]
     fn frames_have_the_recorded_format() {
-        use quorate_support_checks::assert_recorded;
+        use quorate_support::assert_recorded;
         fn encoded(encode: impl FnOnce(&mut BytesMut)) -> BytesMut {
             let mut out = BytesMut::new();
             encode(&mut out);

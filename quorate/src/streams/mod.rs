@@ -6,7 +6,7 @@
 //! This connector is that of the example `unix_sockets`:
 //!
 //! ```
-#![doc = include_str!("../../examples/unix_sockets/connector.rs")]
+#![doc = include_str!("unix_connector.rs")]
 //! # fn main() {}
 //! ```
 //!
@@ -19,9 +19,9 @@
 mod async_stream;
 
 use crate::builder::{Builder, Network, StartError};
+use parking_lot::Mutex;
 use quorate_transport::Transport;
 use quorate_transport_tcp::{StreamOptions, StreamTransport};
-use std::sync::{Mutex, PoisonError};
 
 #[cfg(feature = "tokio")]
 pub use async_stream::AsyncStream;
@@ -65,7 +65,7 @@ impl Builder {
                 "`listen` has no effect on a connector, which listens itself: omit `listen`",
             ));
         }
-        let connector = connector.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let connector = connector.into_inner();
         match StreamTransport::new(self.stream_options(connector)?) {
             Ok(transport) => Ok(Box::new(transport)),
             Err(error) => Err(StartError::of_bind(error)),

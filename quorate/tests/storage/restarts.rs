@@ -94,7 +94,7 @@ fn storage_that_contains_a_damaged_entry_replaces_the_log() {
         |file: &std::fs::DirEntry| file.file_name().to_string_lossy().starts_with("seg");
     let segment = files.filter(is_segment).map(|file| file.path()).min().unwrap();
     let mut bytes = std::fs::read(&segment).unwrap();
-    let offset = bytes.windows(9).position(|window| window == b"only copy").unwrap();
+    let offset = bytes.windows(9).rposition(|window| window == b"only copy").unwrap();
     bytes[offset] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
 

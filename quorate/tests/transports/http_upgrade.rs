@@ -147,7 +147,7 @@ fn cluster_replicates_over_ports_that_also_serve_http() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_async_streams_pass_the_conformance_suite() {
     let application = Application::start();
     let mut build = |count| {

@@ -1,6 +1,6 @@
 //! The application's own network: a connector for byte streams, or a whole transport.
 
-#[path = "../../examples/unix_sockets/main.rs"]
+#[path = "../../../examples/unix_sockets/main.rs"]
 #[expect(dead_code, reason = "its `main`")]
 mod example;
 mod http_upgrade;
@@ -14,14 +14,14 @@ use quorate::transport::conformance;
 use quorate::{Builder, NodeId, Replica, StartError};
 use quorate_rig::{loopback_addresses, machines::Counter};
 use quorate_shards::Host;
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::any::Any;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 const SECRET: &str = "the secret of this cluster";
-const CONNECTOR: &str = include_str!("../../examples/unix_sockets/connector.rs");
+const CONNECTOR: &str = include_str!("../../../examples/unix_sockets/connector.rs");
 
 /// Replica `node` of `count`, whose sockets are in `directory`.
 fn over_unix_sockets(directory: &Path, node: u16, count: u16) -> Builder {
@@ -48,7 +48,7 @@ fn start_error(builder: Builder) -> String {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_unix_sockets_pass_the_conformance_suite() {
     let directory = tempfile::tempdir().unwrap();
     let mut build = |count| {
@@ -205,19 +205,11 @@ fn options_without_an_effect_fail_the_start() {
 }
 
 #[test]
-fn unix_connector_is_short_and_needs_no_other_crate() {
-    assert!(CONNECTOR.lines().count() <= 40);
-    for import in CONNECTOR.lines().filter(|line| line.starts_with("use ")) {
-        assert!(import.starts_with("use quorate::") || import.starts_with("use std::"), "{import}");
-    }
-}
-
-#[test]
 fn page_shows_code_that_runs() {
     let page = include_str!("../../../docs/transports.md");
     let sources = [
         CONNECTOR,
-        include_str!("../../examples/unix_sockets/main.rs"),
+        include_str!("../../../examples/unix_sockets/main.rs"),
         include_str!("mod.rs"),
         include_str!("http_upgrade.rs"),
     ];

@@ -7,7 +7,7 @@ use quorate::transport::{
 };
 use quorate::{Bytes, NodeId, Replica};
 use quorate_rig::machines::Counter;
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,6 +96,7 @@ fn minimal_transports(count: u16) -> Vec<Box<dyn Transport>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn required_methods_pass_the_conformance_suite() {
     let report = conformance::run(&mut minimal_transports);
     report.assert_passed();

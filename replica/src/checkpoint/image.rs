@@ -396,7 +396,7 @@ mod tests {
             let preamble = preamble(Head { contents, session_times: (76, 75), ..head() }, 2);
             StoredPosition { preamble, ballot: Ballot { round: 8, node: NodeId(2) } }.encode()
         });
-        quorate_support_checks::assert_recorded("positions.hex", positions);
+        quorate_support::assert_recorded("positions.hex", positions);
     }
 
     fn image() -> Vec<u8> {
@@ -419,6 +419,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn truncated_and_damaged_images_do_not_panic() {
         let image = image();
         for cut in 0..image.len() - "the machine".len() {

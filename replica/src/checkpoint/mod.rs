@@ -37,14 +37,16 @@ use crate::state::dynamic::DynStateMachine;
 use crate::state::state_digests::StateSample;
 use crate::status::CheckpointTaken;
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{
     Checkpoint, CheckpointError, CheckpointId, CheckpointStore, Maintenance, ScrubPiece,
 };
 use quorate_transport::Wake;
 use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -114,7 +116,7 @@ pub(crate) enum Done {
     /// the next block.
     Written { id: CheckpointId, next: u64, result: Result<Option<Checkpoint>, CheckpointError> },
     /// The snapshot is served, with this number of blocks, or has failed.
-    SnapshotOpened(Result<(CheckpointTaken, u64), String>),
+    SnapshotOpened(io::Result<(CheckpointTaken, u64)>),
     /// The snapshot is dropped.
     SnapshotClosed,
     /// Entries were verified: the result of [`ScrubPiece::verify`].
@@ -124,7 +126,7 @@ pub(crate) enum Done {
     /// The reply to a peer.
     Blocks { to: NodeId, message: Message },
     /// The state machine, restored or unchanged.
-    Restored { machine: Box<dyn DynStateMachine>, result: Result<Option<Preamble>, String> },
+    Restored { machine: Box<dyn DynStateMachine>, result: io::Result<Option<Preamble>> },
 }
 
 /// What the stored checkpoints of a replica are for.
@@ -190,8 +192,7 @@ struct Shared {
 
 impl Shared {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        // Poison can be ignored: a panic cannot leave the queue half-updated.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn report(&self, done: Done) {
@@ -242,7 +243,7 @@ impl CheckpointSteps {
     /// Does one piece of work: writes or reads some blocks, or restores a state machine. Returns
     /// the number of bytes moved.
     pub fn step(&self) -> u64 {
-        self.worker.lock().unwrap_or_else(PoisonError::into_inner).step()
+        self.worker.lock().step()
     }
 
     /// Gives the worker a thread while it has work, with a bandwidth limit; 0 for no limit.
@@ -322,8 +323,7 @@ impl CheckpointSteps {
                 let pause = Duration::from_nanos(nanos);
                 let stopped = &self.shared.stopped;
                 let may_pause = |queue: &mut Queue| !queue.stop && !queue.is_hurried;
-                let paused = stopped.wait_timeout_while(queue, pause, may_pause);
-                queue = paused.unwrap_or_else(PoisonError::into_inner).0;
+                stopped.wait_while_for(&mut queue, may_pause, pause);
             }
             if queue.stop || !queue.is_due() {
                 queue.running = false;

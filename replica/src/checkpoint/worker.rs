@@ -172,7 +172,7 @@ impl Worker {
             }
             Job::OpenSnapshot { preamble, snapshot } => {
                 let opened = self.open_snapshot(preamble, snapshot);
-                self.report(Done::SnapshotOpened(opened.map_err(|error| error.to_string())));
+                self.report(Done::SnapshotOpened(opened));
                 0
             }
             Job::CloseSnapshot => {
@@ -584,13 +584,15 @@ impl Worker {
                 }
                 // The checkpoint is intact, and the next start needs it.
                 Err(error) if self.purpose == Purpose::Restarts => {
-                    result = Err(format!("the checkpoint at slot {slot}: {error}"));
+                    result =
+                        Err(io::Error::other(format!("the checkpoint at slot {slot}: {error}")));
                     break;
                 }
                 Err(error) => {
                     tracing::error!(%slot, %error, "the state machine rejects a checkpoint");
                     self.store.mark_damaged(slot);
-                    result = Err(format!("the checkpoint at slot {slot}: {error}"));
+                    result =
+                        Err(io::Error::other(format!("the checkpoint at slot {slot}: {error}")));
                 }
             }
         }

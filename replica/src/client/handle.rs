@@ -1,14 +1,16 @@
 //! The interface for clients in the same process.
 
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
-use crate::client::local_client::Caller;
 use crate::client::operations::Operation;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::{Pending, PendingReplies, ReplySender};
+use crate::client::request::Caller;
 use crate::client::request::{Body, Consistency, Proposal, Queries, Request, Shared, Terms};
 use crate::client::subscription::Subscription;
-use crate::client::view::Reader;
+use crate::client::view::{Reader, View};
+use crate::clock;
 use crate::options::nanos;
+use crate::state::extensions::Views;
 use crate::status::metrics::Page;
 use crate::status::{Availability, CheckpointTaken, Status};
 use bytes::{Bytes, BytesMut};
@@ -349,4 +351,60 @@ fn item(bytes: &[u8]) -> Bytes {
     let mut item = BytesMut::with_capacity(bytes.len() + LENGTH_BYTES_MAX);
     batch::put_item(&mut item, bytes);
     item.freeze()
+}
+
+/// Concurrent reads and watches.
+impl Handle {
+    /// Freezes the state of the state machine `M`, for a read of any size and type on any thread.
+    /// Commands continue while the caller reads. The view is as fresh as a query with this
+    /// consistency, and fails as that would.
+    ///
+    /// `M` is the type that implements [`Views`], also inside a `Typed` or a `Durable`. If the
+    /// replica has no such views, the reason is [`Reason::QueryFailed`].
+    ///
+    /// A view keeps what later commands have replaced, in memory or on disk, until it is dropped.
+    #[must_use]
+    pub fn view<M: Views>(&self, consistency: Consistency) -> Pending<View<M::View>> {
+        self.submit(|reply| {
+            let reply = Reader::View(Box::new(reply));
+            Body::Read { queries: Queries { count: 0, items: Bytes::new(), reply }, consistency }
+        })
+    }
+
+    /// Resolves to the applied slot of this replica, as soon as that is above `slot`. It has no
+    /// time limit, and does not keep an idle replica awake. A watch alternates between this and a
+    /// [view](Handle::view).
+    ///
+    /// A replica that is cut off, or whose state machine has failed, applies nothing.
+    /// [`Handle::availability`] distinguishes that from an idle cluster.
+    ///
+    /// # Errors
+    /// If the replica stops.
+    pub async fn applied_after(&self, slot: Slot) -> Result<Slot, Failure> {
+        loop {
+            // The replica stores the slot and then reads the flag. With the opposite order here, at
+            // least one of the two sees the other's write. It clears the flag before it notifies,
+            // and that reaches each future that exists by then, polled or not. So does its stop.
+            let notified = self.shared.on_applied.notified();
+            self.shared.is_applied_awaited.store(true, Ordering::SeqCst);
+            let applied = Slot(self.shared.applied.load(Ordering::SeqCst));
+            if applied > slot {
+                return Ok(applied);
+            }
+            if self.is_stopped() {
+                return Err(Failure::Rejected(Reason::Stopped));
+            }
+            notified.await;
+        }
+    }
+
+    /// Replicated time in milliseconds since 1970, as this replica continues it with its monotonic
+    /// clock. `None` until the replica has joined its cluster. It is for display: only the time
+    /// that a command gets is the same on all replicas.
+    #[must_use]
+    pub fn time_ms(&self) -> Option<u64> {
+        let at_start_ms = self.shared.time_at_start_ms.load(Ordering::Relaxed);
+        let elapsed = clock::elapsed(*self.shared.clock_start.get()?);
+        (at_start_ms > 0).then_some(at_start_ms + elapsed.0 / 1_000_000)
+    }
 }

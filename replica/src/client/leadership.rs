@@ -4,16 +4,9 @@ use crate::client::commands::Commands;
 use crate::client::handle::Handle;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::Pending;
+use crate::client::request::EpochState;
 use quorate_consensus::Ballot;
 use std::sync::atomic::Ordering;
-
-/// The state of the leadership, as the replica publishes it to the application.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum EpochState {
-    None,
-    Leading(Ballot),
-    Stopped,
-}
 
 /// One leadership of the local replica, under one ballot: see [`Handle::leadership`].
 ///

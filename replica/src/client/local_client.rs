@@ -2,8 +2,7 @@
 
 use crate::client::commands::Commands;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::ReplySender;
-use crate::client::request::{Body, Proposal};
+use crate::client::request::{Body, Caller, Proposal};
 use crate::options::nanos;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::take_item;
@@ -76,23 +75,6 @@ impl Deref for Reply {
 impl From<Reply> for Bytes {
     fn from(reply: Reply) -> Self {
         reply.0.into()
-    }
-}
-
-/// Where the outcome of a submission goes.
-#[derive(Debug)]
-pub(crate) enum Caller {
-    Handle(ReplySender),
-    /// With `is_single` the caller expects the content of one item, and not a list of items.
-    Local {
-        id: u64,
-        is_single: bool,
-    },
-}
-
-impl Caller {
-    pub(crate) fn is_gone(&self) -> bool {
-        matches!(self, Self::Handle(sender) if sender.is_closed())
     }
 }
 

@@ -1,8 +1,10 @@
 //! From a client in this process to the replica and back: requests and their replies.
 //!
 //! [`handle::Handle`], [`leadership::Leadership`] and [`local_client::LocalClient`] only build a
-//! [`request::Request`]. All rules for it are in `node/inbox.rs`.
+//! [`request::Request`]. All rules for it are in `node/requests/inbox.rs`. The request types
+//! do not depend on these three.
 
+pub(crate) mod admin;
 pub(crate) mod commands;
 pub(crate) mod handle;
 pub(crate) mod leadership;

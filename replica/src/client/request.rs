@@ -1,8 +1,6 @@
 //! The queue between clients of this process and the replica's thread.
 
 use crate::client::commands::Commands;
-use crate::client::leadership::EpochState;
-use crate::client::local_client::Caller;
 use crate::client::operations::Operation;
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
@@ -147,6 +145,31 @@ impl Queries {
     }
 }
 
+/// Where the outcome of a submission goes.
+#[derive(Debug)]
+pub(crate) enum Caller {
+    Handle(ReplySender),
+    /// With `is_single` the caller expects the content of one item, and not a list of items.
+    Local {
+        id: u64,
+        is_single: bool,
+    },
+}
+
+impl Caller {
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self, Self::Handle(sender) if sender.is_closed())
+    }
+}
+
+/// The state of the leadership, as the replica publishes it to the application.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum EpochState {
+    None,
+    Leading(Ballot),
+    Stopped,
+}
+
 impl Terms {
     pub(crate) fn new(timeout: Nanos) -> Self {
         Self { arrived_at: Nanos(0), timeout, paused: Nanos(0), is_relayed: false }
@@ -185,7 +208,6 @@ impl Body {
     }
 
     /// Replies with an error. The client may be gone, here as in all replies. A
-    /// [`crate::LocalClient`] has no channel: [`super::local_client::Callers`] replies to it.
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Proposal(Proposal { caller: Caller::Local { .. }, .. }) => {}

@@ -1,20 +1,15 @@
-//! Reads on the caller's thread, and what a watch waits for.
+//! [`View`]: a frozen state that the caller reads on its own thread.
 
-use crate::client::handle::Handle;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::{Pending, ReplySender};
-use crate::client::request::{Body, Consistency, Queries};
-use crate::clock;
-use crate::state::extensions::{AnyView, Views};
-use bytes::Bytes;
+use crate::client::pending::ReplySender;
+use crate::state::extensions::AnyView;
 use quorate_consensus::Slot;
-use std::sync::atomic::Ordering;
 
-/// A frozen state, which commands neither change nor wait for: see [`Handle::view`].
+/// A frozen state, which commands neither change nor wait for: see [`crate::Handle::view`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct View<V> {
-    /// What [`Views::view`] has returned.
+    /// What [`crate::Views::view`] has returned.
     pub state: V,
     /// The last slot that the state contains.
     pub slot: Slot,
@@ -22,61 +17,6 @@ pub struct View<V> {
     pub time_ms: u64,
     /// The total of [`crate::LogEvent::TimeSetBack`] up to this slot; usually 0.
     pub set_back_ms: u64,
-}
-
-impl Handle {
-    /// Freezes the state of the state machine `M`, for a read of any size and type on any thread.
-    /// Commands continue while the caller reads. The view is as fresh as a query with this
-    /// consistency, and fails as that would.
-    ///
-    /// `M` is the type that implements [`Views`], also inside a `Typed` or a `Durable`. If the
-    /// replica has no such views, the reason is [`Reason::QueryFailed`].
-    ///
-    /// A view keeps what later commands have replaced, in memory or on disk, until it is dropped.
-    #[must_use]
-    pub fn view<M: Views>(&self, consistency: Consistency) -> Pending<View<M::View>> {
-        self.submit(|reply| {
-            let reply = Reader::View(Box::new(reply));
-            Body::Read { queries: Queries { count: 0, items: Bytes::new(), reply }, consistency }
-        })
-    }
-
-    /// Resolves to the applied slot of this replica, as soon as that is above `slot`. It has no
-    /// time limit, and does not keep an idle replica awake. A watch alternates between this and a
-    /// [view](Handle::view).
-    ///
-    /// A replica that is cut off, or whose state machine has failed, applies nothing.
-    /// [`Handle::availability`] distinguishes that from an idle cluster.
-    ///
-    /// # Errors
-    /// If the replica stops.
-    pub async fn applied_after(&self, slot: Slot) -> Result<Slot, Failure> {
-        loop {
-            // The replica stores the slot and then reads the flag. With the opposite order here, at
-            // least one of the two sees the other's write. It clears the flag before it notifies,
-            // and that reaches each future that exists by then, polled or not. So does its stop.
-            let notified = self.shared.on_applied.notified();
-            self.shared.is_applied_awaited.store(true, Ordering::SeqCst);
-            let applied = Slot(self.shared.applied.load(Ordering::SeqCst));
-            if applied > slot {
-                return Ok(applied);
-            }
-            if self.is_stopped() {
-                return Err(Failure::Rejected(Reason::Stopped));
-            }
-            notified.await;
-        }
-    }
-
-    /// Replicated time in milliseconds since 1970, as this replica continues it with its monotonic
-    /// clock. `None` until the replica has joined its cluster. It is for display: only the time
-    /// that a command gets is the same on all replicas.
-    #[must_use]
-    pub fn time_ms(&self) -> Option<u64> {
-        let at_start_ms = self.shared.time_at_start_ms.load(Ordering::Relaxed);
-        let elapsed = clock::elapsed(*self.shared.clock_start.get()?);
-        (at_start_ms > 0).then_some(at_start_ms + elapsed.0 / 1_000_000)
-    }
 }
 
 /// The caller of a read.
@@ -114,7 +54,7 @@ impl Reader {
         matches!(self, Self::View(_))
     }
 
-    /// Whether the caller has dropped its [`Pending`].
+    /// Whether the caller has dropped its [`crate::Pending`].
     pub(crate) fn is_closed(&self) -> bool {
         match self {
             Self::Replies(sender) => sender.is_closed(),

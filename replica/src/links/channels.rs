@@ -254,7 +254,7 @@ mod tests {
     use super::*;
     use crate::options::NodeOptions;
     use quorate_consensus::Value;
-    use quorate_support_network::{MemoryNetwork, MemoryTransport};
+    use quorate_support::network::{MemoryNetwork, MemoryTransport};
     use quorate_transport::{Channel, Event};
 
     const PEER: NodeId = NodeId(2);

@@ -8,35 +8,35 @@ use quorate_consensus::buggify::Point;
 use std::sync::Arc;
 
 /// The options, the clock of this turn, and what the replica shares with its clients.
-pub(super) struct Environment {
-    pub(super) options: NodeOptions,
-    pub(super) shared: Arc<Shared>,
-    pub(super) clock: Clock,
+pub(crate) struct Environment {
+    pub(crate) options: NodeOptions,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) clock: Clock,
     /// [`Clock::offset`] of `clock`; `None` before the first turn.
-    pub(super) clock_offset: Option<i128>,
+    pub(crate) clock_offset: Option<i128>,
 }
 
 impl Environment {
     /// The time at which this turn began.
-    pub(super) fn now(&self) -> Nanos {
+    pub(crate) fn now(&self) -> Nanos {
         self.clock.now
     }
 
     /// The time within a turn. A replica without a thread of its own has only that of the turn.
-    pub(super) fn precise_now(&self) -> Nanos {
+    pub(crate) fn precise_now(&self) -> Nanos {
         self.shared.clock_start.get().map_or(self.now(), |start| clock::elapsed(*start))
     }
 
     /// A turn begins. Returns whether a clock was set or stopped since the last one, for example
     /// because the machine was suspended.
-    pub(super) fn set_clock(&mut self, clock: Clock) -> bool {
+    pub(crate) fn set_clock(&mut self, clock: Clock) -> bool {
         self.clock = clock;
         let previous = self.clock_offset.replace(clock.offset());
         previous.is_some_and(|previous| (clock.offset() - previous).abs() > CLOCK_JUMP_NANOS)
     }
 
     /// Whether the simulator injects a fault here.
-    pub(super) fn buggify(&self, point: Point) -> bool {
+    pub(crate) fn buggify(&self, point: Point) -> bool {
         self.options.internal.buggify.has(point)
     }
 }

@@ -1,15 +1,15 @@
 //! How a running replica handles messages from its peers and notices from the consensus core.
 
-use super::parts::Running;
 use crate::client::outcome::Reason;
 use crate::client::request::Notification;
+use crate::node::parts::Running;
 use crate::state::digests::Sample;
 use crate::state::state_digests::StateSample;
 use quorate_consensus::{Message, NodeId, Notice};
 
 impl Running<'_> {
     /// A control message, except for those that also concern a replica that bootstraps.
-    pub(super) fn on_message(&mut self, from: NodeId, mut message: Message) {
+    pub(crate) fn on_message(&mut self, from: NodeId, mut message: Message) {
         // Rule K15. What the core has accepted must enter the log before the next checkpoint, even
         // at the cost of its room. So a replica that is short of space takes no more than it may
         // append, and one entry at least, as from a ring.
@@ -17,7 +17,7 @@ impl Running<'_> {
             let mut bytes = 0;
             let exceeds = entries.iter().position(|entry| {
                 bytes += entry.value.bytes.len();
-                bytes > self.parts.log.allowance
+                bytes > self.parts.log.allowance()
             });
             entries.truncate(exceeds.map_or(usize::MAX, |index| index.max(1)));
         }
@@ -86,7 +86,7 @@ impl Running<'_> {
 
     /// Logs the notices of the core, and notifies the application.
     #[inline]
-    pub(super) fn process_notices(&mut self) {
+    pub(crate) fn process_notices(&mut self) {
         while let Some(notice) = self.core.poll_notice() {
             if let Some(notification) = self.on_notice(notice) {
                 self.parts.env.shared.notify(notification);

@@ -5,48 +5,28 @@
 //! they are durable, replies once their slot is applied. A turn waits for no peer and takes time as
 //! an argument, so that the simulator runs the same code. Only a [`Task`] calls the state machine.
 //!
-//! `Node` only coordinates. `turn.rs` has the order of the steps and its reasons. A request passes
-//! `inbox.rs`, then `sessions` or `reads.rs`, and at a leader `batcher.rs`; `availability.rs`
-//! states whether that works. Each of these owns its data, and is tested without a log and a
-//! transport. So do the parts that decide about the log and the state; `steps` connects them to
-//! the core, the log and the links.
+//! `Node` only coordinates; `turn.rs` has the order of a turn's steps. Each directory covers one
+//! subject. Its components have private state and unit tests, and make the decisions. Its steps,
+//! which are methods of `Running`, have no state: they pass inputs to a component and carry out the
+//! result.
 
 mod application;
-mod availability;
-mod batcher;
-mod bootstrap;
 mod checkpoints;
-mod clients;
-mod command_limit;
-mod divergence;
 mod environment;
-mod error;
 mod events;
-mod fetch;
-mod health;
-mod inbox;
+#[cfg(test)]
+mod fixtures;
+mod integrity;
 mod log;
-mod log_reads;
-mod members;
-mod operations;
 mod parts;
-mod peer_reads;
-mod proposals;
-mod reads;
-mod replay_time;
-mod report;
-mod scrub;
-mod sessions;
-mod space;
+mod requests;
 mod startup;
-mod steps;
-mod storage;
-mod throttle;
+mod status;
 mod turn;
 
 pub use application::Task;
-pub use error::NodeError;
-pub use sessions::GROUPS_MAX;
+pub use requests::sessions::GROUPS_MAX;
+pub use startup::error::NodeError;
 
 use crate::checkpoint::CheckpointSteps;
 use crate::client::handle::Handle;
@@ -58,11 +38,11 @@ use crate::options::NodeOptions;
 use crate::state::dynamic::DynStateMachine;
 use crate::status::stages::Stage;
 use application::Frozen;
-use bootstrap::Bootstrap;
 use parts::{Parts, Running};
 use quorate_consensus::{BootstrapRecord, Member, Message, Nanos, NodeId, Paxos};
 use quorate_pmem_log::{Log, Recovered};
 use quorate_transport::{Channel, Event, Transport, codec};
+use startup::bootstrap::Bootstrap;
 use std::sync::Arc;
 use turn::CHECK_INTERVAL;
 
@@ -153,13 +133,13 @@ impl Node {
     /// The checkpoint worker. Without a [`crate::Runner`], the caller must step it.
     #[must_use]
     pub fn checkpoint_steps(&self) -> CheckpointSteps {
-        self.parts.checkpoints.steps.clone()
+        self.parts.checkpoints.worker().clone()
     }
 
     /// Gives the checkpoint worker a thread while it has work.
     pub(crate) fn drive_checkpoints(&self) {
         let Parts { checkpoints, log, env, .. } = &self.parts;
-        checkpoints.drive(&log.log, env.options.checkpoint_bytes_per_second);
+        checkpoints.drive(log.get(), env.options.checkpoint_bytes_per_second);
     }
 
     pub(crate) fn options(&self) -> &NodeOptions {
@@ -193,7 +173,7 @@ impl Node {
         !self.is_settled
             || self.parts.links.has_input()
             || !self.parts.env.shared.requests.is_empty()
-            || self.parts.checkpoints.steps.has_results()
+            || self.parts.checkpoints.worker().has_results()
     }
 
     /// Takes the proposals of `client` for the next turn, and passes it the outcomes that have
@@ -201,7 +181,7 @@ impl Node {
     #[inline]
     pub fn exchange(&mut self, client: &mut LocalClient) -> bool {
         let Parts { inbox, env, clients, application, .. } = &mut self.parts;
-        application.unattended_since.get_or_insert(env.now());
+        application.on_front_end_call(env.now());
         let callers = &mut clients.sessions.callers;
         while let Some((proposal, timeout)) = client.proposals.pop_front() {
             self.is_settled = false;
@@ -286,7 +266,7 @@ impl Node {
     /// The next work for the state machine. `None` while another task runs, or if there is none.
     #[inline]
     pub fn next_task(&mut self) -> Option<Task> {
-        self.parts.application.unattended_since = None;
+        self.parts.application.on_front_end_return();
         self.running().filter(Running::has_task)?.next_task()
     }
 
@@ -295,7 +275,7 @@ impl Node {
     /// # Panics
     /// If the task is not from this replica.
     pub fn complete(&mut self, task: Task) {
-        self.parts.application.unattended_since = None;
+        self.parts.application.on_front_end_return();
         let mut running = self.running().expect("only a running replica has tasks");
         match running.complete(task) {
             Some(Frozen::View(view)) => running.on_view(view),
@@ -338,7 +318,7 @@ impl Node {
         if !links.is_identification_due() {
             return busy;
         }
-        let identity = &log.recovered.identity;
+        let identity = &log.recovered().identity;
         match &self.phase {
             Phase::Bootstrapping(bootstrap) => {
                 links.identify(identity, bootstrap.own_origin(), None)
@@ -420,7 +400,7 @@ impl Node {
         match message {
             Message::Fresh { incarnation, origin } => {
                 let Parts { links, log, .. } = &mut self.parts;
-                if let Some(document) = log.recovered.identity.bootstrap_record.clone() {
+                if let Some(document) = log.recovered().identity.bootstrap_record.clone() {
                     links.post(from, &Message::BootstrapRecord { document });
                 } else if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
                     bootstrap.on_fresh(now, Member { node: from, incarnation }, origin);
@@ -451,7 +431,7 @@ impl Node {
         if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
             bootstrap.fail_acts(&Reason::Stopped);
         }
-        checkpoints.steps.stop();
+        checkpoints.worker().stop();
         let callers = &mut clients.sessions.callers;
         callers.on_stop();
         inbox.reject_where(|_| Some(Reason::Stopped), &env.shared.quota, callers);

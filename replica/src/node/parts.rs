@@ -1,65 +1,90 @@
 //! The parts of a replica. Each owns its data; only a turn sees them all.
 
-use super::application::Application;
-use super::availability::{Monitor, Occupation};
-use super::batcher::Batcher;
-use super::checkpoints::Checkpoints;
-use super::clients::Clients;
-use super::divergence::Divergence;
-use super::environment::Environment;
-use super::inbox::Inbox;
-use super::log::ReplicaLog;
-use super::report::Metrics;
-use super::scrub::Scrub;
-use super::throttle::Throttle;
+use crate::client::outcome::Reason;
 use crate::links::Links;
+use crate::node::application::Application;
+use crate::node::checkpoints::Checkpoints;
+use crate::node::environment::Environment;
+use crate::node::integrity::divergence::Divergence;
+use crate::node::integrity::scrub::Scrub;
+use crate::node::log::ReplicaLog;
+use crate::node::requests::availability::{Monitor, Occupation};
+use crate::node::requests::batcher::Batcher;
+use crate::node::requests::clients::Clients;
+use crate::node::requests::inbox::Inbox;
+use crate::node::requests::throttle::Throttle;
+use crate::node::status::report::Metrics;
 use crate::state::replicated_time::ReplicatedTime;
+use crate::status::Problem;
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
 use quorate_pmem_log::LogError;
 
 /// What a replica has from its start on, also before the bootstrap of its cluster.
-pub(super) struct Parts {
-    pub(super) env: Environment,
-    pub(super) links: Links,
-    pub(super) log: ReplicaLog,
-    pub(super) application: Application,
-    pub(super) time: ReplicatedTime,
-    pub(super) checkpoints: Checkpoints,
-    pub(super) scrub: Scrub,
-    pub(super) divergence: Divergence,
-    pub(super) inbox: Inbox,
+pub(crate) struct Parts {
+    pub(crate) env: Environment,
+    pub(crate) links: Links,
+    pub(crate) log: ReplicaLog,
+    pub(crate) application: Application,
+    pub(crate) time: ReplicatedTime,
+    pub(crate) checkpoints: Checkpoints,
+    pub(crate) scrub: Scrub,
+    pub(crate) divergence: Divergence,
+    pub(crate) inbox: Inbox,
     /// Whether a command may have arrived after the clock of this turn was read.
-    pub(super) has_late_arrivals: bool,
-    pub(super) batcher: Batcher,
-    pub(super) monitor: Monitor,
-    pub(super) occupation: Occupation,
-    pub(super) throttle: Throttle,
-    pub(super) clients: Clients,
-    pub(super) metrics: Metrics,
+    pub(crate) has_late_arrivals: bool,
+    pub(crate) batcher: Batcher,
+    pub(crate) monitor: Monitor,
+    pub(crate) occupation: Occupation,
+    pub(crate) throttle: Throttle,
+    pub(crate) clients: Clients,
+    pub(crate) metrics: Metrics,
     /// Whether the bootstrap record names this replica, or a check since the start has found it in
     /// the newest configuration.
-    pub(super) was_member: bool,
+    pub(crate) was_member: bool,
     /// Time of the last periodic checks.
-    pub(super) checked_at: Nanos,
+    pub(crate) checked_at: Nanos,
 }
 
 /// A replica of a cluster, for one call. Its methods are the steps of a turn: see `turn.rs`.
-pub(super) struct Running<'a> {
-    pub(super) parts: &'a mut Parts,
-    pub(super) core: &'a mut Paxos,
-    pub(super) record: &'a BootstrapRecord,
+pub(crate) struct Running<'a> {
+    pub(crate) parts: &'a mut Parts,
+    pub(crate) core: &'a mut Paxos,
+    pub(crate) record: &'a BootstrapRecord,
+}
+
+impl Parts {
+    /// Marks the log as failed, and fails all requests in flight.
+    pub(crate) fn stop_serving(&mut self, reason: &str) {
+        if self.log.fail(reason) {
+            tracing::error!(reason, "this replica stops voting");
+            self.clients.fail_all(&Reason::LogFailed);
+        }
+    }
+
+    /// Drops the state machine, and fails all requests that need it. The replica keeps voting.
+    pub(crate) fn fail_application(&mut self, problem: Problem) {
+        tracing::error!("{problem}");
+        self.application.fail(problem);
+        self.clients.fail_all(&Reason::StateMachineFailed);
+        self.checkpoints.fail_requests(Reason::StateMachineFailed);
+    }
 }
 
 impl Running<'_> {
-    /// The log failed: this replica does not vote until its restart.
     #[cold]
-    pub(super) fn fail_log(&mut self, error: &LogError) {
+    pub(crate) fn fail_log(&mut self, error: &LogError) {
         tracing::error!(%error, "the log failed");
-        self.parts.log.leave_quorum(&error.to_string(), &mut self.parts.clients, self.core);
+        self.leave_quorum(&error.to_string());
+    }
+
+    /// Stops voting and serving until the replica restarts.
+    pub(crate) fn leave_quorum(&mut self, reason: &str) {
+        self.parts.stop_serving(reason);
+        self.core.on_log_failure();
     }
 
     /// Tells the core whether the state machine is fit for a leader.
-    pub(super) fn report_application(&mut self) {
+    pub(crate) fn report_application(&mut self) {
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
     }

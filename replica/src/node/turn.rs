@@ -6,14 +6,14 @@
 //! A step runs only if it is due, and the condition for that stands here, before the call. A commit
 //! takes three turns, of which each needs few steps (decision 39).
 
-use super::availability::Observation;
-use super::divergence::Agreement;
-use super::health::{STALL_MAX, may_stop_commands};
-use super::log_reads::Readable;
-use super::parts::{Parts, Running};
-use super::report::REPORT_AGE_MAX;
-use super::sessions::Expiry;
 use crate::client::outcome::Reason;
+use crate::node::integrity::divergence::Agreement;
+use crate::node::parts::{Parts, Running};
+use crate::node::requests::availability::Observation;
+use crate::node::requests::log_reads::Readable;
+use crate::node::requests::sessions::Expiry;
+use crate::node::status::health::{STALL_MAX, may_stop_commands};
+use crate::node::status::report::REPORT_AGE_MAX;
 use crate::status::Availability;
 use crate::status::stages::Stage;
 use quorate_consensus::buggify::Point;
@@ -23,13 +23,13 @@ use quorate_transport::Channel;
 use std::sync::atomic::Ordering;
 
 /// Interval of the checks that need no precise time: request timeouts, lost commands, checkpoints.
-pub(super) const CHECK_INTERVAL: Nanos = Nanos::from_millis(20);
+pub(crate) const CHECK_INTERVAL: Nanos = Nanos::from_millis(20);
 /// The same for a quiescent replica without requests.
 const IDLE_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 impl Running<'_> {
     /// Comes first: nothing may rely on a lease by a clock that has jumped (rule R11).
-    pub(super) fn read_clock(&mut self, has_jumped: bool) {
+    pub(crate) fn read_clock(&mut self, has_jumped: bool) {
         // The front end has written the replies of the last turn meanwhile.
         self.sample(&[Stage::Replied]);
         if has_jumped {
@@ -45,7 +45,7 @@ impl Running<'_> {
     ///
     /// This precedes the timers. After a pause of this process they would otherwise expire although
     /// the heartbeats that satisfy them are waiting in memory.
-    pub(super) fn take_input(&mut self) -> bool {
+    pub(crate) fn take_input(&mut self) -> bool {
         let room = self.room();
         let Parts { links, env, .. } = self.parts;
         // A ring counts as granted before its first record is read (rule B1).
@@ -66,7 +66,7 @@ impl Running<'_> {
     }
 
     /// Runs the timers of the core, and the periodic checks.
-    pub(super) fn run_timers(&mut self) {
+    pub(crate) fn run_timers(&mut self) {
         let now = self.parts.env.now();
         if now >= self.core.poll_timeout() {
             self.core.on_time(now);
@@ -98,10 +98,10 @@ impl Running<'_> {
         self.pursue_limit();
         self.preserve_space();
         self.consider_checkpoint();
-        self.limit_log();
+        self.parts.checkpoints.limit_log(&mut self.parts.log);
         self.trim_volatile_log();
         let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;
-        throttle.update(self.core, links.peers(), &log.log, checkpoints, env);
+        throttle.update(self.core, links.peers(), log.get(), checkpoints, env);
         self.fetch_snapshot();
         self.record_log_start();
         self.continue_scrub();
@@ -134,8 +134,9 @@ impl Running<'_> {
     fn serve_log_reads(&mut self) -> bool {
         let Parts { application, checkpoints, clients, log, env, .. } = self.parts;
         let Some(state) = application.state() else { return false };
-        let first = log.log.first_slot_through(self.core.commit_slot()).max(checkpoints.log_from);
-        let from = Readable { core: self.core, log: &log.log, omissions: &state.omissions, first };
+        let first =
+            log.get().first_slot_through(self.core.commit_slot()).max(checkpoints.log_from());
+        let from = Readable { core: self.core, log: log.get(), omissions: &state.omissions, first };
         clients.log_reads.serve(&from, env.now())
     }
 
@@ -144,7 +145,7 @@ impl Running<'_> {
     /// Requests follow the input and the timers, so that they meet the current leader, and a window
     /// that this turn's commits have freed. They precede the effects, so that a command leaves in
     /// the turn in which it arrived.
-    pub(super) fn send(&mut self) -> bool {
+    pub(crate) fn send(&mut self) -> bool {
         if self.parts.inbox.len() > 0 {
             self.admit_requests();
         }
@@ -171,7 +172,7 @@ impl Running<'_> {
     fn has_commands_or_new_route(&self) -> bool {
         let leader = self.parts.clients.sessions.route().leader;
         self.parts.has_commands()
-            || self.parts.application.summary.deadline_ms.is_some()
+            || self.parts.application.summary().deadline_ms.is_some()
             || self.parts.batcher.is_holding()
             || leader.is_none()
             || leader != self.core.leader_ballot()
@@ -190,7 +191,7 @@ impl Running<'_> {
         let Parts { links, log, .. } = self.parts;
         // Delaying records for the spare follower saves system calls, which only TCP makes.
         // With `file` no follower is spare for long: the faster fsync changes with each write.
-        let thrifty = links.has_hints() && log.log.medium() != MediumKind::File;
+        let thrifty = links.has_hints() && log.get().medium() != MediumKind::File;
         let mut busy = self.core.is_leader() && links.ship(self.core, thrifty);
 
         // Records were shipped first, so that the followers' logs work in parallel with this one.
@@ -213,10 +214,10 @@ impl Running<'_> {
             self.parts.links.send_rows(self.core, self.parts.env.clock, flags);
         }
         let Parts { links, log, env, .. } = self.parts;
-        if self.core.has_rare_effects() || !log.peer_reads.is_idle() {
+        if self.core.has_rare_effects() || !log.peer_reads().is_idle() {
             // Messages do not wait for the reads of the log, which then add their replies.
             links.send_messages(self.core);
-            log.peer_reads.serve(&log.log, self.core, env.now());
+            log.serve_peer_reads(self.core, env.now());
             links.send_messages(self.core);
         }
         // Last, since it resets channels on which the calls above may still have sent.
@@ -246,13 +247,13 @@ impl Running<'_> {
     }
 
     #[inline]
-    pub(super) fn sample(&mut self, stages: &[Stage]) {
+    pub(crate) fn sample(&mut self, stages: &[Stage]) {
         self.parts.metrics.sample(stages, self.core, &self.parts.env);
     }
 
     /// Whether the state machine may have work.
     #[inline]
-    pub(super) fn has_task(&self) -> bool {
+    pub(crate) fn has_task(&self) -> bool {
         self.core.applied_slot() < self.core.commit_slot()
             || self.core.has_ready_reads()
             || !self.parts.clients.reads.are_idle()
@@ -262,7 +263,7 @@ impl Running<'_> {
 
     /// Whether another turn would do nothing, until input arrives or its time has come.
     #[inline]
-    pub(super) fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         let Parts { inbox, log, links, .. } = &*self.parts;
         inbox.len() == 0
             && self.parts.clients.log_reads.is_empty()
@@ -278,7 +279,7 @@ impl Running<'_> {
 
     /// When the next turn is due, unless an event arrives before.
     #[inline]
-    pub(super) fn next_turn(&self, core_timeout: Nanos) -> Nanos {
+    pub(crate) fn next_turn(&self, core_timeout: Nanos) -> Nanos {
         let Parts { env, log, application, batcher, time, .. } = &*self.parts;
         let now = env.now();
         let is_idle = self.core.is_quiescent()
@@ -287,10 +288,10 @@ impl Running<'_> {
             && !self.is_epoch_due();
         let next = now + if is_idle { self.parts.idle_interval() } else { CHECK_INTERVAL };
         let next = next.min(core_timeout);
-        let next = log.peer_reads.next_retry().map_or(next, |retry| retry.min(next));
+        let next = log.peer_reads().next_retry().map_or(next, |retry| retry.min(next));
 
         // The leader commits a time stamp at each deadline of the state machine.
-        let Some(deadline_ms) = application.summary.deadline_ms else { return next };
+        let Some(deadline_ms) = application.summary().deadline_ms else { return next };
         if !self.core.is_leader() || deadline_ms <= batcher.stamp_ms() {
             return next;
         }
@@ -305,13 +306,13 @@ impl Running<'_> {
 impl Parts {
     /// Whether commands wait to be proposed or forwarded.
     #[inline]
-    pub(super) fn has_commands(&self) -> bool {
+    pub(crate) fn has_commands(&self) -> bool {
         self.clients.sessions.is_due() || self.batcher.has_forwarded()
     }
 
     /// Moves the requests of other threads to the inbox.
     #[inline]
-    pub(super) fn take_requests(&mut self) {
+    pub(crate) fn take_requests(&mut self) {
         // To pop from an empty queue costs a memory fence.
         if !self.env.shared.requests.is_empty() {
             self.take_queued_requests();
@@ -329,7 +330,7 @@ impl Parts {
     }
 
     /// Whether the periodic checks are due. If so, their next interval begins.
-    pub(super) fn begin_checks(&mut self) -> bool {
+    pub(crate) fn begin_checks(&mut self) -> bool {
         let now = self.env.now();
         let is_due = now.since(self.checked_at) >= CHECK_INTERVAL;
         if is_due {
@@ -349,7 +350,7 @@ impl Parts {
 
     /// Decides whether this replica can serve, fails the requests that have waited too long, and
     /// probes for lost commands. `core` is `None` before the bootstrap.
-    pub(super) fn check_requests(&mut self, core: Option<&Paxos>) {
+    pub(crate) fn check_requests(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
         self.pause_while_occupied(core);
         self.clients.sessions.local.skip_process_pause(now);
@@ -424,15 +425,15 @@ impl Parts {
             silent_since: sessions.local.silent_since(),
             answered_at: sessions.local.answered_at(),
             stamp_ms: self.time.at(self.env.now()),
-            applied_ms: self.application.summary.time_ms,
+            applied_ms: self.application.summary().time_ms,
         }
     }
 
     /// A part of a long record or message of `peer` arrived.
-    pub(super) fn on_receiving(&mut self, peer: NodeId, channel: Channel) {
+    pub(crate) fn on_receiving(&mut self, peer: NodeId, channel: Channel) {
         let now = self.env.now();
         if channel == Channel::Control {
-            self.checkpoints.fetch.on_receiving(peer, now);
+            self.checkpoints.fetch_mut().on_receiving(peer, now);
             // A message is decoded only when it is whole, so this part may be of any kind. It
             // therefore only prolongs a catch-up, whose replies can be slow, and never begins one.
             if self.throttle.is_catching_up(now) {

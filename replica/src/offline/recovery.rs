@@ -47,6 +47,30 @@ pub enum RecoverError {
         /// The cause.
         source: io::Error,
     },
+    /// A log is corrupt, or was lost in a reboot.
+    #[error(
+        "{}: its log may have lost records that it had acknowledged, so its replica could not \
+         vote. Use another directory, or export its data by replaying it",
+        directory.display()
+    )]
+    IncompleteLog {
+        /// The log's directory.
+        directory: PathBuf,
+    },
+    /// Another survivor has trimmed entries that the first one lacks.
+    #[error(
+        "{}: its commit slot is {commit_slot}, the first directory's is {first_commit_slot}, and \
+         its log does not reach back that far: recover this directory, and merge the other into it",
+        directory.display()
+    )]
+    TooFarAhead {
+        /// That survivor's directory.
+        directory: PathBuf,
+        /// Its commit slot.
+        commit_slot: Slot,
+        /// The first survivor's commit slot.
+        first_commit_slot: Slot,
+    },
     /// The survivors are a majority of every configuration that may still decide a slot.
     #[error("the replicas named are enough for a majority: start them, nothing is lost")]
     HasQuorum,
@@ -119,10 +143,7 @@ impl Survivor {
         // not used.
         let is_damaged = recovered.end_lost || log.first_damaged_above(covered).is_some();
         if is_damaged || recovered.lost_by_reboot {
-            return Err(unfit(
-                "its log may have lost records that it had acknowledged, so its replica could not \
-                 vote. Use another directory, or export its data by a replay",
-            ));
+            return Err(RecoverError::IncompleteLog { directory: directory.to_owned() });
         }
         let mut log_from = store.log_from().max(recovered.valid_from);
         if recovered.intact_through < covered {
@@ -548,11 +569,11 @@ fn surviving_entries(
         entries.insert(entry.slot, entry);
     })?;
     if count < newest.certain.0 - first.certain.0 {
-        return Err(newest.unfit(format!(
-            "its commit slot is {}, that of the first directory {}, and its log does not reach \
-             back that far: recover this directory, and name the other one as a further survivor",
-            newest.certain, first.certain
-        )));
+        return Err(RecoverError::TooFarAhead {
+            directory: newest.directory.clone(),
+            commit_slot: newest.certain,
+            first_commit_slot: first.certain,
+        });
     }
 
     let last = entries.last_key_value().map_or(first.certain, |(last, _)| *last);

@@ -316,9 +316,6 @@ mod tests {
     #[test]
     fn files_of_a_snapshot_have_the_recorded_format() {
         let file = SnapshotFile::new("name", io::Cursor::new(b"contents"));
-        quorate_support_checks::assert_recorded(
-            "snapshot-files.hex",
-            [pack_files(&mut [file]).unwrap()],
-        );
+        quorate_support::assert_recorded("snapshot-files.hex", [pack_files(&mut [file]).unwrap()]);
     }
 }

@@ -3,6 +3,7 @@
 //! A running replica and an offline replay apply committed values with the same code.
 
 use crate::checkpoint::{Contents, Head, Preamble};
+use crate::client::outcome::Reason;
 use crate::client::view::View;
 use crate::state::durable::Durable;
 use crate::state::dynamic::DynStateMachine;
@@ -371,7 +372,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         applied: Slot,
         now_ms: u64,
         queries: &[u8],
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, Reason> {
         let time_ms = self.machine_time_ms(now_ms);
         let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let ran = catch(|| self.run_queries(&context, queries));
@@ -379,13 +380,14 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         // Also after a failure: the replies to the next commands use the same buffer.
         let replies = self.replies.take();
         let error = self.machine.as_durable().and_then(Durable::take_error);
-        ran.map_err(|panic| format!("it panicked: {panic}"))?;
-        error.map_or(Ok(replies), |error| Err(error.to_string()))
+        ran.map_err(|panic| Reason::QueryFailed(format!("it panicked: {panic}")))?;
+        error.map_or(Ok(replies), |error| Err(Reason::QueryFailed(error.to_string())))
     }
 
     /// Takes a view. The arguments and the errors are those of [`ReplicatedState::query`].
-    pub(crate) fn view(&self, applied: Slot, now_ms: u64) -> Result<View<AnyView>, String> {
-        let state = catch_io(|| self.machine.view()).map_err(|error| error.to_string())?;
+    pub(crate) fn view(&self, applied: Slot, now_ms: u64) -> Result<View<AnyView>, Reason> {
+        let state = catch_io(|| self.machine.view())
+            .map_err(|error| Reason::QueryFailed(error.to_string()))?;
         let time_ms = self.machine_time_ms(now_ms);
         Ok(View { state, slot: applied, time_ms, set_back_ms: self.set_back_ms })
     }

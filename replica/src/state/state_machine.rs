@@ -93,11 +93,16 @@ pub(crate) fn enter<R>(run: impl FnOnce() -> R) -> R {
     returned
 }
 
-/// Calls code of the application. Returns the message of its panic as an error.
-pub(crate) fn catch<R>(call: impl FnOnce() -> R) -> Result<R, String> {
+/// The message of a panic in the application's code.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Panic(String);
+
+/// Calls the application's code, and returns a panic as an error.
+pub(crate) fn catch<R>(call: impl FnOnce() -> R) -> Result<R, Panic> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic").to_owned()
+        Panic(text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic").to_owned())
     })
 }
 

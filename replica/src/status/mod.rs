@@ -11,12 +11,13 @@ pub use problem::Problem;
 
 use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, StageLatency};
+use parking_lot::Mutex;
 use quorate_consensus::{Address, Ballot, Configuration, NodeId, RoleName, Slot};
 use quorate_pmem_log::{Durability, LogStatistics, MediumKind};
 use quorate_transport::LinkStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// A replica at one moment.
 ///
@@ -26,40 +27,33 @@ use std::sync::{Arc, Mutex, PoisonError};
 #[non_exhaustive]
 pub struct Status {
     /// Replica ID.
-    #[serde(with = "json")]
     pub node: NodeId,
     /// Process ID.
     pub process: u32,
     /// Cluster ID; none before the bootstrap.
-    #[serde(with = "json")]
+    #[serde(with = "json::optional_hex")]
     pub cluster: Option<u64>,
     /// The cluster from which this one was recovered after a permanent quorum loss.
-    #[serde(with = "json")]
+    #[serde(with = "json::optional_hex")]
     pub recovered_from: Option<u64>,
     /// Active protocol version; 0 before the bootstrap.
     pub protocol: u16,
     /// Newest protocol version that this replica supports.
     pub supported_protocol: u16,
     /// Current role.
-    #[serde(with = "json")]
     pub role: RoleName,
     /// The leader that this replica follows, or itself.
-    #[serde(with = "json")]
     pub leader: Option<NodeId>,
     /// Current ballot.
-    #[serde(with = "json")]
     pub ballot: Ballot,
     /// Newest slot that is known to be chosen, with all slots below it.
-    #[serde(with = "json")]
     pub commit_slot: Slot,
     /// Newest slot applied to the state machine.
-    #[serde(with = "json")]
     pub applied_slot: Slot,
     /// Newest slot with an accepted value.
-    #[serde(with = "json")]
     pub last_slot: Slot,
     /// The newest slot that this replica has made durable, with all slots below it.
-    #[serde(default, with = "json")]
+    #[serde(default)]
     pub durable_slot: Slot,
     /// Time since the commit slot last advanced; `None` if it has not since the start.
     #[serde(default)]
@@ -75,7 +69,7 @@ pub struct Status {
     pub app_tag: u32,
     /// Digest of all commands and replies up to `applied_slot`. Replicas with the same applied slot
     /// have the same digest, unless the state machine is not deterministic.
-    #[serde(with = "json")]
+    #[serde(with = "json::hex")]
     pub digest: u64,
     /// Whether a majority of the voters has another digest at some slot. This replica then serves
     /// no client and does not lead until [`crate::Handle::rebuild`].
@@ -86,17 +80,14 @@ pub struct Status {
     /// Whether this replica leads and serves linearizable reads under a lease.
     pub holds_lease: bool,
     /// Newest known configuration; none before the bootstrap.
-    #[serde(with = "json")]
     pub configuration: Option<Configuration>,
     /// The addresses of the members, in the order of their IDs: from the configuration, else from
     /// the builder of this replica. The first change of members replicates the latter.
-    #[serde(default, with = "json")]
+    #[serde(default)]
     pub addresses: Vec<Address>,
     /// Log medium.
-    #[serde(with = "json")]
     pub medium: MediumKind,
     /// What an acknowledged write survives at this replica.
-    #[serde(with = "json")]
     pub durability: Durability,
     /// How far the wall clock of this machine is ahead of those of a majority, in milliseconds;
     /// negative if it is behind.
@@ -123,7 +114,6 @@ pub struct Status {
     /// Counters since the start.
     pub counters: Counters,
     /// Counters of the log since the start.
-    #[serde(with = "json::LogForm")]
     pub log: LogStatistics,
     /// Checkpoints, and the log that remains beside them.
     pub checkpoints: CheckpointStatus,
@@ -190,12 +180,10 @@ pub struct CheckpointStatus {
     /// Damaged checkpoints on disk.
     pub bad: usize,
     /// Slot of the newest checkpoint; 0 if there is none.
-    #[serde(with = "json")]
     pub newest_slot: Slot,
     /// Size of the newest checkpoint.
     pub newest_bytes: u64,
     /// Slot of the oldest checkpoint; 0 if there is none.
-    #[serde(with = "json")]
     pub oldest_slot: Slot,
     /// Bytes written so far of the checkpoint that is being taken.
     pub taking_bytes: Option<u64>,
@@ -210,7 +198,6 @@ pub struct CheckpointStatus {
     /// Checkpoints fetched from peers since the start.
     pub received: u64,
     /// First slot that is still in the log.
-    #[serde(with = "json")]
     pub log_first: Slot,
     /// Disk space of the log.
     pub log_disk_bytes: u64,
@@ -223,7 +210,6 @@ pub struct CheckpointStatus {
 #[non_exhaustive]
 pub struct Receiving {
     /// Slot of the checkpoint.
-    #[serde(with = "json")]
     pub slot: Slot,
     /// Next block.
     pub next: u64,
@@ -246,10 +232,8 @@ pub struct CheckpointTaken {
 #[non_exhaustive]
 pub struct PeerStatus {
     /// Replica ID of the peer.
-    #[serde(with = "json")]
     pub node: NodeId,
     /// Connection to the peer.
-    #[serde(with = "json::LinkForm")]
     pub link: LinkStatus,
     /// Milliseconds since the last contact; none before the first.
     pub last_contact_ms: Option<u64>,
@@ -257,10 +241,8 @@ pub struct PeerStatus {
     /// state in a restart since then.
     pub outdated: bool,
     /// The peer's commit slot.
-    #[serde(with = "json")]
     pub commit_slot: Slot,
     /// The peer's applied slot.
-    #[serde(with = "json")]
     pub applied_slot: Slot,
     /// Slots for which the peer's vote is missing; none unless this replica leads.
     pub lag: Option<u64>,
@@ -270,7 +252,6 @@ pub struct PeerStatus {
     /// replica leads.
     pub passive: bool,
     /// Ballot and slot of the peer's newest durable vote.
-    #[serde(with = "json")]
     pub vote: (Ballot, Slot),
     /// Leader priority. A leader transfers leadership to a peer with a higher one.
     pub priority: u8,
@@ -375,10 +356,10 @@ impl SharedStatus {
     }
 
     pub(crate) fn get(&self) -> Status {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     pub(crate) fn set(&self, status: Status) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.0.lock() = status;
     }
 }

@@ -1,6 +1,5 @@
 //! [`Problem`]: what is wrong with a replica.
 
-use super::json;
 use quorate_consensus::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
@@ -42,20 +41,10 @@ pub enum Problem {
     )]
     DiskStalled { seconds: u64 },
     #[error(
-        "the files in {directory} were removed or replaced while this replica runs, so a restart \
-         loses them. Do not stop it yet: create the directory again if it is gone, and take a \
-         backup. Then replace the affected replicas one at a time, or restore the backup"
-    )]
-    DirectoryGone { directory: String },
-    #[error(
         "{cause} (slot {slot}): this replica still votes, and lagging peers use another log. \
          Check its disk; at the next start its peers repair the damaged part"
     )]
-    LogUnreadable {
-        #[serde(with = "json")]
-        slot: Slot,
-        cause: String,
-    },
+    LogUnreadable { slot: Slot, cause: String },
     #[error(
         "{parts} damaged part(s) of the log: this replica does not vote until it has received {}. \
          Start all replicas with their own directories",
@@ -86,11 +75,7 @@ pub enum Problem {
          client. {}",
         if *.can_rebuild { REBUILD } else { REPLACE }
     )]
-    Diverged {
-        #[serde(with = "json")]
-        slot: Slot,
-        can_rebuild: bool,
-    },
+    Diverged { slot: Slot, can_rebuild: bool },
     #[error("the state is being rebuilt from the checkpoint of a peer")]
     Rebuilding,
     #[error(
@@ -98,12 +83,7 @@ pub enum Problem {
          agrees with this one: start the voters that are down, and check that the state machine \
          is deterministic"
     )]
-    StatesDiffer {
-        #[serde(with = "json")]
-        peer: NodeId,
-        #[serde(with = "json")]
-        slot: Slot,
-    },
+    StatesDiffer { peer: NodeId, slot: Slot },
     #[error(
         "{cause}. This replica votes, but it executes no further command. Start a repaired \
          program, or skip the slot on all replicas"
@@ -119,12 +99,7 @@ pub enum Problem {
         "the storage of the state machine is at slot {stored}, the log begins at slot {log_first}, \
          and no peer has offered the state: start a replica that has it, or restore a backup"
     )]
-    StateMissing {
-        #[serde(with = "json")]
-        stored: Slot,
-        #[serde(with = "json")]
-        log_first: Slot,
-    },
+    StateMissing { stored: Slot, log_first: Slot },
     #[error("the state machine has executed {subject} for {seconds} s")]
     StateMachineSlow { subject: String, seconds: u64 },
     #[error(
@@ -141,18 +116,12 @@ pub enum Problem {
          a new member must be added first. Only if there is no cluster, initialize one",
         no_contact(.missing)
     )]
-    NoCluster {
-        #[serde(with = "json")]
-        missing: Vec<NodeId>,
-    },
+    NoCluster { missing: Vec<NodeId> },
     #[error(
         "replica {peer} of an existing cluster tries to reach this one, which cannot verify its \
          certificate without its address: list it among the members, and restart this replica"
     )]
-    UnknownPeer {
-        #[serde(with = "json")]
-        peer: NodeId,
-    },
+    UnknownPeer { peer: NodeId },
     #[error(
         "this directory was restored from a backup, but the other replicas already have a cluster \
          that did not start from it. To restore the backup, stop all of them, empty all their \
@@ -164,14 +133,7 @@ pub enum Problem {
          stop each replica with a wrong backup, and empty its directory",
         .own.map_or("none".into(), |slot| format!("the one that ends at slot {slot}"))
     )]
-    BackupsDiffer {
-        #[serde(with = "json")]
-        one: NodeId,
-        #[serde(with = "json")]
-        other: NodeId,
-        #[serde(with = "json")]
-        own: Option<Slot>,
-    },
+    BackupsDiffer { one: NodeId, other: NodeId, own: Option<Slot> },
     #[error("this replica is not a member: add it to the cluster")]
     NotMember,
     #[error("this replica was removed from the cluster; it can be shut down")]
@@ -181,23 +143,13 @@ pub enum Problem {
          durability and a restart): it does not vote until it is made a member again. Replace \
          member {node} by itself"
     )]
-    VoteLost {
-        #[serde(with = "json")]
-        node: NodeId,
-    },
+    VoteLost { node: NodeId },
     #[error(
         "this replica lost its voting state (its directory was rolled back: replica {peer} has its \
          vote for slot {slot}): it does not vote until it is made a member again. Replace member \
          {node} by itself"
     )]
-    RolledBack {
-        #[serde(with = "json")]
-        node: NodeId,
-        #[serde(with = "json")]
-        peer: NodeId,
-        #[serde(with = "json")]
-        slot: Slot,
-    },
+    RolledBack { node: NodeId, peer: NodeId, slot: Slot },
 
     #[error("no leader: fewer than a majority of the replicas can reach each other")]
     NoLeader,
@@ -212,66 +164,10 @@ pub enum Problem {
     )]
     NoReply { seconds: u64 },
     #[error(
-        "replica {node} has not made slot {slot} durable yet: it is down, slow or catching up. Do \
-         not stop another replica before it has"
-    )]
-    VoterBehind {
-        #[serde(with = "json")]
-        node: NodeId,
-        #[serde(with = "json")]
-        slot: Slot,
-    },
-    #[error(
         "writes are slowed so that replica {peer} can catch up. Wait, or check its disk and its \
          link; stopping or removing it ends this"
     )]
-    WritesSlowed {
-        #[serde(with = "json")]
-        peer: NodeId,
-    },
-    #[error(
-        "the certificate in {key} {}: renew it. The replica loads the new files by itself",
-        match *.seconds_left {
-            ..0 => "has expired, so no new connection works".into(),
-            seconds @ ..7200 => format!("expires in {} min", seconds / 60),
-            seconds => format!("expires in {} h", seconds / 3600),
-        }
-    )]
-    CertificateExpires { key: String, seconds_left: i64 },
-    #[error(
-        "the data has reached its memory limit ({bytes} bytes), so commands that add data fail: \
-         delete data, or raise the limit"
-    )]
-    MemoryFull { bytes: u64 },
-    #[error(
-        "the command {command} keeps meeting a ceiling, so the application that repeats it may be \
-         stuck. Its last error was \"{error}\""
-    )]
-    CeilingMet { command: String, error: String },
-    #[error(
-        "disk space is low: replica {node} has room for the log and the checkpoints of {bytes} \
-         bytes of data, so commands that add data fail. Delete data, or give that replica more \
-         disk space; they then work again by themselves"
-    )]
-    DiskLow {
-        #[serde(with = "json")]
-        node: NodeId,
-        bytes: u64,
-    },
-    #[error(
-        "disk space is low: this replica has room for the log and the checkpoints of only {bytes} \
-         bytes of data. The others continue, also when its disk is full. Give it more disk space, \
-         or delete data"
-    )]
-    DiskTooSmall { bytes: u64 },
-    #[error(
-        "the users of this replica differ from those of replica {peer}: give all replicas the same \
-         users"
-    )]
-    UsersDiffer {
-        #[serde(with = "json")]
-        peer: NodeId,
-    },
+    WritesSlowed { peer: NodeId },
     #[error(
         "leases are suspended for some seconds: the clock of this machine or of a peer deviates \
          by more than clock_drift_ppm. A majority confirms reads meanwhile"
@@ -295,14 +191,10 @@ pub enum Problem {
         "the link to replica {peer} uses tcp instead of {configured}, and returns by itself when \
          that works: {cause}"
     )]
-    CarrierFallback {
-        #[serde(with = "json")]
-        peer: NodeId,
-        configured: String,
-        cause: String,
-    },
+    CarrierFallback { peer: NodeId, configured: String, cause: String },
 
-    /// In the status of a replica that runs another version: a problem that this one lacks.
+    /// A problem that this library does not define. It comes from a newer version, or from an
+    /// application that adds its own problems to the status.
     #[error("{text}")]
     Other { text: String },
 }
@@ -319,12 +211,6 @@ impl Problem {
                 | ScrubFoundDamage
                 | CheckpointFailed { .. }
                 | WritesSlowed { .. }
-                | CertificateExpires { seconds_left: 0.., .. }
-                | MemoryFull { .. }
-                | CeilingMet { .. }
-                | DiskLow { .. }
-                | DiskTooSmall { .. }
-                | UsersDiffer { .. }
                 | LeasesSuspended
                 | ClockSkew { .. }
                 | TimeAhead { .. }

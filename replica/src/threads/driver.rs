@@ -19,10 +19,11 @@ use crate::clock::Clock;
 use crate::node::Turn;
 use crate::options::nanos;
 use crate::state::state_machine;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_transport::Wake;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
@@ -246,7 +247,7 @@ impl Driver {
 
 impl<R: Replicas> Shared<R> {
     fn lock(&self) -> MutexGuard<'_, Option<R>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replicas.lock()
     }
 
     /// Drops the replicas, if they still exist, and with them their files.
@@ -380,11 +381,7 @@ impl<R: Replicas> Shared<R> {
     }
 
     fn have_stopped(&self) -> bool {
-        match self.replicas.try_lock() {
-            Ok(replicas) => replicas.is_none(),
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner().is_none(),
-            Err(TryLockError::WouldBlock) => false,
-        }
+        self.replicas.try_lock().is_some_and(|replicas| replicas.is_none())
     }
 
     /// Runs turns until the main thread has ended its task.
@@ -392,8 +389,9 @@ impl<R: Replicas> Shared<R> {
         let has_ended = || self.handover.state() != State::TakenOver;
         while !has_ended() {
             // If the lock is taken, the main thread is back.
-            let Ok(mut held) = self.replicas.try_lock() else { return };
-            let Some(replicas) = held.as_mut() else { return };
+            let Some(mut held) = self.replicas.try_lock() else { return };
+            // It may also have come back, panicked and released the lock since the check above.
+            let Some(replicas) = held.as_mut().filter(|_| !has_ended()) else { return };
             let busy = replicas.begin_turn(Clock::read(self.start));
             let turn = replicas.end_turn(busy);
             if replicas.is_stopping() {

@@ -1,8 +1,8 @@
 //! Dedicated cores: see [`crate::NodeOptions::dedicated_core`].
 
+use parking_lot::Mutex;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 /// The cores that replicas of this process occupy.
 static DEDICATED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
@@ -18,7 +18,7 @@ impl Dedicated {
             let text = format!("`dedicated_core` is {core}, {why}: choose another core");
             io::Error::new(io::ErrorKind::InvalidInput, text)
         };
-        let mut dedicated = DEDICATED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dedicated = DEDICATED.lock();
         if dedicated.contains(&core) {
             return Err(unusable("which another replica of this process occupies"));
         }
@@ -35,14 +35,14 @@ impl Dedicated {
 
 impl Drop for Dedicated {
     fn drop(&mut self) {
-        DEDICATED.lock().unwrap_or_else(PoisonError::into_inner).retain(|core| *core != self.0);
+        DEDICATED.lock().retain(|core| *core != self.0);
     }
 }
 
 /// For a worker, which has inherited the affinity of the replica's thread: moves it to the other
 /// cores of the process, or to all of them if there are no others.
 pub(crate) fn leave_dedicated_cores() {
-    let dedicated = DEDICATED.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let dedicated = DEDICATED.lock().clone();
     if dedicated.is_empty() {
         return;
     }

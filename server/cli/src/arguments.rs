@@ -1,6 +1,6 @@
 //! The command line.
 
-use crate::config::{Config, Followers, Millis, TimerConfig, TransportKind};
+use crate::config::{Config, Followers, TimerConfig, TransportKind};
 use crate::local::manifest::{self, Manifest};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -146,7 +146,7 @@ pub struct ClusterArgs {
     /// Transport between replicas.
     #[arg(long, value_enum, default_value_t)]
     pub transport: TransportKind,
-    /// How followers vote.
+    /// How followers vote (unstable).
     #[arg(long, value_enum, default_value_t)]
     pub followers: Followers,
     /// Heartbeat and election timers.
@@ -165,19 +165,15 @@ pub enum Timers {
 }
 
 impl Timers {
-    /// The timers as configuration keys. Replicas on one machine notice a crash by their
-    /// connections: they need no heartbeats while nothing happens.
+    /// The timers as configuration keys.
     #[must_use]
     pub fn config(self) -> TimerConfig {
-        let quiescent =
-            TimerConfig { quiesce_after_heartbeats: Some(40), ..TimerConfig::default() };
         match self {
-            Self::Default => quiescent,
+            Self::Default => TimerConfig::default(),
             Self::Fast => TimerConfig {
-                heartbeat_ms: Some(Millis(Duration::from_millis(4))),
-                election_timeout_min_ms: Some(Millis(Duration::from_millis(16))),
-                election_timeout_max_ms: Some(Millis(Duration::from_millis(32))),
-                ..quiescent
+                heartbeat: Some(Duration::from_millis(4)),
+                election_timeout: Some(Duration::from_millis(16)),
+                ..TimerConfig::default()
             },
         }
     }

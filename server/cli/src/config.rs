@@ -4,13 +4,16 @@
 //! An optional key overrides the default of [`NodeOptions`], which states it.
 
 pub mod memory;
-mod millis;
 mod network;
+mod obsolete;
+mod suggestion;
+mod units;
 
-pub use millis::Millis;
 pub use network::network;
 pub(crate) use network::replicate_over;
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use bytesize::ByteSize;
 use clap::ValueEnum;
 use quorate::options::{MediumKind, NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST};
 use quorate_resp::BufferScale;
@@ -47,6 +50,9 @@ pub struct Config {
     /// Checkpoints and log retention.
     #[serde(default)]
     pub checkpoints: CheckpointConfig,
+    /// Expert settings, which any release may change or remove.
+    #[serde(default)]
+    pub unstable: UnstableConfig,
 }
 
 /// `[replica]`
@@ -58,14 +64,11 @@ pub struct ReplicaConfig {
     /// Directory of the log and the checkpoints.
     pub directory: PathBuf,
     /// `file`, `dax`, `emulated` or `memory`.
-    #[serde(default = "default_durability", with = "medium_name")]
+    #[serde(default = "default_durability")]
     pub durability: MediumKind,
     /// Transport between replicas.
     #[serde(default)]
     pub transport: TransportKind,
-    /// How followers vote.
-    #[serde(default, skip_serializing_if = "Followers::is_active")]
-    pub followers: Followers,
     /// Listen address for peers, if it differs from the member's `peer` address.
     pub listen_peer: Option<String>,
     /// File with the secret with which replicas authenticate each other, the same for all. While
@@ -80,18 +83,12 @@ pub struct ReplicaConfig {
     pub tls_key: Option<PathBuf>,
     /// PEM file with the CAs that sign the certificates of the replicas.
     pub tls_ca: Option<PathBuf>,
-    /// [`NodeOptions::spin`] in microseconds.
-    #[serde(default = "default_spin_us")]
-    pub spin_us: u64,
     /// [`NodeOptions::dedicated_core`]: the processor on which the replica's thread polls. A
     /// negative number counts from the last processor on which the process may run.
     pub dedicated_core: Option<isize>,
     /// After the loss of its disk, the replica asks for its vote back without an operator.
     #[serde(default, skip_serializing_if = "is_false")]
     pub readmit: bool,
-    /// Size of a log segment.
-    #[serde(default = "default_segment_bytes")]
-    pub segment_bytes: u64,
     /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one.
     pub priority: Option<u8>,
     /// Upper limit for the protocol version, so that the cluster stays compatible with older
@@ -135,21 +132,6 @@ pub enum OnFollower {
     Redirect,
 }
 
-/// A [`MediumKind`] as its name, for serde: the log's crate does not depend on it.
-pub(crate) mod medium_name {
-    use super::MediumKind;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-    pub(crate) fn serialize<S: Serializer>(kind: &MediumKind, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(kind)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<MediumKind, D::Error> {
-        String::deserialize(from)?.parse().map_err(D::Error::custom)
-    }
-}
-
 /// How followers vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -190,19 +172,23 @@ pub struct ClientConfig {
     /// Listen address for clients over RDMA, with Valkey's protocol; by default there is none.
     pub listen_rdma: Option<String>,
     /// Limit of the registered memory of all clients over RDMA, in bytes.
+    #[serde(with = "units::size")]
     pub rdma_memory_max: usize,
     /// Commands at a follower: `forward` them to the leader, or `redirect` the client.
     pub on_follower: OnFollower,
     /// Maximum number of connections; by default [`CONNECTIONS_MAX`], or fewer with little memory.
     pub connections_max: Option<usize>,
     /// Maximum size of a value in a new cluster; by default 16 MiB, or less with little memory.
+    #[serde(with = "units::size")]
     pub value_bytes_max: Option<usize>,
     /// Threads of the front end; 0 for one per core, at most 4.
     pub threads: usize,
     /// Request timeout.
-    pub request_timeout_ms: Option<u64>,
-    /// Disconnect a client after this many seconds without a request; 0 for never.
-    pub idle_timeout_s: u64,
+    #[serde(with = "units::duration")]
+    pub request_timeout: Option<Duration>,
+    /// Disconnect a client after this long without a request; 0 for never.
+    #[serde(with = "units::duration")]
+    pub idle_timeout: Option<Duration>,
     /// File of users; by default every client has all permissions.
     pub users: Option<PathBuf>,
     /// Whether clients may run Lua scripts.
@@ -212,6 +198,7 @@ pub struct ClientConfig {
     /// Also listen on the client port plus this number, as a Sentinel that needs no login.
     pub sentinel_port_offset: Option<u16>,
     /// Memory for the buffered requests and unread replies of all connections.
+    #[serde(with = "units::size")]
     pub buffer_bytes_max: Option<usize>,
     /// File of the replica's certificate; by default there is no TLS.
     pub tls_certificate: Option<PathBuf>,
@@ -226,8 +213,8 @@ pub struct ClientConfig {
 /// The default of [`ClientConfig::connections_max`] on a large machine, as in Redis.
 pub const CONNECTIONS_MAX: usize = 10_000;
 
-/// Lower limit for `stall_ms`: a device retries for about this long before it reports an error.
-const STALL_MS_MIN: u64 = 50;
+/// The shortest `stall_timeout`. A NIC retries for about this long before it reports an error.
+const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
 /// `[rdma]`: by default, the device with the peer address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -241,8 +228,9 @@ pub struct RdmaConfig {
     pub address: Option<std::net::IpAddr>,
     /// Traffic class of the packets: DSCP and ECN bits. By default that of the host.
     pub traffic_class: Option<u8>,
-    /// Fall back to TCP when the peer's device does not respond for this long. By default 1000.
-    pub stall_ms: Option<u64>,
+    /// Fall back to TCP when the peer's device does not respond for this long. By default 1 s.
+    #[serde(with = "units::duration")]
+    pub stall_timeout: Option<Duration>,
 }
 
 impl RdmaConfig {
@@ -253,7 +241,7 @@ impl RdmaConfig {
             device: self.device.clone(),
             port: self.port,
             address: self.address,
-            stall: self.stall_ms.map(Duration::from_millis),
+            stall: self.stall_timeout,
             traffic_class: self.traffic_class,
             ..quorate::rdma::AdapterOptions::default()
         }
@@ -277,38 +265,30 @@ pub struct MetricsConfig {
 #[serde(deny_unknown_fields, default)]
 pub struct TimerConfig {
     /// Heartbeat interval.
-    pub heartbeat_ms: Option<Millis>,
-    /// Minimum election timeout: at least three heartbeat intervals.
-    pub election_timeout_min_ms: Option<Millis>,
-    /// Maximum election timeout. Each timeout is drawn at random between the two.
-    pub election_timeout_max_ms: Option<Millis>,
+    #[serde(with = "units::duration")]
+    pub heartbeat: Option<Duration>,
+    /// At least three heartbeat intervals. Each timeout is randomized, up to twice this.
+    #[serde(with = "units::duration")]
+    pub election_timeout: Option<Duration>,
     /// Leader lease duration. Under a lease the leader serves reads without a quorum round trip. 0
     /// disables leases.
-    pub lease_ms: Option<Millis>,
+    #[serde(with = "units::duration")]
+    pub lease: Option<Duration>,
     /// Maximum rate error of any replica's clock, in parts per million. Only leases depend on it.
     pub clock_drift_ppm: Option<u32>,
-    /// Heartbeats without activity after which an idle cluster stops its heartbeats until the next
-    /// request; 0 disables it.
-    pub quiesce_after_heartbeats: Option<u32>,
 }
 
 /// `[limits]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitConfig {
-    /// Maximum size of a batch; a single larger command is a batch of its own.
-    pub batch_bytes_max: Option<usize>,
-    /// Maximum number of payload bytes in flight.
-    pub window_bytes_max: Option<usize>,
-    /// Payload bytes kept in memory for lagging followers.
-    pub cache_bytes_max: Option<usize>,
     /// The memory that this replica may use; by default that of its control group or machine. The
     /// defaults of the other limits follow from it.
+    #[serde(with = "units::size")]
     pub memory_bytes: Option<u64>,
     /// Maximum size of the data of a new cluster; 0 for no limit.
+    #[serde(with = "units::size")]
     pub memory_max: Option<u64>,
-    /// Slow writes while a replica needs long to catch up, so that it can finish.
-    pub slow_writes_for_catch_up: Option<bool>,
 }
 
 /// `[checkpoints]`
@@ -316,19 +296,42 @@ pub struct LimitConfig {
 #[serde(deny_unknown_fields, default)]
 pub struct CheckpointConfig {
     /// Take a checkpoint after this many log bytes; 0 disables this trigger.
+    #[serde(with = "units::size")]
     pub log_bytes: Option<u64>,
-    /// Take a checkpoint after this many applied slots; 0 disables this trigger.
-    pub slots: Option<u64>,
-    /// Take a checkpoint after this many seconds, if entries were applied; 0 disables this trigger.
-    pub interval_s: Option<u64>,
-    /// Take a checkpoint when a restart would apply the log for N seconds; 0 disables this.
-    pub replay_s: Option<u64>,
+    /// Take a checkpoint when a restart would apply the log for this long; 0 disables this.
+    #[serde(with = "units::duration")]
+    pub replay_time: Option<Duration>,
     /// Number of checkpoints to keep.
     pub keep: Option<usize>,
-    /// Log bytes to keep beside the checkpoints, for lagging replicas.
-    pub log_tail_bytes: Option<u64>,
     /// Bandwidth limit for checkpoints in bytes per second; 0 for no limit.
+    #[serde(with = "units::size")]
     pub bytes_per_second: Option<u64>,
+}
+
+/// `[unstable]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct UnstableConfig {
+    /// How followers vote.
+    #[serde(skip_serializing_if = "Followers::is_active")]
+    pub followers: Followers,
+    /// Whether an idle cluster stops its heartbeats until the next request.
+    #[serde(skip_serializing_if = "is_false")]
+    pub quiesce: bool,
+    /// How long the replica's thread polls before it blocks.
+    #[serde(with = "units::duration")]
+    pub spin: Option<Duration>,
+    /// Size of a log segment.
+    #[serde(with = "units::size")]
+    pub segment_bytes: u64,
+    /// Maximum size of a batch. A larger command is sent alone.
+    #[serde(with = "units::size")]
+    pub batch_bytes_max: Option<usize>,
+    /// Maximum number of payload bytes in flight.
+    #[serde(with = "units::size")]
+    pub window_bytes_max: Option<usize>,
+    /// Take a checkpoint after this many applied slots; 0 disables this trigger.
+    pub checkpoint_slots: Option<u64>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "the shape that serde asks for")]
@@ -340,14 +343,18 @@ fn default_durability() -> MediumKind {
     MediumKind::File
 }
 
-/// The default of [`ReplicaConfig::spin_us`].
-#[must_use]
-pub fn default_spin_us() -> u64 {
-    NodeOptions::default().spin.as_micros() as u64
-}
-
-fn default_segment_bytes() -> u64 {
-    quorate::options::SEGMENT_BYTES
+impl Default for UnstableConfig {
+    fn default() -> Self {
+        Self {
+            followers: Followers::Active,
+            quiesce: false,
+            spin: None,
+            segment_bytes: quorate::options::SEGMENT_BYTES,
+            batch_bytes_max: None,
+            window_bytes_max: None,
+            checkpoint_slots: None,
+        }
+    }
 }
 
 impl Default for ClientConfig {
@@ -360,8 +367,8 @@ impl Default for ClientConfig {
             connections_max: None,
             value_bytes_max: None,
             threads: 0,
-            request_timeout_ms: None,
-            idle_timeout_s: 0,
+            request_timeout: None,
+            idle_timeout: None,
             scripts: true,
             sentinel_name: "mymaster".into(),
             sentinel_port_offset: None,
@@ -378,18 +385,11 @@ impl Default for ClientConfig {
 impl TimerConfig {
     /// Applies the overrides.
     pub fn apply(&self, options: &mut NodeOptions) {
-        replace(&mut options.heartbeat_interval, self.heartbeat_ms.map(Duration::from));
-        replace(
-            &mut options.election_timeout_min,
-            self.election_timeout_min_ms.map(Duration::from),
-        );
-        replace(
-            &mut options.election_timeout_max,
-            self.election_timeout_max_ms.map(Duration::from),
-        );
-        replace(&mut options.lease, self.lease_ms.map(Duration::from));
+        replace(&mut options.heartbeat_interval, self.heartbeat);
+        replace(&mut options.election_timeout_min, self.election_timeout);
+        options.election_timeout_max = 2 * options.election_timeout_min;
+        replace(&mut options.lease, self.lease);
         replace(&mut options.clock_drift_ppm, self.clock_drift_ppm);
-        replace(&mut options.quiesce_after_heartbeats, self.quiesce_after_heartbeats);
     }
 }
 
@@ -399,28 +399,28 @@ impl LimitConfig {
     pub fn scale(&self) -> BufferScale {
         self.memory_bytes.map_or_else(BufferScale::default, BufferScale::new)
     }
-
-    fn apply(&self, options: &mut NodeOptions) {
-        let NodeOptions { window_bytes_max, cache_bytes_max, .. } = options;
-        for bytes in [window_bytes_max, cache_bytes_max] {
-            *bytes = self.scale().of(*bytes).max(LOG_BUFFER_BYTES_MIN);
-        }
-        replace(&mut options.batch_bytes_max, self.batch_bytes_max);
-        replace(&mut options.slow_writes_for_catch_up, self.slow_writes_for_catch_up);
-        replace(&mut options.window_bytes_max, self.window_bytes_max);
-        replace(&mut options.cache_bytes_max, self.cache_bytes_max);
-    }
 }
 
 impl CheckpointConfig {
     fn apply(&self, options: &mut NodeOptions) {
         replace(&mut options.checkpoint_log_bytes, self.log_bytes);
-        replace(&mut options.checkpoint_slots, self.slots);
-        replace(&mut options.checkpoint_interval, self.interval_s.map(Duration::from_secs));
-        replace(&mut options.checkpoint_replay_time, self.replay_s.map(Duration::from_secs));
+        replace(&mut options.checkpoint_replay_time, self.replay_time);
         replace(&mut options.checkpoints_kept, self.keep);
-        replace(&mut options.log_tail_bytes, self.log_tail_bytes);
+        if options.checkpoint_log_bytes > 0 {
+            options.log_tail_bytes = options.log_tail_bytes.min(options.checkpoint_log_bytes / 4);
+        }
         replace(&mut options.checkpoint_bytes_per_second, self.bytes_per_second);
+    }
+}
+
+impl UnstableConfig {
+    fn apply(&self, options: &mut NodeOptions) {
+        options.passive = self.followers == Followers::Passive;
+        options.quiesce_after_heartbeats = if self.quiesce { QUIESCE_AFTER_HEARTBEATS } else { 0 };
+        replace(&mut options.spin, self.spin);
+        replace(&mut options.batch_bytes_max, self.batch_bytes_max);
+        replace(&mut options.window_bytes_max, self.window_bytes_max);
+        replace(&mut options.checkpoint_slots, self.checkpoint_slots);
     }
 }
 
@@ -431,30 +431,8 @@ fn replace<T>(default: &mut T, configured: Option<T>) {
     }
 }
 
-/// Why a configuration is invalid.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file is unreadable.
-    #[error("cannot read the configuration {path}: {source}")]
-    Read {
-        /// Path of the file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The file is malformed.
-    #[error("{path}: {text}")]
-    Text {
-        /// Path of the file.
-        path: PathBuf,
-        /// The error and its line.
-        text: String,
-    },
-    /// The keys contradict each other.
-    #[error("{0}")]
-    Contradiction(String),
-}
-
+/// With the default heartbeat, an idle cluster quiesces after one second.
+const QUIESCE_AFTER_HEARTBEATS: u32 = 40;
 /// Size of a command without its value: key, options, framing.
 pub const COMMAND_OVERHEAD_BYTES: usize = 256 << 10;
 /// The possible limits on a value. With the lowest one a client can still log in and raise it. With
@@ -476,11 +454,10 @@ impl Config {
     ///
     /// # Errors
     /// As [`Config::read`], or the command would send its password in plaintext.
-    pub fn read_members(path: &Path) -> Result<Vec<MemberConfig>, ConfigError> {
+    pub fn read_members(path: &Path) -> Result<Vec<MemberConfig>> {
         let config = Self::read(path)?;
         if config.client.tls_certificate.is_some() {
-            quorate_resp::tls::client::check_login_is_encrypted()
-                .map_err(ConfigError::Contradiction)?;
+            quorate_resp::tls::client::check_login_is_encrypted()?;
         }
         Ok(config.members)
     }
@@ -488,12 +465,11 @@ impl Config {
     /// Reads and checks a file.
     ///
     /// # Errors
-    /// [`ConfigError`].
-    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+    /// If the file is unreadable, or as [`Config::parse`] and [`Config::check`].
+    pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.into(), source })?;
-        let config =
-            Self::parse(&text).map_err(|text| ConfigError::Text { path: path.into(), text })?;
+            .with_context(|| format!("cannot read the configuration {}", path.display()))?;
+        let config = Self::parse(&text).with_context(|| path.display().to_string())?;
         config.check()?;
         Ok(config)
     }
@@ -501,94 +477,133 @@ impl Config {
     /// Parses the text of a file.
     ///
     /// # Errors
-    /// The first error and its line; for an unknown key, also the nearest known one.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        toml::from_str(text).map_err(|error| with_suggestion(&error.to_string()))
+    /// The first error and its line; for an unknown key, also the nearest known one. All obsolete
+    /// keys are reported together, with their replacements.
+    pub fn parse(text: &str) -> Result<Self> {
+        let obsolete = obsolete::instructions(&text.parse()?);
+        ensure!(obsolete.is_empty(), "the file has obsolete keys:\n  {}", obsolete.join("\n  "));
+        toml::from_str(text).map_err(|error| anyhow!(suggestion::explain(&error)))
     }
 
     /// Checks that the values are valid and consistent.
     ///
     /// # Errors
-    /// [`ConfigError::Contradiction`].
-    pub fn check(&self) -> Result<(), ConfigError> {
-        let contradiction = |text: String| Err(ConfigError::Contradiction(text));
+    /// Names the key, and what to write instead.
+    pub fn check(&self) -> Result<()> {
         let node = self.replica.node;
 
         if self.member(node).is_none() {
-            return contradiction(format!("replica.node is {node}, but no [[member]] has this ID"));
+            bail!("replica.node is {node}, but no [[member]] has this ID");
         }
-        if let Err(text) = check_transport(self.replica.transport) {
-            return contradiction(format!("replica.transport: {text}"));
-        }
-        if let Err(text) = check_followers(&self.replica) {
-            return contradiction(format!("replica.followers: {text}"));
-        }
+        check_transport(self.replica.transport).context("replica.transport")?;
+        check_followers(self).context("unstable.followers")?;
         if let Some(core) = self.replica.dedicated_core.filter(|core| processor(*core).is_none()) {
-            return contradiction(format!(
+            bail!(
                 "replica.dedicated_core is {core}, but this process has fewer processors: use -1"
-            ));
+            );
         }
         let client = &self.client;
         if client.tls_certificate.is_some() != client.tls_key.is_some() {
-            return contradiction("set both client.tls_certificate and client.tls_key".into());
+            bail!("set both client.tls_certificate and client.tls_key");
         }
         if client.tls_ca.is_some() && client.tls_certificate.is_none() {
-            return contradiction(
-                "client.tls_ca requires client.tls_certificate and client.tls_key".into(),
-            );
+            bail!("client.tls_ca requires client.tls_certificate and client.tls_key");
         }
         let ReplicaConfig { tls_certificate, tls_key, tls_ca, .. } = &self.replica;
         let files = [tls_certificate, tls_key, tls_ca].into_iter().filter(|file| file.is_some());
         if ![0, 3].contains(&files.count()) {
-            return contradiction(
-                "set replica.tls_certificate, replica.tls_key and replica.tls_ca, or none".into(),
-            );
+            bail!("set replica.tls_certificate, replica.tls_key and replica.tls_ca, or none");
         }
         if !client.tls_only && client.tls_certificate.is_none() {
-            return contradiction(
-                "client.tls_only has no effect without client.tls_certificate".into(),
-            );
+            bail!("client.tls_only has no effect without client.tls_certificate");
         }
         if client.listen_rdma.is_some() {
-            if let Err(text) = check_transport(TransportKind::Rdma) {
-                return contradiction(format!("client.listen_rdma: {text}"));
-            }
+            check_transport(TransportKind::Rdma).context("client.listen_rdma")?;
             if client.tls_only && client.tls_certificate.is_some() {
-                return contradiction(
+                bail!(
                     "clients over RDMA have no TLS: remove client.listen_rdma, or permit plaintext \
                      with client.tls_only = false"
-                        .into(),
                 );
             }
         }
-        if let Some(stall_ms @ ..STALL_MS_MIN) = self.rdma.stall_ms {
-            return contradiction(format!(
-                "rdma.stall_ms is {stall_ms}: use {STALL_MS_MIN} or more"
-            ));
+        if let Some(timeout) = self.rdma.stall_timeout.filter(|it| *it < STALL_TIMEOUT_MIN) {
+            bail!("rdma.stall_timeout is {timeout:?}: use {STALL_TIMEOUT_MIN:?} or more");
         }
         if self.replica.transport == TransportKind::Tcp && !self.rdma.is_default() {
-            return contradiction(
-                "[rdma] has no effect over TCP: set replica.transport, or remove the section"
-                    .into(),
-            );
+            bail!("[rdma] has no effect over TCP: set replica.transport, or remove the section");
         }
         if !VALUE_BYTES_RANGE.contains(&self.value_bytes_max()) {
             let (min, max) = VALUE_BYTES_RANGE.into_inner();
-            return contradiction(format!(
-                "client.value_bytes_max is {}: use {min} to {max}, which a follower can forward to \
-                 the leader",
+            let [min, max] = [min, max].map(|bytes| ByteSize(bytes as u64));
+            bail!(
+                "client.value_bytes_max is {} bytes: use {min} to {max}, which a follower can \
+                 forward to the leader",
                 self.value_bytes_max()
-            ));
+            );
         }
         if let Some(bytes @ ..MEMORY_BYTES_MIN) = self.limits.memory_bytes {
-            return contradiction(format!(
-                "limits.memory_bytes is {bytes}: it counts bytes, so use {MEMORY_BYTES_MIN} or more"
-            ));
+            bail!(
+                "limits.memory_bytes is {bytes} bytes: use {} or more, for example \"4GiB\"",
+                ByteSize(MEMORY_BYTES_MIN)
+            );
         }
-        if let Err(text) = check_segment(self.replica.segment_bytes) {
-            return contradiction(format!("replica.segment_bytes: {text}"));
+        check_segment(self.unstable.segment_bytes).context("unstable.segment_bytes")?;
+        self.check_magnitudes()?;
+        self.check_node_options()
+    }
+
+    /// Rejects values that can only come from a wrong unit, such as `"500m"` for `"500ms"`.
+    fn check_magnitudes(&self) -> Result<()> {
+        let Self { checkpoints, client, limits, timers, unstable, .. } = self;
+        let [micros, seconds] = [Duration::from_micros, Duration::from_secs];
+        for (key, time, min, max) in [
+            ("timers.heartbeat", timers.heartbeat, micros(10), seconds(100)),
+            ("timers.election_timeout", timers.election_timeout, micros(30), seconds(300)),
+            ("unstable.spin", unstable.spin, Duration::ZERO, seconds(10)),
+        ] {
+            if let Some(time) = time.filter(|time| !(min..=max).contains(time)) {
+                bail!("{key} is {time:?}: use {min:?} to {max:?} (\"m\" means minutes)");
+            }
         }
-        self.node_options().check().map_err(|error| ConfigError::Contradiction(error.message))
+        for (key, bytes) in [
+            ("limits.memory_max", limits.memory_max),
+            ("checkpoints.log_bytes", checkpoints.log_bytes),
+            ("checkpoints.bytes_per_second", checkpoints.bytes_per_second),
+        ] {
+            if let Some(bytes @ 1..10_000) = bytes {
+                bail!("{key} is only {bytes} bytes: did you mean \"{bytes}MiB\"?");
+            }
+        }
+        ensure!(
+            client.buffer_bytes_max.is_none_or(|bytes| bytes >= 32 << 20),
+            "client.buffer_bytes_max must be at least \"32MiB\""
+        );
+        ensure!(self.replica.protocol_max != Some(0), "replica.protocol_max must be at least 1");
+        Ok(())
+    }
+
+    /// Runs the library's checks, and reports their errors in terms of this file's keys.
+    fn check_node_options(&self) -> Result<()> {
+        let options = self.node_options();
+        let Err(error) = options.check() else { return Ok(()) };
+        let NodeOptions {
+            heartbeat_interval: heartbeat, election_timeout_min: timeout, lease, ..
+        } = options;
+        match error.option {
+            "heartbeat_interval" => bail!(
+                "timers.heartbeat is {heartbeat:?} and timers.election_timeout is {timeout:?}: the \
+                 timeout must be at least three heartbeats"
+            ),
+            "lease" => bail!(
+                "timers.lease is {lease:?}: it must be between three heartbeats ({:?}) and \
+                 timers.election_timeout ({timeout:?}), or 0 for no lease",
+                3 * heartbeat
+            ),
+            "checkpoints_kept" => bail!("checkpoints.keep is 0: it must be at least 1"),
+            "request_timeout" => bail!("client.{}", error.message),
+            "batch_bytes_max" | "window_bytes_max" => bail!("unstable.{}", error.message),
+            _ => bail!(error.message),
+        }
     }
 
     /// The limit on values in a new cluster. The default admits a job of 10 MB in base64, as Celery
@@ -611,10 +626,13 @@ impl Config {
         let mut options = NodeOptions::default();
 
         self.timers.apply(&mut options);
-        self.limits.apply(&mut options);
+        options.window_bytes_max =
+            self.limits.scale().of(options.window_bytes_max).max(LOG_BUFFER_BYTES_MIN);
         self.checkpoints.apply(&mut options);
-        let request_timeout = self.client.request_timeout_ms.map(Duration::from_millis);
-        replace(&mut options.request_timeout, request_timeout);
+        self.unstable.apply(&mut options);
+        // The cache and the log tail both serve lagging followers, the cache being the faster tier.
+        options.cache_bytes_max = options.window_bytes_max.min(options.log_tail_bytes as usize);
+        replace(&mut options.request_timeout, self.client.request_timeout);
         replace(&mut options.priority, self.replica.priority);
 
         options.command_bytes_max = self.value_bytes_max() + COMMAND_OVERHEAD_BYTES;
@@ -624,9 +642,7 @@ impl Config {
         options.execution_grace = EXECUTION_GRACE;
         let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
         options.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
-        options.spin = Duration::from_micros(self.replica.spin_us);
         options.dedicated_core = self.replica.dedicated_core.and_then(processor);
-        options.passive = self.replica.followers == Followers::Passive;
         options
     }
 }
@@ -645,41 +661,42 @@ fn processor(core: isize) -> Option<usize> {
 ///
 /// # Errors
 /// The alternatives.
-pub fn check_transport(transport: TransportKind) -> Result<(), String> {
+pub fn check_transport(transport: TransportKind) -> Result<()> {
     match transport {
         TransportKind::Rdma if !cfg!(feature = "rdma") => {
-            Err("this build does not include RDMA: use tcp, or build with the feature `rdma`"
-                .into())
+            bail!("this build does not include RDMA: use tcp, or build with the feature `rdma`")
         }
         TransportKind::Shm if !cfg!(feature = "shm") => {
-            Err("this build does not include shared memory: use tcp, or build with the feature \
+            bail!(
+                "this build does not include shared memory: use tcp, or build with the feature \
                  `shm`"
-                .into())
+            )
         }
         TransportKind::Tcp | TransportKind::Rdma | TransportKind::Shm => Ok(()),
     }
 }
 
 /// Checks a size of segments for any medium. The log does so only when it is opened.
-fn check_segment(bytes: u64) -> Result<(), String> {
+fn check_segment(bytes: u64) -> Result<()> {
     if (16 << 10..=1 << 30).contains(&bytes) && bytes.is_multiple_of(4096) {
         return Ok(());
     }
-    Err(format!("{bytes} is not possible: use a multiple of 4096 from 16 KiB to 1 GiB"))
+    bail!("{bytes} is not possible: use a multiple of 4096 from 16 KiB to 1 GiB")
 }
 
 /// Checks that the mode of the followers matches the transport and the durability.
 ///
 /// # Errors
 /// What does not match, and what to do.
-pub fn check_followers(replica: &ReplicaConfig) -> Result<(), String> {
-    if replica.followers == Followers::Active {
+pub fn check_followers(Config { replica, unstable, .. }: &Config) -> Result<()> {
+    if unstable.followers == Followers::Active {
         return Ok(());
     }
     if replica.transport == TransportKind::Tcp {
-        return Err("passive followers require transport = \"rdma\" or \"shm\": set it, or use \
+        bail!(
+            "passive followers require transport = \"rdma\" or \"shm\": set it, or use \
                     \"active\""
-            .into());
+        );
     }
     let reason = match replica.durability {
         MediumKind::Memory => return Ok(()),
@@ -687,26 +704,11 @@ pub fn check_followers(replica: &ReplicaConfig) -> Result<(), String> {
         MediumKind::Emulated => "it must survive a crash of all processes",
         _ => "it must survive power failure",
     };
-    Err(format!(
+    bail!(
         "passive followers vote with their memory alone, and durability = \"{}\" is more: \
          {reason}. Use durability = \"memory\", or \"active\"",
         replica.durability
-    ))
-}
-
-/// Adds the nearest known key to an error about an unknown one.
-fn with_suggestion(message: &str) -> String {
-    let quoted: Vec<&str> = message
-        .find("unknown field")
-        .map(|at| message[at..].split('`').skip(1).step_by(2).collect())
-        .unwrap_or_default();
-    let Some((unknown, known)) = quoted.split_first() else { return message.to_string() };
-
-    let distance = |key: &&&str| strsim::damerau_levenshtein(unknown, key);
-    match known.iter().min_by_key(distance) {
-        Some(nearest) => format!("{}\ndid you mean `{nearest}`?", message.trim_end()),
-        None => message.to_string(),
-    }
+    )
 }
 
 #[cfg(test)]

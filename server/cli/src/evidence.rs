@@ -1,6 +1,7 @@
 //! What `/ready` and `quorate status` accept as evidence that a cluster works: a recent commit that
 //! is durable at every voter. In an idle cluster, the check itself starts a write, a *probe*.
 
+use crate::problem::ServerProblem;
 use quorate::Slot;
 use quorate::status::{Problem, Status};
 use std::time::Duration;
@@ -23,11 +24,11 @@ pub fn evidence_slot(status: &Status) -> Slot {
 }
 
 /// What keeps `status` from showing that `slot` is committed, and durable at every voter.
-pub fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
+pub fn missing_evidence(status: &Status, slot: Slot) -> Vec<ServerProblem> {
     // A slot stays committed, so here the report of a peer counts however old it is.
     let commits = status.peers.iter().map(|peer| peer.commit_slot);
     if commits.fold(status.commit_slot, Slot::max) < slot {
-        return vec![Problem::NoCommit { seconds: EVIDENCE_TIMEOUT.as_secs() }];
+        return vec![Problem::NoCommit { seconds: EVIDENCE_TIMEOUT.as_secs() }.into()];
     }
 
     let has_slot = |node| match status.peers.iter().find(|peer| peer.node == node) {
@@ -43,5 +44,5 @@ pub fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
     };
     let voters = status.configuration.iter().flat_map(|members| &members.voters);
     let behind = voters.filter(|voter| !has_slot(voter.node));
-    behind.map(|voter| Problem::VoterBehind { node: voter.node, slot }).collect()
+    behind.map(|voter| ServerProblem::VoterBehind { node: voter.node, slot }).collect()
 }

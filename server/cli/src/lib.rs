@@ -6,7 +6,7 @@
 //! | [`arguments`], [`config`] | the command line and the configuration file |
 //! | [`local`] | `quorate cluster`: a cluster of processes on this machine |
 //! | [`admin`] | commands for a running cluster, and their client |
-//! | [`advice`] | the commands that remedy what the library reports |
+//! | [`problem`], [`hint`] | the server's own problems, and the commands that fix an error |
 //! | [`doctor`] | `quorate doctor`: what this machine supports |
 //!
 //! # Why this is a crate of its own
@@ -20,12 +20,13 @@
 pub mod output;
 
 pub mod admin;
-pub mod advice;
 pub mod arguments;
 pub mod command_docs;
 pub mod config;
 pub mod doctor;
 pub mod evidence;
+pub mod hint;
 pub mod local;
 pub mod logging;
+pub mod problem;
 pub mod shell;

@@ -4,7 +4,6 @@
 //! a stopped terminal or a pipe without a reader, therefore affects no other thread. While the
 //! queue of the thread is full, lines are dropped.
 
-use crate::advice;
 use crate::arguments::LogFormat;
 use anyhow::{Context, Result, anyhow};
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -72,28 +71,6 @@ impl Write for Queue {
     }
 }
 
-/// Queues log lines with the commands for what the library reports in them.
-struct Advised {
-    queue: Queue,
-    format: LogFormat,
-}
-
-impl Write for Advised {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let text = String::from_utf8_lossy(line);
-        let advised = match self.format {
-            LogFormat::Text => advice::for_text(&text),
-            LogFormat::Json => advice::for_json(&text),
-        };
-        self.queue.write_all(advised.as_bytes())?;
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Write) {
     for message in queue {
         match message {
@@ -131,7 +108,7 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
 
     let logs = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
-        .with_writer(move || Advised { queue: queue.clone(), format })
+        .with_writer(move || queue.clone())
         .log_internal_errors(false);
     match format {
         LogFormat::Text => logs.with_target(false).with_ansi(false).finish().with(targets).init(),
@@ -205,17 +182,6 @@ mod tests {
         let written = output.0.lock().expect("not poisoned");
         let written = String::from_utf8_lossy(&written);
         assert!(written.starts_with("line\n") && written.contains("log lines were dropped"));
-    }
-
-    #[test]
-    fn a_line_of_the_library_gets_its_command() {
-        let output = Output::default();
-        let queue = Queue::start(output.clone()).expect("a thread");
-        let mut log = Advised { queue, format: LogFormat::Text };
-        log.write_all(b"then add it as a member\n").expect("never fails");
-        log.queue.finish();
-        let written = output.0.lock().expect("not poisoned");
-        assert_eq!(*written, b"then add it as a member (`quorate member add`)\n");
     }
 
     #[test]

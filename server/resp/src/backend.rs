@@ -92,21 +92,21 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason, without a prefix.
-    fn transfer(&self, to: Option<u16>) -> Result<(), String>;
+    fn transfer(&self, to: Option<u16>) -> Result<(), AdminError>;
 
     /// Starts a checkpoint (`QUORATE CHECKPOINT`). The status shows the outcome.
     ///
     /// # Errors
     /// The reason, without a prefix.
-    fn begin_checkpoint(&self) -> Result<(), String>;
+    fn begin_checkpoint(&self) -> Result<(), AdminError>;
 
     /// Starts to replace a diverged state by that of a peer (`QUORATE REBUILD`). The status shows
     /// the outcome.
     ///
     /// # Errors
     /// The reason, without a prefix.
-    fn begin_rebuild(&self) -> Result<(), String> {
-        Err("there is no rebuild without replication".into())
+    fn begin_rebuild(&self) -> Result<(), AdminError> {
+        Err(AdminError::Unsupported)
     }
 
     /// Starts to set replicated time back to the clocks (`QUORATE RESETTIME`). The status shows the
@@ -114,8 +114,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason, without a prefix.
-    fn begin_time_reset(&self) -> Result<(), String> {
-        Err("there is no replicated time without replication".into())
+    fn begin_time_reset(&self) -> Result<(), AdminError> {
+        Err(AdminError::Unsupported)
     }
 
     /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces.
@@ -123,8 +123,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason, without a prefix.
-    fn backup(&self) -> Result<mpsc::Receiver<Bytes>, String> {
-        Err("there are no backups without replication".into())
+    fn backup(&self) -> Result<mpsc::Receiver<Bytes>, AdminError> {
+        Err(AdminError::Unsupported)
     }
 
     /// The client addresses of the cluster. The default is for a backend without replicas.
@@ -144,16 +144,19 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The text of an error reply.
-    fn change_members(&self, _change: &str) -> impl Future<Output = Result<u64, String>> + Send {
-        async { Err("ERR there are no members to change".into()) }
+    fn change_members(
+        &self,
+        _change: &str,
+    ) -> impl Future<Output = Result<u64, AdminError>> + Send {
+        async { Err(AdminError::Unsupported) }
     }
 
     /// Creates the cluster unless it exists (`QUORATE INIT`), and returns a line that states which.
     ///
     /// # Errors
     /// The text of an error reply.
-    fn init(&self, _grace: Grace) -> impl Future<Output = Result<String, String>> + Send {
-        async { Err("ERR there is no cluster to create without replication".into()) }
+    fn init(&self, _grace: Grace) -> impl Future<Output = Result<String, AdminError>> + Send {
+        async { Err(AdminError::Unsupported) }
     }
 
     /// Whether [`Backend::size_limits`] and the limit of [`Backend::memory`] are those of the
@@ -172,8 +175,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The text of an error reply.
-    fn set_max_bulk_bytes(&self, _bytes: u64) -> impl Future<Output = Result<(), String>> + Send {
-        async { Err("ERR the limit is fixed without replication".into()) }
+    fn set_max_bulk_bytes(
+        &self,
+        _bytes: u64,
+    ) -> impl Future<Output = Result<(), AdminError>> + Send {
+        async { Err(AdminError::Unsupported) }
     }
 
     /// The backend's sections of `INFO`: `# Section` and `key:value` lines, each ended by `\r\n`.
@@ -269,6 +275,37 @@ pub enum SubmitError {
     /// The server is shutting down; nothing was executed.
     #[error("CLUSTERDOWN this server is shutting down, nothing was executed")]
     ShuttingDown,
+}
+
+/// Why an administrative command has failed. The message is the reply, starting with its code.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    /// The backend is not replicated.
+    #[error("ERR this command needs replication")]
+    Unsupported,
+    /// Only the leader, which has this ID, can execute the command.
+    #[error("ERR not the leader: send this to replica {0}")]
+    NotLeader(u16),
+    /// Only the leader can execute the command, and there is none.
+    #[error("ERR there is no leader")]
+    NoLeader,
+    /// An argument is invalid, for this reason.
+    #[error("ERR {0}")]
+    InvalidArgument(String),
+    /// The change continues in the background.
+    #[error("TRYAGAIN the change is in progress")]
+    InProgress,
+    /// The replica has rejected the command, or does not know its outcome.
+    #[error("{code} {reason}")]
+    Replica {
+        /// The reply's error code, which tells the client whether to retry.
+        code: &'static str,
+        /// The cause.
+        reason: quorate::Reason,
+    },
+    /// A write that the command needs has failed.
+    #[error(transparent)]
+    Submit(#[from] SubmitError),
 }
 
 impl SubmitError {

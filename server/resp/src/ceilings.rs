@@ -3,8 +3,8 @@
 //! Such a command has no effect, so a queue repeats it, and its backlog only grows. The error goes
 //! to a library that may hide it. The operator therefore learns of it from the status.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ pub struct Ceilings(Mutex<BTreeMap<&'static str, Series>>);
 
 impl Ceilings {
     fn recent(&self) -> MutexGuard<'_, BTreeMap<&'static str, Series>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, series| series.last_at.elapsed() < FORGOTTEN_AFTER);
         all
     }

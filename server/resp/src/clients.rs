@@ -5,9 +5,10 @@
 
 use crate::users::User;
 use crate::wire::writer::Protocol;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use tokio::task::AbortHandle;
 
@@ -72,7 +73,7 @@ pub(crate) fn address_text(address: Option<&SocketAddr>) -> String {
 
 impl Client {
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Ends the task that serves it.
@@ -111,7 +112,7 @@ impl Client {
 
 impl Clients {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Client>>> {
-        self.by_id.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_id.lock()
     }
 
     /// Lists a new connection, until [`Clients::remove`].

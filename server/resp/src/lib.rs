@@ -18,7 +18,6 @@ mod clients;
 pub mod commands;
 mod connection;
 pub mod files;
-pub mod hex;
 mod memory;
 pub mod process_usage;
 pub mod pubsub;
@@ -36,7 +35,7 @@ pub mod tls;
 pub mod users;
 pub mod wire;
 
-pub use backend::{Backend, Freshness, Grace, SubmitError, Topology};
+pub use backend::{AdminError, Backend, Freshness, Grace, SubmitError, Topology};
 pub use ceilings::Ceilings;
 pub use commands::cluster_protocol::ClusterProtocol;
 pub use commands::sentinel::announce_leader;

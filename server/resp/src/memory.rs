@@ -11,9 +11,10 @@
 //! fill the memory with halves, none of which can finish. So the last five eighths go to one such
 //! connection at a time, and the others pause their reading ([`Account::may_grow`]).
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -109,11 +110,11 @@ impl ClientMemory {
     }
 
     fn holders(&self) -> MutexGuard<'_, Holders> {
-        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+        self.holders.lock()
     }
 
     fn priority(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.priority.lock().unwrap_or_else(PoisonError::into_inner)
+        self.priority.lock()
     }
 
     /// Closes the oldest holders, of at least this age, until they have `bytes` together.

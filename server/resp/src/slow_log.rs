@@ -8,11 +8,11 @@ use crate::clients::address_text;
 use crate::session::Session;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_store::OwnedArgs;
 use quorate_store::{Args, parse_integer};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Limit of `slowlog-max-len`. An entry has at most 6 KB.
@@ -80,7 +80,7 @@ pub(crate) fn shorten(command: &str, request: Args<'_>, short: &mut OwnedArgs) {
 
 impl SlowLog {
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     /// The threshold in microseconds, and the maximum number of entries.

@@ -7,8 +7,8 @@ use quorate::members::{INIT_GRACE, ReconfigurationError};
 use quorate::status::{Availability, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
 use quorate_cli::admin::{CHANGE_TIME_MAX, code};
-use quorate_cli::advice;
 use quorate_cli::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
+use quorate_resp::AdminError;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{
     Backend, ClusterProtocol, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology,
@@ -169,12 +169,12 @@ impl ReplicaBackend {
     }
 
     /// Rejects an operator's request that only the leader executes.
-    fn require_leadership(&self) -> Result<(), String> {
+    fn require_leadership(&self) -> Result<(), AdminError> {
         let status = self.handle.status();
         match status.leader {
             _ if status.role == RoleName::Leader => Ok(()),
-            Some(leader) => Err(format!("not the leader: send this to replica {leader}")),
-            None => Err("there is no leader".into()),
+            Some(leader) => Err(AdminError::NotLeader(leader.0)),
+            None => Err(AdminError::NoLeader),
         }
     }
 
@@ -357,34 +357,34 @@ impl Backend for ReplicaBackend {
         self.handle.applied_slot().0
     }
 
-    fn transfer(&self, to: Option<u16>) -> Result<(), String> {
+    fn transfer(&self, to: Option<u16>) -> Result<(), AdminError> {
         self.require_leadership()?;
         // The transfer continues without this connection. The status shows its outcome.
         drop(self.handle.transfer(to.map(NodeId)));
         Ok(())
     }
 
-    fn begin_checkpoint(&self) -> Result<(), String> {
+    fn begin_checkpoint(&self) -> Result<(), AdminError> {
         // A connection does not wait for a disk. The status shows the outcome.
         drop(self.handle.checkpoint());
         Ok(())
     }
 
-    fn begin_rebuild(&self) -> Result<(), String> {
+    fn begin_rebuild(&self) -> Result<(), AdminError> {
         if !self.handle.status().diverged {
-            return Err(Reason::NotDiverged.to_string());
+            return Err(AdminError::Replica { code: code::ERROR, reason: Reason::NotDiverged });
         }
         drop(self.handle.rebuild());
         Ok(())
     }
 
-    fn begin_time_reset(&self) -> Result<(), String> {
+    fn begin_time_reset(&self) -> Result<(), AdminError> {
         self.require_leadership()?;
         drop(self.handle.reset_time());
         Ok(())
     }
 
-    fn backup(&self) -> Result<mpsc::Receiver<Bytes>, String> {
+    fn backup(&self) -> Result<mpsc::Receiver<Bytes>, AdminError> {
         // One piece is sent while the next one is read.
         let (pieces, reply) = mpsc::channel(1);
         tokio::spawn(crate::backup::send(self.handle.clone(), pieces));
@@ -412,26 +412,26 @@ impl Backend for ReplicaBackend {
     }
 
     fn status_json(&self) -> String {
-        match advice::status_json(&self.health.status()) {
+        match self.health.status().to_json() {
             Ok(json) => json.to_string(),
             Err(error) => format!("{{\"error\":\"{error}\"}}"),
         }
     }
 
-    async fn change_members(&self, what: &str) -> Result<u64, String> {
+    async fn change_members(&self, what: &str) -> Result<u64, AdminError> {
         let change = quorate_cli::admin::members::request::parse(what)
-            .map_err(|error| format!("{} {error}", code::ERROR))?;
+            .map_err(|error| AdminError::InvalidArgument(error.to_string()))?;
         let pending = self.handle.with_timeout(CHANGE_TIMEOUT).change_member(change);
         match tokio::time::timeout(CHANGE_TIME_MAX, pending).await {
             Ok(Ok(configuration)) => Ok(configuration.id),
             Ok(Err(Failure::Rejected(reason) | Failure::Unknown(reason))) => {
-                Err(format!("{} {reason}", failure_code(&reason)))
+                Err(AdminError::Replica { code: failure_code(&reason), reason })
             }
-            Err(_) => Err(format!("{} the change is in progress", code::TRY_AGAIN)),
+            Err(_) => Err(AdminError::InProgress),
         }
     }
 
-    async fn init(&self, grace: Grace) -> Result<String, String> {
+    async fn init(&self, grace: Grace) -> Result<String, AdminError> {
         let grace = if grace == Grace::Wait { INIT_GRACE } else { Duration::ZERO };
         match self.handle.init_with(grace, grace + INIT_PATIENCE).await {
             Ok(outcome) => {
@@ -440,7 +440,10 @@ impl Backend for ReplicaBackend {
             }
             Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
                 let may_pass = matches!(reason, Reason::NotInitialized(_) | Reason::Busy);
-                Err(format!("{} {reason}", if may_pass { code::TRY_AGAIN } else { code::ERROR }))
+                Err(AdminError::Replica {
+                    code: if may_pass { code::TRY_AGAIN } else { code::ERROR },
+                    reason,
+                })
             }
         }
     }
@@ -469,14 +472,16 @@ impl Backend for ReplicaBackend {
         }
     }
 
-    async fn set_max_bulk_bytes(&self, bytes: u64) -> Result<(), String> {
+    async fn set_max_bulk_bytes(&self, bytes: u64) -> Result<(), AdminError> {
         let Some(bytes) = usize::try_from(bytes).ok().filter(|it| VALUE_BYTES_RANGE.contains(it))
         else {
             let (min, max) = VALUE_BYTES_RANGE.into_inner();
-            return Err(format!("ERR CONFIG SET failed - proto-max-bulk-len takes {min} to {max}"));
+            return Err(AdminError::InvalidArgument(format!(
+                "CONFIG SET failed - proto-max-bulk-len takes {min} to {max}"
+            )));
         };
         let outcome = self.handle.set_command_bytes_max(bytes + COMMAND_OVERHEAD_BYTES).await;
-        outcome.map_err(|failure| Self::submit_error(failure).to_string())?;
+        outcome.map_err(Self::submit_error)?;
         self.is_current.store(true, Ordering::Relaxed);
         Ok(())
     }

@@ -6,14 +6,17 @@
 //! none, they start one, a *probe*.
 
 use super::pause::Pauses;
+use anyhow::{Result, bail};
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use quorate::options::MediumKind;
 use quorate::status::{Availability, Problem, Status};
 use quorate::{Handle, NodeId};
-use quorate_cli::advice;
 use quorate_cli::evidence::{
     EVIDENCE_INTERVAL, EVIDENCE_TIMEOUT, RECENT_MS, evidence_slot, missing_evidence,
 };
+use quorate_cli::hint::Hint;
+use quorate_cli::problem::{ServerProblem, ServerStatus};
 use quorate_machine::Keyspace;
 use quorate_resp::Statistics;
 use quorate_resp::pubsub::Broker;
@@ -22,8 +25,8 @@ use quorate_resp::users::Users;
 use quorate_store::Command;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -79,15 +82,20 @@ impl Health {
 
     /// The status of the replica, with the most important problem of the whole server.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ServerStatus {
         let mut status = self.replica.status();
-        let problems = status.problem.take().into_iter().chain(self.own_problems(&status));
-        status.problem = problems.min_by_key(Problem::is_warning);
+        let problems = status
+            .problem
+            .take()
+            .map(ServerProblem::Replica)
+            .into_iter()
+            .chain(self.own_problems(&status));
+        let problem = problems.min_by_key(ServerProblem::is_warning);
 
         // The tags are digests of the users, against which a reader could test guesses.
         status.app_tag = 0;
         status.peers.iter_mut().for_each(|peer| peer.app_tag = 0);
-        status
+        ServerStatus::new(status, problem)
     }
 
     /// Sends a digest of the users to the peers, and returns a peer that has another. The most
@@ -107,52 +115,56 @@ impl Health {
         Some(peers.find(|peer| !peer.outdated && ![0, digest].contains(&peer.app_tag))?.node)
     }
 
-    fn own_problems(&self, status: &Status) -> Vec<Problem> {
+    fn own_problems(&self, status: &Status) -> Vec<ServerProblem> {
         let mut problems = Vec::new();
         if let Some(directory) = &self.checked.directory
             && status.medium != MediumKind::Memory
             && log_directory_id(directory) != self.directory_id
         {
-            problems.push(Problem::DirectoryGone { directory: directory.display().to_string() });
+            problems
+                .push(ServerProblem::DirectoryGone { directory: directory.display().to_string() });
         }
         for (key, certificates) in &self.checked.certificates {
             let validity = certificates.validity();
             if validity.ends_soon() {
                 let seconds_left = validity.seconds_left();
-                problems.push(Problem::CertificateExpires { key: (*key).into(), seconds_left });
+                problems
+                    .push(ServerProblem::CertificateExpires { key: (*key).into(), seconds_left });
             }
         }
         let memory = self.keyspace.memory();
         if (1..=memory.used).contains(&memory.max) {
-            problems.push(Problem::MemoryFull { bytes: memory.max });
+            problems.push(ServerProblem::MemoryFull { bytes: memory.max });
         }
         let own_limit = self.disk_limit.load(Ordering::Relaxed);
         if let Some((node, bytes)) = self.keyspace.low_disk() {
-            problems.push(Problem::DiskLow { node, bytes });
+            problems.push(ServerProblem::DiskLow { node, bytes });
         } else if memory.used >= own_limit {
-            problems.push(Problem::DiskTooSmall { bytes: own_limit });
+            problems.push(ServerProblem::DiskTooSmall { bytes: own_limit });
         }
 
         // A ceiling is a limit of time or memory. Failures under an earlier setting do not count.
         let ceilings = &self.checked.statistics.ceilings;
         let settings = (memory.max, self.keyspace.time_limit());
-        let mut known = self.ceiling_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.ceiling_settings.lock();
         if let Some((before, seen_at)) = known.replace((settings, tokio::time::Instant::now()))
             && before != settings
         {
             ceilings.forget_before(seen_at);
         }
         if let Some((command, error)) = ceilings.repeated() {
-            problems.push(Problem::CeilingMet { command: command.to_ascii_uppercase(), error });
+            problems
+                .push(ServerProblem::CeilingMet { command: command.to_ascii_uppercase(), error });
         }
-        problems
-            .extend(self.peer_with_other_users(status).map(|peer| Problem::UsersDiffer { peer }));
+        problems.extend(
+            self.peer_with_other_users(status).map(|peer| ServerProblem::UsersDiffer { peer }),
+        );
         problems
     }
 
     /// Starts a write without effect, unless one was started just before.
     pub fn probe(&self) {
-        let mut probed_at = self.probed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probed_at = self.probed_at.lock();
         if probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
             *probed_at = Some(Instant::now());
             let mut command = BytesMut::new();
@@ -167,7 +179,7 @@ impl Health {
     ///
     /// # Errors
     /// Why it is not safe to stop another replica.
-    pub(crate) async fn check_ready(&self, of_cluster: bool) -> Result<(), String> {
+    pub(crate) async fn check_ready(&self, of_cluster: bool) -> Result<()> {
         let deadline = Instant::now() + EVIDENCE_TIMEOUT;
         let slot = evidence_slot(&self.status());
         loop {
@@ -177,27 +189,27 @@ impl Health {
                 sleep(EVIDENCE_INTERVAL).await;
                 continue;
             }
-            if let Some(problem) = status.problem.as_ref().filter(|problem| !problem.is_warning()) {
-                return Err(advice::for_problem(problem));
+            if let Some(problem) = status.server_problem().filter(|problem| !problem.is_warning()) {
+                bail!(problem.with_hint());
             }
             if !status.votes {
-                return Err("this replica is a learner".into());
+                bail!("this replica is a learner");
             }
 
-            let own = Problem::VoterBehind { node: status.node, slot };
+            let own = ServerProblem::VoterBehind { node: status.node, slot };
             let is_current = status.applied_slot.min(status.durable_slot) >= slot;
-            let missing = missing_evidence(&status, slot)
-                .into_iter()
-                .find(|problem| of_cluster || matches!(problem, Problem::NoCommit { .. }));
+            let missing = missing_evidence(&status, slot).into_iter().find(|problem| {
+                of_cluster || matches!(problem, ServerProblem::Replica(Problem::NoCommit { .. }))
+            });
             // The commits of other replicas show nothing about the way from this one to the leader.
             let has_reply = status.availability == Availability::Serving
                 && !self.pauses.is_aftermath()
                 && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS);
-            let no_reply = Problem::NoReply { seconds: EVIDENCE_TIMEOUT.as_secs() };
+            let no_reply = Problem::NoReply { seconds: EVIDENCE_TIMEOUT.as_secs() }.into();
             match missing.or((!is_current).then_some(own)).or((!has_reply).then_some(no_reply)) {
                 None => return Ok(()),
                 Some(problem) if Instant::now() >= deadline => {
-                    return Err(advice::for_problem(&problem));
+                    bail!(problem.with_hint());
                 }
                 Some(_) => self.probe(),
             }
@@ -215,13 +227,15 @@ impl Health {
             sleep(WATCH_INTERVAL).await;
             let status = self.replica.status();
             let mut problems = self.own_problems(&status);
-            // No event of the replica begins this one, so the replica does not log it.
+            // The replica logs its own problems, but not the server's commands for them.
             problems.extend(
-                status.problem.clone().filter(|it| matches!(it, Problem::TimeAhead { .. })),
+                status.problem.map(ServerProblem::Replica).filter(|it| it.hint().is_some()),
             );
-            let kind = |problem: &Problem| (std::mem::discriminant(problem), problem.is_warning());
+            let kind = |problem: &ServerProblem| {
+                (std::mem::discriminant(problem), problem.is_warning(), problem.hint())
+            };
             for problem in problems.iter().filter(|problem| !logged.contains(&kind(problem))) {
-                tracing::warn!("{}", advice::for_problem(problem));
+                tracing::warn!("{}", problem.with_hint());
             }
             logged = problems.iter().map(kind).collect();
 

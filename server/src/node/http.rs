@@ -123,7 +123,7 @@ async fn reply(path: &str, server: Option<&Monitored>) -> (&'static str, String)
         ("/ready" | "/ready/cluster", Some(server)) => {
             match server.health.check_ready(path != "/ready").await {
                 Ok(()) => (OK, "ready\n".into()),
-                Err(reason) => (UNAVAILABLE, reason + "\n"),
+                Err(reason) => (UNAVAILABLE, format!("{reason}\n")),
             }
         }
         ("/metrics" | "/ready" | "/ready/cluster", None) => {

@@ -286,7 +286,7 @@ fn start_replica(
         .front_end(event_loop.front_end())
         .medium(config.replica.durability)
         .directory(&config.replica.directory)
-        .segment_bytes(config.replica.segment_bytes)
+        .segment_bytes(config.unstable.segment_bytes)
         .options(config.node_options());
     if let Some(file) = &config.replica.secret_file {
         builder = builder.secret(read_secret(file)?);
@@ -312,7 +312,7 @@ pub fn check_files(config: &Config) -> Result<()> {
         read_secret(file)?;
     }
     for files in replica_certificate_files(config).iter().chain(&client_certificate_files(config)) {
-        files.check().map_err(anyhow::Error::msg)?;
+        files.check()?;
     }
     Ok(())
 }
@@ -337,9 +337,9 @@ fn exposed_client_port(config: &Config) -> Option<&str> {
 /// The users of the client port. If strangers can reach it, none may be open to them.
 fn users(config: &Config) -> Result<Users> {
     let Some(file) = &config.client.users else { return Ok(Users::default()) };
-    let users = Users::open(file, resp::commands::exists).map_err(anyhow::Error::msg)?;
+    let users = Users::open(file, resp::commands::exists)?;
     match exposed_client_port(config) {
-        Some(_) => users.exposed().map_err(|error| anyhow::anyhow!("{}: {error}", file.display())),
+        Some(_) => users.exposed().with_context(|| file.display().to_string()),
         None => Ok(users),
     }
 }
@@ -392,7 +392,7 @@ fn client_certificate_files(config: &Config) -> Option<CertificateFiles> {
 }
 
 fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>> {
-    files.map(Certificates::open).transpose().map_err(anyhow::Error::msg)
+    Ok(files.map(Certificates::open).transpose()?)
 }
 
 /// Reads the secret of the cluster. Each line is one, and a peer needs only one of them.
@@ -436,7 +436,7 @@ fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<re
     let users = Arc::new(users(config)?);
     let tls = certificates(client_certificate_files(config))?
         .map(|certificates| resp::Tls { certificates, is_required: config.client.tls_only });
-    let idle_timeout = Duration::from_secs(config.client.idle_timeout_s);
+    let idle_timeout = config.client.idle_timeout.unwrap_or_default();
     let connections = config.client.connections_max;
     let connections = connections.unwrap_or(config.limits.scale().of(CONNECTIONS_MAX));
     // The Sentinel port may have as many connections as the client port.

@@ -9,7 +9,6 @@ use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
     Damage, End, LogReader, RecordSummary, Report, Truncation, export, inspect, truncation, verify,
 };
-use quorate_resp::hex;
 use serde_json::json;
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -156,7 +155,7 @@ fn report_json(report: &Report) -> serde_json::Value {
         End::Clean => 0,
         End::TornTail { bytes } => bytes,
     };
-    let bootstrap_record = report.identity.bootstrap_record.as_ref().map(|it| hex::encode(it));
+    let bootstrap_record = report.identity.bootstrap_record.as_ref().map(hex::encode);
     json!({
         "log": report.identity.node.0,
         "incarnation": report.identity.incarnation.to_string(),

@@ -121,12 +121,12 @@ fn export(store: &Store, path: &Path) -> std::io::Result<()> {
 fn put(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.into(), json!(text)),
-        Err(_) => object.insert(format!("{name}_hex"), json!(quorate_resp::hex::encode(bytes))),
+        Err(_) => object.insert(format!("{name}_hex"), json!(hex::encode(bytes))),
     };
 }
 
 /// UTF-8 text as it is, and other bytes as `{"hex": …}`.
 fn text(bytes: &[u8]) -> Value {
-    let hex = |_| json!({ "hex": quorate_resp::hex::encode(bytes) });
+    let hex = |_| json!({ "hex": hex::encode(bytes) });
     std::str::from_utf8(bytes).map_or_else(hex, |text| json!(text))
 }

@@ -30,7 +30,7 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
         return restore_local(args, directory);
     }
 
-    let configs = args.config.iter().map(|path| Ok(Config::read(path)?));
+    let configs = args.config.iter().map(|path| Config::read(path));
     let configs = configs.collect::<Result<Vec<_>>>()?;
     restore(args, &configs)?;
     let is_member = |node: u16| configs.iter().any(|config| config.replica.node == node);
@@ -178,7 +178,7 @@ fn builder(config: &Config) -> Builder {
     Replica::builder(config.replica.node)
         .directory(&config.replica.directory)
         .medium(config.replica.durability)
-        .segment_bytes(config.replica.segment_bytes)
+        .segment_bytes(config.unstable.segment_bytes)
 }
 
 /// The restore is complete, whether or not its result can be printed.

@@ -356,6 +356,7 @@ fn checkpoint_is_not_affected_by_later_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_checkpoint_is_restored_by_several_threads() {
     let mut store = Store::default();
     for i in 0..40_000i64 {

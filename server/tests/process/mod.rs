@@ -8,7 +8,7 @@ pub mod network;
 pub mod relay;
 pub mod stream;
 
-pub use quorate_support_server::{PATIENCE, Process, client, history, wait};
+pub use quorate_support::server::{PATIENCE, Process, client, history, wait};
 
 use network::Network;
 use quorate::NodeId;
@@ -17,8 +17,8 @@ use quorate::status::{RoleName, Status};
 use quorate_cli::admin;
 use quorate_cli::admin::init::{self, Grace, InitReply};
 use quorate_cli::config::{
-    ClientConfig, Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig,
-    TransportKind,
+    ClientConfig, Config, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TransportKind,
+    UnstableConfig,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt::Write as _;
@@ -453,7 +453,7 @@ impl Cluster {
 
     /// Status of a replica, if it is reachable.
     pub fn report(&self, node: u16) -> Option<Status> {
-        admin::status(&self.address(node)).ok()
+        admin::status(&self.address(node)).ok().map(Status::from)
     }
 
     pub fn reports(&self) -> Vec<Option<Status>> {
@@ -557,17 +557,14 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             directory: home.join("log"),
             durability: durability.parse().expect("a medium"),
             transport: TransportKind::Tcp,
-            followers: Followers::Active,
             listen_peer: None,
             secret_file: None,
             trusted_network: false,
             tls_certificate: None,
             tls_key: None,
             tls_ca: None,
-            spin_us: quorate_cli::config::default_spin_us(),
             dedicated_core: None,
             readmit: false,
-            segment_bytes: 16 << 20,
             priority: None,
             protocol_max: None,
         },
@@ -579,6 +576,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
         limits: LimitConfig { memory_bytes: Some(12 << 30), ..Default::default() },
         rdma: Default::default(),
         checkpoints: Default::default(),
+        unstable: UnstableConfig { segment_bytes: 16 << 20, ..Default::default() },
     }
 }
 

@@ -22,7 +22,7 @@ impl Network {
         let network = Self { name: format!("q{}", std::process::id()), hosts };
         let Err(why) = network.build() else { return Some(network) };
 
-        quorate_support_checks::skip(format!("no network namespaces here ({why})"));
+        quorate_support::skip(format!("no network namespaces here ({why})"));
         None
     }
 

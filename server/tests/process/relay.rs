@@ -5,7 +5,7 @@
 #[path = "../../../transport-rdma/examples/relay/forwarder.rs"]
 mod forwarder;
 
-use quorate_support_server::Process;
+use quorate_support::server::Process;
 use quorate_transport_rdma::stream::{Endpoint, EndpointOptions};
 use quorate_transport_rdma::verbs::Library;
 use std::path::Path;

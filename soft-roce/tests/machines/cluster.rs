@@ -6,7 +6,7 @@ use quorate::status::{RoleName, Status};
 use quorate_cli::admin;
 use quorate_cli::admin::init::{self, Grace, InitReply};
 use quorate_soft_roce::{Host, Lab, Program, Running};
-use quorate_support_server::client::Client;
+use quorate_support::server::client::Client;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -123,6 +123,7 @@ impl<'a> Cluster<'a> {
              directory = \"{directory}\"\n\
              durability = \"{durability}\"\n\
              transport = \"{transport}\"\n\
+             [unstable]\n\
              followers = \"{followers}\"\n\
              segment_bytes = 16777216\n\
              [client]\n\
@@ -131,12 +132,11 @@ impl<'a> Cluster<'a> {
              value_bytes_max = 1048576\n\
              threads = 1\n\
              [timers]\n\
-             heartbeat_ms = 100\n\
-             election_timeout_min_ms = 1000\n\
-             election_timeout_max_ms = 2000\n"
+             heartbeat = \"100ms\"\n\
+             election_timeout = \"1000ms\"\n"
         );
         if *transport == "rdma" {
-            text += "[rdma]\nstall_ms = 4000\n";
+            text += "[rdma]\nstall_timeout = \"4000ms\"\n";
         }
 
         for initial_member in 1..=REPLICAS {
@@ -188,7 +188,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn report(&self, number: u16) -> Option<Status> {
-        admin::status(&self.address(number)).ok()
+        admin::status(&self.address(number)).ok().map(Status::from)
     }
 
     pub(crate) fn wait<T>(&self, what: &str, poll: impl FnMut() -> Option<T>) -> T {

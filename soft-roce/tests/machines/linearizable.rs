@@ -6,8 +6,8 @@ use crate::{REPLICAS, client_port};
 use anyhow::{Result, bail, ensure};
 use quorate_linearizability::{History, Kv, KvInput, KvOutput, Limits, check};
 use quorate_soft_roce::{Fault, Host, Lab, Program, Traffic};
-use quorate_support_server::client::{Client, Reply};
-use quorate_support_server::history::Clients;
+use quorate_support::server::client::{Client, Reply};
+use quorate_support::server::history::Clients;
 use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 10;

@@ -28,13 +28,14 @@ mod valkey;
 
 use anyhow::{Result, bail, ensure};
 use libtest_mimic::{Arguments, Failed, Trial};
+use parking_lot::Mutex;
 use quorate_soft_roce::{Builder, Lab, Pmem, requirements};
-use quorate_support_server::wait as wait_for;
+use quorate_support::server::wait as wait_for;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The program that also runs in the guests.
@@ -165,13 +166,13 @@ impl Labs {
         };
 
         let duration = begin.elapsed();
-        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut results = self.results.lock();
         results.push(Outcome { name, duration, error: error.clone() });
         error.map_or(Ok(()), |reason| Err(Failed::from(reason)))
     }
 
     fn run(&self, hosts: Hosts, test: fn(&Lab) -> Result<()>) -> Result<()> {
-        let mut slot = self.up.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.up.lock();
         if slot.as_ref().is_some_and(|(up, _)| *up != hosts) {
             *slot = None;
         }
@@ -196,7 +197,7 @@ impl Labs {
 
     /// Prints the duration of each test, and the failures.
     fn summary(&self) {
-        let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        let results = self.results.lock();
         println!("duration of each test in seconds:");
         for Outcome { name, duration, .. } in results.iter() {
             println!("{:7.1}  {name}", duration.as_secs_f64());
@@ -303,7 +304,7 @@ fn main() -> ExitCode {
 
     let conclusion = libtest_mimic::run(&arguments, trials);
     // Drop the lab now, so that its files are removed.
-    *labs.up.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *labs.up.lock() = None;
     for host in 1..=3 {
         let root = env!("CARGO_TARGET_TMPDIR");
         let _ = std::fs::remove_file(format!("{root}/pmem-{}.{host}", std::process::id()));

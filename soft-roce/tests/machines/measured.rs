@@ -5,7 +5,7 @@ use crate::one_host::listening;
 use crate::{REPLICAS, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Lab, Program, agent};
-use quorate_support_server::client::Client;
+use quorate_support::server::client::Client;
 use std::time::{Duration, Instant};
 
 const PORT: u16 = 7_900;
@@ -110,8 +110,8 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
             "[replica]\nnode = {host}\ndirectory = \"/tmp/ipv6\"\ndurability = \"memory\"\n\
              trusted_network = true\n\
              transport = \"rdma\"\n[client]\nlisten = \"[::]:7000\"\n\
-             [timers]\nheartbeat_ms = 100\nelection_timeout_min_ms = 1000\n\
-             election_timeout_max_ms = 2000\n[rdma]\nstall_ms = 4000\n{members}"
+             [timers]\nheartbeat = \"100ms\"\nelection_timeout = \"1000ms\"\n\
+             [rdma]\nstall_timeout = \"4000ms\"\n{members}"
         );
         std::fs::write(lab.share().join(format!("ipv6-{host}.toml")), config)?;
         let file = format!("/quorate/share/ipv6-{host}.toml");

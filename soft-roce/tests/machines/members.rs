@@ -5,7 +5,7 @@ use crate::cluster::Cluster;
 use crate::redis::under_one_leader;
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Count, Lab};
-use quorate_support_server::client::{Client, Reply};
+use quorate_support::server::client::{Client, Reply};
 
 /// Node ID of the new member.
 const NEW: u16 = 4;

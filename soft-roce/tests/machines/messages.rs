@@ -6,7 +6,7 @@ use crate::redis::under_one_leader;
 use anyhow::{Result, ensure};
 use quorate_cli::admin;
 use quorate_soft_roce::{Count, Lab, Traffic};
-use quorate_support_server::client::{Client, Reply};
+use quorate_support::server::client::{Client, Reply};
 use std::time::{Duration, Instant};
 
 /// Number of writes of each phase.

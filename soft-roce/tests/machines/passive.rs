@@ -7,8 +7,8 @@ use crate::{REPLICAS, STEP_TIMEOUT};
 use anyhow::{Result, ensure};
 use quorate_linearizability::History;
 use quorate_soft_roce::{Lab, Program};
-use quorate_support_server::client::{Client, Reply};
-use quorate_support_server::history::Clients;
+use quorate_support::server::client::{Client, Reply};
+use quorate_support::server::history::Clients;
 use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 6;

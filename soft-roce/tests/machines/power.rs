@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use quorate::options::{Durability, MediumKind};
 use quorate::status::Problem;
 use quorate_soft_roce::Lab;
-use quorate_support_server::client::{Client, Reply};
+use quorate_support::server::client::{Client, Reply};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 

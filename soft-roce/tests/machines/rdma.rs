@@ -4,7 +4,7 @@ use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Lab, Program, agent};
-use quorate_support_server::client::Client;
+use quorate_support::server::client::Client;
 
 pub(crate) fn conformance(lab: &Lab) -> Result<()> {
     let program = crate::built("examples/conformance")?;

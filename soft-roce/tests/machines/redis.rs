@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::{REPLICAS, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Count, Host, Lab, Traffic};
-use quorate_support_server::client::{Client, Reply};
+use quorate_support::server::client::{Client, Reply};
 use std::process::Command;
 
 /// Attempts before elections during a load count as a failure. A busy machine causes some.

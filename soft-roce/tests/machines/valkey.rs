@@ -5,7 +5,7 @@ use crate::redis::under_one_leader;
 use crate::{REPLICAS, STEP_TIMEOUT, client_port};
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::Lab;
-use quorate_support_server::client::{Client, Reply};
+use quorate_support::server::client::{Client, Reply};
 
 /// Names the directory of `valkey-cli` and `valkey-benchmark`. `.ci/valkey` builds them.
 pub(crate) const DIRECTORY: &str = "QUORATE_VALKEY";

@@ -4,6 +4,7 @@ use crate::control::{self, Card, Controls};
 use crate::order::{self, LateParts};
 use crate::profiles::{LinkLayer, PROFILES, Profile};
 use crate::wire::{self, Wire};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_ffi::cm_declarations as cm;
 use quorate_ffi::declarations as sys;
 use quorate_ffi::provider;
@@ -14,7 +15,7 @@ use std::ffi::{CString, c_int, c_void};
 use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// Interval at which events of the card are noticed.
@@ -92,7 +93,7 @@ fn gid(profile: &Profile, host: usize, address: IpAddr) -> [u8; 16] {
 
 impl Process {
     fn contexts(&self) -> MutexGuard<'_, BTreeMap<usize, Context>> {
-        self.contexts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contexts.lock()
     }
 
     /// Whether the card was removed since this device was opened. If so, its queue pairs and

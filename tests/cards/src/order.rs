@@ -1,12 +1,12 @@
 //! Writes whose bytes become visible in another order than they were posted.
 
 use crate::card::{PROCESS, PostSend};
+use parking_lot::Mutex;
 use quorate_ffi::declarations as sys;
 use std::ffi::c_int;
 use std::ops::Range;
 use std::ptr::{null_mut, with_exposed_provenance, with_exposed_provenance_mut};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use sys::ibv_wr_opcode as op;
 
@@ -180,7 +180,7 @@ impl LateParts {
             if code == 0 {
                 PROCESS.card.count_late_write();
                 let part = Part { due: Instant::now() + late, ..split.late };
-                self.parts.lock().unwrap_or_else(PoisonError::into_inner).push(part);
+                self.parts.lock().push(part);
             }
             code
         };
@@ -200,7 +200,7 @@ impl LateParts {
     }
 
     fn land(&self, which: impl Fn(&Part) -> bool) {
-        let mut parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut parts = self.parts.lock();
         for part in parts.extract_if(.., |part| which(part)) {
             part.land();
         }

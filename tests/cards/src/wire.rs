@@ -8,11 +8,12 @@
 use crate::card::{PROCESS, execute};
 use crate::control::Way;
 use crate::order::{pieces_of, post_each};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_ffi::declarations as sys;
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::c_int;
 use std::ptr::{null_mut, with_exposed_provenance, with_exposed_provenance_mut};
-use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 use sys::ibv_wr_opcode as op;
 
@@ -52,7 +53,7 @@ unsafe impl Send for InFlight {}
 
 impl Wire {
     fn pairs(&self) -> MutexGuard<'_, BTreeMap<usize, Pair>> {
-        self.pairs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pairs.lock()
     }
 
     /// The requests of `pair` take `way` from now on.
@@ -92,7 +93,7 @@ impl Wire {
             let next = pairs.iter_mut().filter_map(|(address, pair)| pair.deliver(*address)).min();
             let wait =
                 next.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
-            pairs = self.posted.wait_timeout(pairs, wait).unwrap_or_else(PoisonError::into_inner).0;
+            self.posted.wait_for(&mut pairs, wait);
         }
     }
 }

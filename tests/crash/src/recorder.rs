@@ -1,10 +1,11 @@
 //! A medium over an [`Image`] that records every operation.
 
 use crate::disk::Image;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_pmem_log::{Area, Medium, Profile};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// An operation on a medium, or an annotation by the run.
 #[derive(Clone, Debug)]
@@ -96,8 +97,7 @@ impl<M> Recorder<M> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Recording<M>> {
-        // Poison can be ignored: a run that panicked has failed already.
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// Records an annotation.

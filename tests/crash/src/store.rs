@@ -9,6 +9,7 @@ use crate::explore::{Budget, Durable, Statistics, Subject, medium, record};
 use crate::mutants::{Mutants, Reorder, Verdict, try_all};
 use crate::random::Random;
 use crate::recorder::{Event, Recorder};
+use parking_lot::Mutex;
 use quorate_consensus::Slot;
 use quorate_pmem_log::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, Checkpoint, CheckpointId, CheckpointReceiver,
@@ -17,7 +18,6 @@ use quorate_pmem_log::{
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
-use std::sync::{Mutex, PoisonError};
 
 /// Number of checkpoints to keep, including the fallback.
 const KEEP: usize = 2;
@@ -355,7 +355,7 @@ fn source(subject: &StoreSubject, slot: Slot, first: u64) -> Result<Vec<u8>, Str
     /// Blocks by subject and slot, cached because thousands of images are recovered.
     static CACHE: Mutex<BTreeMap<(usize, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
 
-    let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cache = CACHE.lock();
     let key = (subject.profile.alignment as usize, slot.0);
 
     if let std::collections::btree_map::Entry::Vacant(entry) = cache.entry(key) {

@@ -68,7 +68,7 @@ fn every_call_that_makes_something_durable_is_a_site_of_the_explorer() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_no_crash_recovers_extended_segments_to_a_wrong_log() {
     for subject in [LogSubject::PMEM, LogSubject::FILE].map(LogSubject::with_large_entries) {
         let (events, _) = workload(&subject, 50, 7).unwrap();
@@ -87,7 +87,7 @@ fn long_no_crash_recovers_extended_segments_to_a_wrong_log() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     let listed: BTreeSet<_> = CALLS.iter().flat_map(|call| call.3).copied().collect();
     let mut met = BTreeSet::new();
@@ -121,4 +121,14 @@ fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     assert!(wrong.is_empty(), "{wrong:#?}");
     let unmet: Vec<_> = listed.iter().filter(|site| !met.contains(**site)).collect();
     assert!(unmet.is_empty(), "sites that no run reached: {unmet:?}");
+}
+
+#[test]
+fn no_crash_in_a_short_run_recovers_to_a_wrong_log() {
+    for subject in [LogSubject::PMEM, LogSubject::FILE] {
+        let (events, _) = workload(&subject, 12, 7).unwrap();
+        let budget = Budget { exhaustive: 4, samples: 2, depth: 0, ..Budget::default() };
+        let explored = explore(&subject, subject.crash_model(), budget, None, &events, 1);
+        explored.unwrap_or_else(|violation| panic!("{violation}"));
+    }
 }

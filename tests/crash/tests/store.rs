@@ -59,7 +59,7 @@ fn every_call_that_makes_something_durable_is_counted() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_no_crash_loses_an_installed_checkpoint_and_every_mutant_does() {
     for subject in [StoreSubject::PMEM, StoreSubject::FILE] {
         let events = workload(&subject).unwrap();

@@ -8,13 +8,14 @@
 //! ```
 #![forbid(unsafe_code)]
 
+use parking_lot::Mutex;
 use quorate_fuzz::{Mutator, TARGETS, Target};
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Time limit of one execution. Exceeding it is a finding.
@@ -199,7 +200,7 @@ impl Watchdog {
                 let began = watched.load(Ordering::SeqCst);
                 let now = start.elapsed().as_millis() as u64;
                 if began != 0 && now.saturating_sub(began) > EXECUTION_MAX.as_millis() as u64 {
-                    let current = shown.lock().unwrap_or_else(PoisonError::into_inner);
+                    let current = shown.lock();
                     println!("{}: timeout after {EXECUTION_MAX:?}", current.0);
                     report(current.0, &current.1);
                     std::process::exit(1);
@@ -212,7 +213,7 @@ impl Watchdog {
         let noted = Arc::clone(&location);
         std::panic::set_hook(Box::new(move |panic| {
             let at = panic.location().map(ToString::to_string).unwrap_or_default();
-            *noted.lock().unwrap_or_else(PoisonError::into_inner) = at;
+            *noted.lock() = at;
         }));
         Self { since, current, start, location }
     }
@@ -220,7 +221,7 @@ impl Watchdog {
     /// Runs a target once. Returns the finding, if there is one.
     fn execute(&self, target: &Target, input: &[u8]) -> Option<String> {
         {
-            let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.current.lock();
             current.0 = target.name;
             current.1.clear();
             current.1.extend_from_slice(input);
@@ -237,7 +238,7 @@ impl Watchdog {
         if let Err(panic) = outcome {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-            let location = self.location.lock().unwrap_or_else(PoisonError::into_inner);
+            let location = self.location.lock();
             return Some(format!("panic at {location}: {}", text.unwrap_or("of an unknown kind")));
         }
 

@@ -9,8 +9,8 @@ pub fn config(data: &[u8]) {
 
     let written = toml::to_string(&config).expect("what was parsed can be written");
     assert_eq!(
-        Config::parse(&written).as_ref(),
-        Ok(&config),
+        Config::parse(&written).expect("what was written can be parsed"),
+        config,
         "the configuration changed in a round trip"
     );
 

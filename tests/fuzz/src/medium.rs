@@ -1,9 +1,9 @@
 //! Disks whose contents the fuzzer can replace.
 
-pub(crate) use quorate_support_disk::{Disk, Image};
+pub(crate) use quorate_support::disk::{Disk, Image};
 
 use quorate_pmem_log::Profile;
-use quorate_support_disk::{DIRECT, PAGED};
+use quorate_support::disk::{DIRECT, PAGED};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

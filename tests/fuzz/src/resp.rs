@@ -2,14 +2,16 @@
 
 use crate::Input;
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::wire::parser::{Parser, ParserLimits};
 use quorate_resp::{
-    Backend, Commands, Connection, Freshness, Session, Settings, Statistics, SubmitError,
+    AdminError, Backend, Commands, Connection, Freshness, Session, Settings, Statistics,
+    SubmitError,
 };
 use quorate_store::{Limits, Store, frame};
 use std::cell::OnceCell;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::{Builder, Runtime};
@@ -71,8 +73,7 @@ impl Single {
         (count, commands): (usize, &[u8]),
         run: impl Fn(&mut Store, &[u8], &mut BytesMut),
     ) -> Result<Bytes, SubmitError> {
-        let mut store: MutexGuard<'_, Store> =
-            self.store.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut store: MutexGuard<'_, Store> = self.store.lock();
         let mut rest = commands;
         let mut replies = BytesMut::new();
         let mut found = 0;
@@ -119,12 +120,12 @@ impl Backend for Single {
         &self.broker
     }
 
-    fn transfer(&self, _: Option<u16>) -> Result<(), String> {
-        Err("the store is not replicated".into())
+    fn transfer(&self, _: Option<u16>) -> Result<(), AdminError> {
+        Err(AdminError::Unsupported)
     }
 
-    fn begin_checkpoint(&self) -> Result<(), String> {
-        Err("the store is not replicated".into())
+    fn begin_checkpoint(&self) -> Result<(), AdminError> {
+        Err(AdminError::Unsupported)
     }
 
     fn applied_slot(&self) -> u64 {
@@ -261,5 +262,5 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 
 fn array(line: &str) -> Vec<u8> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    quorate_support_server::client::encode(&words)
+    quorate_support::server::client::encode(&words)
 }

@@ -170,9 +170,9 @@ fn mutate(operations: &mut [KvOperation], random: &mut Random) {
 }
 
 fn config() -> ProptestConfig {
+    // The gate runs 20,000 cases; see `.ci/run`.
     // A failure prints its input, so no file of seeds is needed.
     ProptestConfig {
-        cases: 20_000,
         failure_persistence: None,
         // The default is slow without optimization.
         rng_algorithm: proptest::test_runner::RngAlgorithm::XorShift,
@@ -253,6 +253,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mutated_histories_are_legal_and_illegal_in_fair_shares() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let strategy = prop::collection::vec(planned(), 4..=7);

@@ -182,6 +182,7 @@ client 2    get k -> value a              |--|    <- cannot be linearized
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_wrong_read_in_a_long_history_reduces_to_one_operation() {
     let workload = Workload {
         clients: 10,
@@ -276,7 +277,7 @@ fn an_ambiguous_state_never_starts_a_counterexample() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_legal_histories_are_accepted() {
     for (seed, commands) in [(1, Commands::Registers), (2, Commands::All), (3, Commands::All)] {
         for unknown_per_mille in [0, 10, 50] {

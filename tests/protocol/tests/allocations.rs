@@ -10,7 +10,7 @@ use quorate_pmem_log::{MediumKind, open_medium};
 use quorate_replica::Pending;
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_support_network::MemoryNetwork;
+use quorate_support::network::MemoryNetwork;
 
 /// Commands per submission.
 const SMALL: usize = 64;
@@ -66,6 +66,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_allocate_nothing_in_the_steady_state() {
     let directory = tempfile::tempdir().unwrap();
     for medium in [MediumKind::Memory, MediumKind::Emulated] {

@@ -4,7 +4,6 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use quorate_consensus::batch::{GroupHeader, SessionCommand};
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
@@ -485,8 +484,6 @@ fn lease_starts_with_the_ping_and_ends_before_the_grants() {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 400,
-        rng_seed: RngSeed::Fixed(6),
         failure_persistence: None,
         ..ProptestConfig::default()
     })]

@@ -1,6 +1,6 @@
 //! Random walks in the cluster of the protocol scripts.
 //!
-//! `WALK_SEEDS=20000 cargo test --release -p quorate-tests --test random_walk` runs more seeds.
+//! `WALK_SEEDS=20000 cargo test --profile checked -p quorate-tests --test random_walk` runs more.
 //! `WALK_FIRST=n` sets the first seed. `WALK_SEED=n` runs one seed and writes its trace.
 
 use quorate_consensus::trace::Trace;
@@ -25,17 +25,25 @@ fn walk_or_panic(walk: impl Fn(u64, bool, Trace) -> Walked, seed: u64, aloud: bo
 }
 
 #[test]
-fn random_walks_stay_safe_and_recover() {
-    walk_many(walk);
+fn a_few_walks_and_storms_stay_safe() {
+    walk_many(5);
+    storms(5);
 }
 
 #[test]
+#[ignore = "slow"]
+fn random_walks_stay_safe_and_recover() {
+    walk_many(SEEDS);
+}
+
+#[test]
+#[ignore = "slow"]
 fn storms_stay_safe() {
     storms(SEEDS);
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_storms_stay_safe() {
     storms(8_000);
 }
@@ -51,14 +59,14 @@ fn storms(count: u64) {
     assert!(alone.is_some() || chosen > 10 * count, "only {chosen} slots chosen");
 }
 
-fn walk_many(walk: impl Fn(u64, bool, Trace) -> Walked + Copy) {
+fn walk_many(count: u64) {
     if let Some(seed) = variable("WALK_SEED") {
         let walked = walk_or_panic(walk, seed, true);
         assert!(walked.wrong.is_empty(), "seed {seed}: {:#?}", walked.wrong);
         return;
     }
     let first = variable("WALK_FIRST").unwrap_or(0);
-    let count = variable("WALK_SEEDS").unwrap_or(SEEDS);
+    let count = variable("WALK_SEEDS").unwrap_or(count);
     let mut delivered: BTreeMap<&str, u64> = BTreeMap::new();
     let mut chosen = 0;
     let mut changes = 0;

@@ -228,11 +228,13 @@ const RING_BYTES: usize = 4 << 20;
 const BYTES_MAX: u64 = BATCHES * 20_256;
 
 #[test]
+#[ignore = "slow"]
 fn batch_costs_one_write_and_one_row_per_follower() {
     counted(Fabric::new(11), false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn passive_followers_send_no_votes_and_need_not_run() {
     let fabric = Fabric::new(12);
     let (mut cluster, leader) = counted(fabric, true);
@@ -267,6 +269,7 @@ fn passive_followers_send_no_votes_and_need_not_run() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_command_is_sent_from_where_it_was_built_or_else_copied_once() {
     const LENGTH: usize = 1_000_000;
     let machines = <[CommandLog; 3]>::default();

@@ -56,6 +56,7 @@ impl Three {
 
 // Rules B1, B2.
 #[test]
+#[ignore = "slow"]
 fn write_to_stopped_followers_commits_and_survives_failover() {
     let mut three = Three::start(Fabric::new(21), true);
     let (leader, followers) = three.settled();

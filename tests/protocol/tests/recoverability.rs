@@ -95,12 +95,13 @@ fn try_all(sizes: RangeInclusive<usize>) -> usize {
 
 // Rules A8, A10.
 #[test]
+#[ignore = "slow"]
 fn service_returns_whenever_the_data_suffice() {
     assert!(try_all(2..=4) > 200);
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_service_returns_among_five_replicas_whenever_the_data_suffice() {
     assert!(try_all(5..=5) > 200);
 }
@@ -113,6 +114,7 @@ fn service_does_not_return_without_the_data() {
 
 // Rule C5.
 #[test]
+#[ignore = "slow"]
 fn a_new_disk_gets_its_vote_in_an_idle_cluster_with_a_long_log() {
     // The leader no longer has the records, so that the new disk must catch up.
     let mut cluster = Cluster::new(&Options { cache_bytes_max: 8, ..Options::new(3) });

@@ -1,7 +1,9 @@
 //! `quorate-sim`: runs seeds, and reports failures with the command that reproduces them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "outside of the runs")]
 
+use anyhow::{Result, anyhow, bail};
 use clap::Parser;
+use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_sim::{
     Coverage, CoveredBy, Focus, Outcome, Point, Remedy, Row, RunKind, parse_seeds, run_as,
@@ -10,8 +12,8 @@ use quorate_sim::{
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Simulate whole clusters on simulated time, network and disks
@@ -91,7 +93,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn try_main(arguments: &Arguments) -> Result<bool, String> {
+fn try_main(arguments: &Arguments) -> Result<bool> {
     if arguments.catalogue {
         catalogue();
         return Ok(true);
@@ -115,11 +117,11 @@ fn try_main(arguments: &Arguments) -> Result<bool, String> {
 
     let mut seeds: Vec<u64> = Vec::new();
     if let Some(path) = &arguments.regressions {
-        let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+        let text = std::fs::read_to_string(path)?;
         let first = |line: &str| line.split_whitespace().next().map(str::to_owned);
         for word in text.lines().filter_map(first).filter(|word| !word.starts_with('#')) {
             seeds.push(
-                word.parse().map_err(|_| format!("'{word}' is not a seed, expected a number"))?,
+                word.parse().map_err(|_| anyhow!("'{word}' is not a seed, expected a number"))?,
             );
         }
     }
@@ -184,12 +186,12 @@ fn is_covered(sum: &Sum) -> bool {
     rows.is_empty() && points.is_empty() && remedies.is_empty() && sum.store_commands > 0
 }
 
-fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool, String> {
+fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool> {
     let steps = Trace::new(Arc::new(|line| println!("{line}")));
     if !steps.is_on() {
-        return Err("this build records no steps: omit `--release`".to_owned());
+        bail!("this build records no steps: omit `--release`");
     }
-    run_recorded(run_kind, seed, steps).violation.map_or(Ok(true), Err)
+    run_recorded(run_kind, seed, steps).violation.map_or(Ok(true), |violation| bail!(violation))
 }
 
 fn one(seed: u64, run_kind: RunKind, trace: bool) -> bool {
@@ -329,7 +331,7 @@ fn many(plan: &Plan, jobs: usize) -> Sum {
                         return;
                     }
                     let outcome = run_as(*run_kind, seed, false);
-                    let mut sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut sum = sum.lock();
                     if *fail_fast && !sum.failures.is_empty() {
                         return;
                     }
@@ -343,7 +345,7 @@ fn many(plan: &Plan, jobs: usize) -> Sum {
         }
     });
 
-    let sum = sum.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let sum = sum.into_inner();
     if *fail_fast && !sum.failures.is_empty() {
         return sum;
     }

@@ -7,13 +7,13 @@
 //! history is then linearizable.
 
 use crate::machine::Ledger;
-use crate::transport::lock;
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use quorate_replica::{CheckpointView, Context, DynStateMachine};
 use std::hash::{DefaultHasher, Hasher};
 use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// An application under test. All methods must be deterministic.
 pub trait Application: Send + Sync {
@@ -147,7 +147,7 @@ impl Instance {
             Err(panic) => format!("panic: {panic}"),
         };
         let text = format!("slot {}, query \"{}\": {problem}", context.slot, query.escape_ascii());
-        lock(ledger).fail(text);
+        ledger.lock().fail(text);
     }
 
     pub(crate) fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
@@ -170,7 +170,7 @@ impl Instance {
             }
             Ok(replacements) => return replacements,
         };
-        lock(ledger).fail(format!("`resolve` for slot {}: {problem}", context.slot));
+        ledger.lock().fail(format!("`resolve` for slot {}: {problem}", context.slot));
         Vec::new()
     }
 
@@ -190,7 +190,7 @@ impl Instance {
             self.save_image();
         });
         if let Err(panic) = changed {
-            lock(ledger).fail(format!("{name}: panic: {panic}"));
+            ledger.lock().fail(format!("{name}: panic: {panic}"));
         }
     }
 
@@ -215,7 +215,7 @@ impl Instance {
             Ok(Ok(())) if self.image.as_deref() == Some(saved) => return,
             Ok(Ok(())) => "the restored state serializes to other bytes".into(),
         };
-        lock(ledger).fail(format!("checkpoint at slot {slot}: {problem}"));
+        ledger.lock().fail(format!("checkpoint at slot {slot}: {problem}"));
     }
 }
 

@@ -1,7 +1,6 @@
 //! The operator takes backups during the faults, with the requests that `Handle::backup` sends.
 
 use crate::shape::MS;
-use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::Slot;
 use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
@@ -94,7 +93,7 @@ impl World {
     fn begin_backup(&mut self) -> Option<Download> {
         let node = self.random.below(self.shape.nodes as u64) as usize;
         let handle = self.replicas[node].process.as_ref()?.handle.clone();
-        let ledger = lock(&self.ledger);
+        let ledger = self.ledger.lock();
         let slots = self.clients.acknowledged.iter().filter_map(|it| ledger.applied.get(it));
 
         let barrier = handle.barrier();

@@ -20,7 +20,6 @@ use crate::medium::{FileDamage, SimMedium, Survival};
 use crate::process::Replica;
 use crate::random::Random;
 use crate::storage_faults::Stop;
-use crate::transport::lock;
 use crate::world::World;
 use quorate_consensus::{Configuration, Member, NodeId, Slot, ValueKind};
 use quorate_pmem_log::LogReader;
@@ -124,7 +123,7 @@ impl World {
 
         let recovered = log.recovered();
         let first = recovered.first_slot.max(recovered.valid_from).max(store.log_from());
-        let lacks_storage = self.has_durable_machines() && lock(&replica.storage).is_none();
+        let lacks_storage = self.has_durable_machines() && replica.storage.lock().is_none();
         let has_state = first <= covered.next() && !(lacks_storage && covered > Slot::ZERO);
         (has_state && !recovered.end_lost).then_some(Disk { log, covered })
     }

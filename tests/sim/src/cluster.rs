@@ -8,7 +8,6 @@ use crate::focus::Focus;
 use crate::medium::Survival;
 use crate::plan::{Fault, Item, Partition, Victim};
 use crate::shape::{MS, Shape};
-use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use quorate_pmem_log::{MediumKind, Profile};
 use quorate_replica::{DynStateMachine, Handle};
@@ -126,6 +125,6 @@ impl Cluster {
     /// The hash of all events so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        self.0.hash ^ lock(&self.0.net).hash
+        self.0.hash ^ self.0.net.lock().hash
     }
 }

@@ -5,7 +5,6 @@ use crate::budget::{index_of, is_majority};
 use crate::random::Random;
 use crate::run::{is_member, leader, served};
 use crate::shape::MS;
-use crate::transport::lock;
 use crate::world::World;
 use quorate_consensus::Member;
 
@@ -50,7 +49,7 @@ impl World {
         let clocks =
             right.map(|replica| replica.clock(self.now, self.shape.rates[replica.index]).wall_ms);
         let latest = clocks.max().unwrap_or(u64::MAX);
-        let time_ms = lock(&self.ledger).time_ms;
+        let time_ms = self.ledger.lock().time_ms;
         if time_ms > latest.saturating_add(TOLERANCE_MS) && self.were_most_clocks_right() {
             return Err(format!("T4: time is {} ms ahead of all right clocks", time_ms - latest));
         }
@@ -155,5 +154,5 @@ fn check_reset(world: &mut World, node: usize) {
 
 fn is_locked(world: &World, node: usize) -> bool {
     let epoch = world.replicas[node].process.as_ref().map(|process| process.epoch);
-    epoch.is_some_and(|epoch| lock(&world.ledger).locked.contains(&epoch))
+    epoch.is_some_and(|epoch| world.ledger.lock().locked.contains(&epoch))
 }

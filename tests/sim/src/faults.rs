@@ -7,7 +7,6 @@ use crate::plan::{Fault, Item, Partition, Victim};
 use crate::process::Process;
 use crate::service::StorageError;
 use crate::shape::MS;
-use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{Configuration, NodeId};
 use quorate_pmem_log::MediumKind;
@@ -135,7 +134,7 @@ impl World {
             }
             Fault::StateMachineError { node, calls } => {
                 self.coverage.inject(Row::F125);
-                let mut error = lock(&self.replicas[node].storage_error);
+                let mut error = self.replicas[node].storage_error.lock();
                 if *error == StorageError::None {
                     *error = StorageError::After(calls);
                 }

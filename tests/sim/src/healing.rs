@@ -6,7 +6,6 @@ use crate::medium::Survival;
 use crate::process::Replica;
 use crate::random::Random;
 use crate::run::{Remedy, await_condition, converge_once, leader};
-use crate::transport::lock;
 use crate::world::World;
 use quorate_consensus::{Change, Member, NodeId};
 use quorate_pmem_log::MediumKind;
@@ -195,7 +194,7 @@ impl World {
             return;
         }
         let Some(process) = &self.replicas[node].process else { return };
-        lock(&self.ledger).corrupts = Some(process.epoch);
+        self.ledger.lock().corrupts = Some(process.epoch);
         self.checks.corrupted = Some(node);
         self.log(|| format!("the state of replica {} is corrupted", node + 1));
 

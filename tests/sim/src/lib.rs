@@ -91,5 +91,5 @@ pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
 pub use quorate_replica::DynStateMachine;
 pub use run::{Outcome, Remedy, RunKind, run, run_application, run_as, run_disaster, run_recorded};
-pub use seeds::parse_seeds;
+pub use seeds::{InvalidSeeds, parse_seeds};
 pub use shrink::shrink;

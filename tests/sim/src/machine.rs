@@ -2,15 +2,15 @@
 //! numbers. All replicas are compared with one shared ledger.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
 use quorate_linearizability::{KvInput, KvOutput};
 use quorate_replica::{AnyView, CheckpointView, Context, DynStateMachine};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crate::application::{Effect, Instance};
-use crate::transport::lock;
 
 /// Operation of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -260,8 +260,8 @@ impl SimMachine {
 
     fn change(&mut self, time_ms: u64, command: &Command, reply: &mut BytesMut) {
         let state = &mut self.state;
-        if lock(&self.ledger).corrupts == Some(self.epoch) {
-            lock(&self.ledger).corrupts = None;
+        if self.ledger.lock().corrupts == Some(self.epoch) {
+            self.ledger.lock().corrupts = None;
             state.insert(CORRUPTION_KEY, Vec::new());
         }
         if matches!(command.act, Act::Set(_)) && state.contains_key(&CORRUPTION_KEY) {
@@ -299,7 +299,7 @@ impl SimMachine {
                 None
             }
             Act::Lock(ms) => {
-                lock(&self.ledger).locked.insert(self.epoch);
+                self.ledger.lock().locked.insert(self.epoch);
                 Some((time_ms + ms).to_le_bytes().to_vec())
             }
             Act::Application(_) => return,
@@ -313,13 +313,13 @@ impl SimMachine {
 
     /// Whether this state machine has begun to enter `slot` into the ledger, and must complete it.
     pub(crate) fn is_recording(&self, slot: u64) -> bool {
-        lock(&self.ledger).slots.get(&slot).is_some_and(|(first, _)| *first == self.epoch)
+        self.ledger.lock().slots.get(&slot).is_some_and(|(first, _)| *first == self.epoch)
     }
 
     /// Compares an applied command with the ledger.
     fn record(&mut self, slot: u64, command: &Command) {
         let ledger = Arc::clone(&self.ledger);
-        let mut ledger = lock(&ledger);
+        let mut ledger = ledger.lock();
         ledger.applications += 1;
 
         let number = command.number;
@@ -370,17 +370,17 @@ fn split_application(command: &[u8]) -> Option<(&[u8], &[u8])> {
 impl DynStateMachine for SimMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         let Some(command) = Command::decode(command) else {
-            lock(&self.ledger).fail(format!("slot {} has an invalid command", context.slot));
+            self.ledger.lock().fail(format!("slot {} has an invalid command", context.slot));
             return;
         };
         self.change(context.time_ms, &command, reply);
         self.record(context.slot.0, &command);
-        lock(&self.ledger).applied_at_ms.insert(command.number, context.time_ms);
+        self.ledger.lock().applied_at_ms.insert(command.number, context.time_ms);
 
         if let (Some(application), Act::Application(bytes)) = (&mut self.application, &command.act)
         {
             let at = (self.slot, self.index);
-            application.apply(context, at, bytes, reply, &mut lock(&self.ledger));
+            application.apply(context, at, bytes, reply, &mut self.ledger.lock());
         }
     }
 
@@ -424,7 +424,7 @@ impl DynStateMachine for SimMachine {
             application.change(name, &self.ledger, |machine| machine.advance(time_ms));
         }
         let has_expired = self.lock_deadline_ms().is_some_and(|deadline| deadline <= time_ms);
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         ledger.time_ms = ledger.time_ms.max(time_ms);
         if has_expired {
             self.state.remove(&LOCK_KEY);
@@ -460,7 +460,7 @@ impl DynStateMachine for SimMachine {
             application.change(name, &self.ledger, |machine| machine.enter_new_cluster(time_ms));
         }
         let state = &self.state;
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         ledger.is_entered = true;
         let has_seen = |number: u32| {
             self.seen.get(number as usize / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)

@@ -3,13 +3,14 @@
 
 use crate::coverage::Row;
 use crate::random::Random;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_pmem_log::{Area, Medium, Profile};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The disk of one replica during one process.
 #[derive(Debug)]
@@ -62,7 +63,7 @@ enum Change {
 
 impl Control {
     fn lock(&self) -> MutexGuard<'_, ControlState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Crashes the machine: every later operation fails.
@@ -199,10 +200,6 @@ struct SimArea {
     change: Change,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Unsynced data that survives a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Survival {
@@ -242,8 +239,8 @@ impl SimMedium {
     #[must_use]
     pub(crate) fn after_crash(&self, survival: Survival, random: &mut Random) -> Arc<Self> {
         let mut areas = BTreeMap::new();
-        for (name, contents) in lock(&self.areas).iter() {
-            let mut contents = lock(contents).clone();
+        for (name, contents) in self.areas.lock().iter() {
+            let mut contents = contents.lock().clone();
             match survival {
                 Survival::Everything => {}
                 Survival::Nothing => contents.revert_unsynced(self.unit(), |_| false),
@@ -260,8 +257,8 @@ impl SimMedium {
 
     /// Whether the two copies of the superblock have the same bytes, as after each complete write.
     pub(crate) fn has_equal_superblocks(&self) -> bool {
-        lock(&self.areas).get(SUPERBLOCK).is_none_or(|contents| {
-            let contents = lock(contents);
+        self.areas.lock().get(SUPERBLOCK).is_none_or(|contents| {
+            let contents = contents.lock();
             let (first, second) = contents.seen.split_at(contents.seen.len() / 2);
             // The watermark is at the end of each half.
             second.starts_with(&first[..first.len() / 2])
@@ -279,9 +276,9 @@ impl SimMedium {
         if kind == Damage::EndAndWatermark {
             return self.damage_end_and_watermark(is_end_known, random);
         }
-        let areas = lock(&self.areas);
+        let areas = self.areas.lock();
         if kind == Damage::Superblock {
-            let mut contents = lock(areas.get(SUPERBLOCK)?);
+            let mut contents = areas.get(SUPERBLOCK)?.lock();
             let half = contents.seen.len() / 2;
             let start = if random.chance(500_000) { half } else { 0 };
             // The watermark is at the end of each half.
@@ -295,7 +292,7 @@ impl SimMedium {
         if kind == Damage::Checkpoint {
             let names: Vec<_> = areas.keys().filter(|name| is_checkpoint(name)).collect();
             let name = names.get(random.below(names.len() as u64) as usize)?;
-            let mut contents = lock(&areas[*name]);
+            let mut contents = areas[*name].lock();
             let used = contents.used(contents.seen.len() as u64);
             if used == 0 {
                 return None;
@@ -311,7 +308,7 @@ impl SimMedium {
         let (newest, old) = names.split_last()?;
         let whole = random.below(names.len() as u64) as usize;
         let name = old.get(whole).unwrap_or(newest);
-        let mut contents = lock(&areas[*name]);
+        let mut contents = areas[*name].lock();
         let end = if name == newest && !is_end_known {
             contents.newest_sync.start.min(contents.seen.len() as u64)
         } else {
@@ -354,17 +351,17 @@ impl SimMedium {
 impl SimMedium {
     /// The kernel has written all pages back, as it does within seconds after a process ends.
     pub(crate) fn write_back(&self) {
-        lock(&self.areas).values().for_each(|contents| lock(contents).unsynced.clear());
+        self.areas.lock().values().for_each(|contents| contents.lock().unsynced.clear());
     }
 
     /// The records of the newest sync, or their first kilobyte.
     pub(crate) fn newest_records(&self) -> Vec<u8> {
-        let areas = lock(&self.areas);
+        let areas = self.areas.lock();
         let Some((_, segment)) = areas.iter().rfind(|(name, _)| name.starts_with("segment-"))
         else {
             return Vec::new();
         };
-        let Contents { seen, newest_sync, .. } = &*lock(segment);
+        let Contents { seen, newest_sync, .. } = &*segment.lock();
         let end = newest_sync.end.min(newest_sync.start + 1024);
         seen.get(newest_sync.start as usize..end as usize).unwrap_or_default().to_vec()
     }
@@ -372,9 +369,9 @@ impl SimMedium {
     /// Corrupts the watermark, and zeroes the newest segment from a random sector on. One copy of
     /// the watermark may be spared if it is exact (`is_end_known`).
     fn damage_end_and_watermark(&self, is_end_known: bool, random: &mut Random) -> Option<String> {
-        let areas = lock(&self.areas);
+        let areas = self.areas.lock();
         let (name, segment) = areas.iter().rfind(|(name, _)| name.starts_with("segment-"))?;
-        let mut superblock = lock(areas.get(SUPERBLOCK)?);
+        let mut superblock = areas.get(SUPERBLOCK)?.lock();
         let spared = (is_end_known && random.chance(300_000)).then(|| random.pick(&WATERMARKS));
         for offset in WATERMARKS.into_iter().filter(|offset| Some(*offset) != spared) {
             if let Some(word) = Arc::make_mut(&mut superblock.seen).get_mut(offset..offset + 8) {
@@ -383,7 +380,7 @@ impl SimMedium {
             }
         }
 
-        let mut segment = lock(segment);
+        let mut segment = segment.lock();
         let from = random.below(segment.used(u64::MAX) + 1) as usize / 512 * 512;
         Arc::make_mut(&mut segment.seen)[from..].fill(0);
         Some(format!("the watermark (except at {spared:?}), and {name} from {from} on"))
@@ -391,7 +388,7 @@ impl SimMedium {
 
     /// The contents of the superblock's file.
     pub(crate) fn superblock(&self) -> Option<Arc<Vec<u8>>> {
-        Some(Arc::clone(&lock(lock(&self.areas).get(SUPERBLOCK)?).seen))
+        Some(Arc::clone(&self.areas.lock().get(SUPERBLOCK)?.lock().seen))
     }
 
     /// Damages one file, or two. `older` is an earlier state of this disk. Returns a description.
@@ -401,10 +398,10 @@ impl SimMedium {
         older: &Self,
         random: &mut Random,
     ) -> Option<String> {
-        let mut areas = lock(&self.areas);
+        let mut areas = self.areas.lock();
         let newest = areas
             .keys()
-            .rfind(|name| name.starts_with("segment-") && lock(&areas[*name]).used(1 << 12) > 0);
+            .rfind(|name| name.starts_with("segment-") && areas[*name].lock().used(1 << 12) > 0);
         let names: Vec<&String> = areas.keys().collect();
         let any =
             |random: &mut Random| names.get(random.below(names.len() as u64) as usize).copied();
@@ -412,19 +409,19 @@ impl SimMedium {
         let name = if random.chance(600_000) { newest } else { any(random) }?.clone();
         let other = any(random)?.clone();
 
-        let seen = Arc::clone(&lock(&areas[&name]).seen);
+        let seen = Arc::clone(&areas[&name].lock().seen);
         let file = |seen| Arc::new(Mutex::new(Contents { seen, ..Contents::default() }));
         let replacement = match kind {
             FileDamage::Missing => None,
             FileDamage::Empty => Some(Arc::default()),
             FileDamage::Short => {
-                let used = lock(&areas[&name]).used(seen.len() as u64);
+                let used = areas[&name].lock().used(seen.len() as u64);
                 let unit = random.pick(&[1, 512]);
                 let length = random.below(used + 1) / unit * unit;
                 Some(Arc::new(seen[..length as usize].to_vec()))
             }
-            FileDamage::Exchanged => Some(Arc::clone(&lock(&areas[&other]).seen)),
-            FileDamage::Older => Some(Arc::clone(&lock(lock(&older.areas).get(&name)?).seen)),
+            FileDamage::Exchanged => Some(Arc::clone(&areas[&other].lock().seen)),
+            FileDamage::Older => Some(Arc::clone(&older.areas.lock().get(&name)?.lock().seen)),
         };
         if replacement.as_ref() == Some(&seen) {
             return None;
@@ -571,11 +568,11 @@ impl Medium for SimMedium {
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
-        Ok(lock(&self.areas).keys().cloned().collect())
+        Ok(self.areas.lock().keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
-        let contents = lock(&self.areas).get(name).cloned().ok_or(io::ErrorKind::NotFound)?;
+        let contents = self.areas.lock().get(name).cloned().ok_or(io::ErrorKind::NotFound)?;
         Ok(self.area(name, contents))
     }
 
@@ -584,13 +581,13 @@ impl Medium for SimMedium {
         self.control.check_space()?;
         let contents = Contents { seen: Arc::new(vec![0; bytes as usize]), ..Contents::default() };
         let contents = Arc::new(Mutex::new(contents));
-        lock(&self.areas).insert(name.to_owned(), Arc::clone(&contents));
+        self.areas.lock().insert(name.to_owned(), Arc::clone(&contents));
         Ok(self.area(name, contents))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.control.operation(Change::Name)?;
-        let mut areas = lock(&self.areas);
+        let mut areas = self.areas.lock();
         let area = areas.remove(from).ok_or(io::ErrorKind::NotFound)?;
         areas.insert(to.to_owned(), area);
         Ok(())
@@ -598,14 +595,14 @@ impl Medium for SimMedium {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.control.operation(Change::Name)?;
-        let removed = lock(&self.areas).remove(name);
+        let removed = self.areas.lock().remove(name);
         removed.map(|_| ()).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
 impl Area for SimArea {
     fn bytes(&self) -> u64 {
-        lock(&self.contents).seen.len() as u64
+        self.contents.lock().seen.len() as u64
     }
 
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
@@ -613,7 +610,7 @@ impl Area for SimArea {
             self.control.lock().failed.read = true;
             return Err(io::Error::other("the device failed to read"));
         }
-        let contents = lock(&self.contents);
+        let contents = self.contents.lock();
         let from = contents.seen.get(offset as usize..offset as usize + into.len());
         into.copy_from_slice(from.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -622,7 +619,7 @@ impl Area for SimArea {
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.control.operation(self.change)?;
         self.control.check_space()?;
-        lock(&self.contents).write(offset, bytes);
+        self.contents.lock().write(offset, bytes);
         Ok(())
     }
 
@@ -633,7 +630,7 @@ impl Area for SimArea {
             return Err(io::Error::other("the device failed to sync"));
         }
         let range = offset..offset + bytes;
-        let mut contents = lock(&self.contents);
+        let mut contents = self.contents.lock();
         contents.sync(&range, self.unit);
         contents.newest_sync = range;
         Ok(())

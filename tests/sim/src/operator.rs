@@ -547,7 +547,7 @@ impl World {
         let deciders = self.deciders();
         let named = |node: usize| deciders.iter().any(|known| known.names(node_id(node)));
         let members: Vec<usize> = (0..self.shape.nodes).filter(|node| named(*node)).collect();
-        let net = crate::transport::lock(&self.net);
+        let net = self.net.lock();
         members.iter().any(|a| members.iter().any(|b| a < b && net.is_cut(*a, *b)))
     }
 

@@ -11,7 +11,6 @@
 use crate::machine::{Act, Command};
 use crate::random::Random;
 use crate::shape::{MS, Shape};
-use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use bytes::BytesMut;
 use quorate_consensus::batch::put_item;
@@ -210,7 +209,7 @@ fn check_burst(world: &World) -> Result<(), String> {
     let offered_nanos = load.interval / load.value_bytes as u64;
     // The first value passes the links, a disk and a state machine in turn.
     let pipeline_bytes = 4 * load.value_bytes as u64;
-    let ledger = lock(&world.ledger);
+    let ledger = world.ledger.lock();
     let is_in_time = |number: &&u32| ledger.applied.get(number) <= Some(&world.burst.committed);
     let bytes =
         (world.burst.acknowledged.iter().filter(is_in_time).count() * load.value_bytes) as u64;

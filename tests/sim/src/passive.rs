@@ -3,7 +3,6 @@
 
 use crate::budget::node_id;
 use crate::plan::Fault;
-use crate::transport::lock;
 use crate::world::World;
 
 impl World {
@@ -12,7 +11,7 @@ impl World {
     pub(crate) fn maybe_reset_card(&mut self, leader: usize) {
         let Some(index) = self.reset_on_commit.filter(|_| self.core.is_empty()) else { return };
         let Fault::ResetCard { isolates, all } = self.plan[index].fault else { return };
-        let has_unplaced = |node: &usize| lock(&self.net).has_unplaced_write(leader, *node);
+        let has_unplaced = |node: &usize| self.net.lock().has_unplaced_write(leader, *node);
         let followers = (0..self.shape.nodes).filter(|node| *node != leader);
         let Some(first) = followers.clone().find(has_unplaced) else { return };
         // While the leader has everything, the cards of all others may be reset together.
@@ -44,7 +43,7 @@ impl World {
     pub(crate) fn is_in_doubt(&self, node: usize) -> bool {
         self.shape.net.for_epoch
             && self.replicas[node].subject().is_some_and(|subject| {
-                subject.core.has_writes_in_doubt() || lock(&self.net).may_overlook_reset(node)
+                subject.core.has_writes_in_doubt() || self.net.lock().may_overlook_reset(node)
             })
     }
 
@@ -64,7 +63,7 @@ impl World {
             if promised != record.ballot {
                 return promised < record.ballot;
             }
-            if lock(&process.spy).passive != Some((node_id(record.from), record.ballot)) {
+            if process.spy.lock().passive != Some((node_id(record.from), record.ballot)) {
                 return true;
             }
             let vote = (record.ballot, record.slot);

@@ -8,10 +8,11 @@ use crate::service::{LogFollower, Storage, StorageError};
 use crate::shape::Shape;
 use crate::spy::Spy;
 use crate::tasks::Tasks;
+use parking_lot::Mutex;
 use quorate_consensus::{Ballot, Buggify, Configuration, Incarnation, Member, Nanos, NodeId, Slot};
 use quorate_pmem_log::{MediumKind, SyncSteps};
 use quorate_replica::{CheckpointSteps, Clock, Handle, Node, NodeOptions};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Start of the wall clock, in milliseconds since 1970.

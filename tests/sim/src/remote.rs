@@ -11,7 +11,6 @@ use crate::machine::{Act, Command};
 use crate::random::Random;
 use crate::run::await_condition;
 use crate::shape::{MS, SessionsShape};
-use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use bytes::{Bytes, BytesMut};
 use quorate::ClientOptions;
@@ -255,7 +254,7 @@ impl World {
         let node = remote.state.address().parse().expect("an address is an index");
         let listener = self.listener(node);
         let welcome = listener.as_ref().map(|(_, handle)| ReplicaMessage::welcome(handle, None));
-        match remote.state.on_greeting(welcome.as_ref().ok_or_else(|| "no greeting".into())) {
+        match remote.state.on_greeting(welcome.as_ref().ok_or("no greeting")) {
             Ok(()) => {
                 let epoch = listener.map_or(0, |(epoch, _)| epoch);
                 let [requests, replies] = Default::default();
@@ -408,7 +407,7 @@ impl World {
             // commands are executed in the end, so only a check at this moment finds a false claim.
             if let Asked::Write(Command { number, .. }) = asked
                 && outcome == Err(Failure::Unknown(Reason::ReplyDropped))
-                && !lock(&self.ledger).applied.contains_key(&number)
+                && !self.ledger.lock().applied.contains_key(&number)
             {
                 self.fail(format!("S9: command {number} is reported as executed, and is not"));
             }
@@ -418,12 +417,12 @@ impl World {
             clients.log(|| format!("remote client {name} receives {outcome:?}"));
             match (asked, outcome) {
                 (Asked::Read(key), Ok(answer)) => {
-                    clients.on_read(name, call, key, false, &answer, &lock(&self.ledger));
+                    clients.on_read(name, call, key, false, &answer, &self.ledger.lock());
                 }
                 (Asked::Read(_), Err(_)) => {}
                 (Asked::Write(command), Ok(reply)) => {
                     let replies = crate::front_end::item(&reply);
-                    clients.on_written(name, call, vec![command], &replies, &lock(&self.ledger));
+                    clients.on_written(name, call, vec![command], &replies, &self.ledger.lock());
                 }
                 (Asked::Write(command), Err(Failure::Rejected(_))) => {
                     clients.rejected.push(command.number);
@@ -471,7 +470,7 @@ impl World {
                 }
             }
 
-            let mut own: Vec<_> = lock(&self.ledger).commands_in(0..u64::MAX).collect();
+            let mut own: Vec<_> = self.ledger.lock().commands_in(0..u64::MAX).collect();
             own.retain(|it| remote.proposed.binary_search(&it.1).is_ok());
             if let Some([later, earlier]) = own.array_windows().find(|[a, b]| a.1 > b.1) {
                 self.fail(format!(

@@ -15,10 +15,11 @@ use crate::spy::Spy;
 use crate::tasks::Tasks;
 use crate::transport::SimTransport;
 use crate::world::{World, WorldEvent};
+use parking_lot::Mutex;
 use quorate_consensus::{Incarnation, Member, Slot};
 use quorate_pmem_log::{End, Identity, MediumKind, Recovered, SyncSteps};
 use quorate_replica::{Durable, DynStateMachine, Node};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 impl World {
     /// Starts a process at `node`, if none runs.

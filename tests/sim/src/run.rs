@@ -11,7 +11,6 @@ use crate::random::Random;
 use crate::shape::{MS, Shape};
 #[cfg(feature = "store")]
 use crate::store::KeyValueStore;
-use crate::transport::lock;
 use crate::world::World;
 use crate::{disaster, expiry, overload, shards};
 use quorate_consensus::buggify::Point;
@@ -250,12 +249,12 @@ fn run_world(mut world: World) -> Outcome {
 fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
     world.settle_rows();
     let checked = world.clients.history.len() as u64;
-    let net_hash = lock(&world.net).hash;
-    let net_coverage = lock(&world.net).coverage.clone();
+    let net_hash = world.net.lock().hash;
+    let net_coverage = world.net.lock().coverage.clone();
     world.coverage.add(&net_coverage);
     for replica in &world.replicas {
         let Some(process) = &replica.process else { continue };
-        world.empty_answers += lock(&process.spy).empty_answers;
+        world.empty_answers += process.spy.lock().empty_answers;
         note_checkpoints(&mut world.coverage, &process.node);
         let duplicates = process.node.status().counters.commands_deduplicated;
         if duplicates > 0 {
@@ -280,7 +279,7 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         world.coverage.observe(Row::F90);
     }
 
-    let has_stored = |replica: &&Replica| lock(&replica.storage).is_some();
+    let has_stored = |replica: &&Replica| replica.storage.lock().is_some();
 
     Outcome {
         seed,
@@ -294,11 +293,11 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         commits: world.checks.committed,
         leaderships: world.checks.leaderships(),
         passive_votes: world.passive_votes,
-        fences: lock(&world.net).fences,
+        fences: world.net.lock().fences,
         checked,
         stale_reads: world.clients.stale_reads,
         probes: world.checks.probes,
-        application_commands: lock(&world.ledger).effects.len() as u64,
+        application_commands: world.ledger.lock().effects.len() as u64,
         faults,
         remedies: std::mem::take(&mut world.remedies),
         changes: world.checks.members.chosen_behind(0).count() as u64,
@@ -528,7 +527,7 @@ pub(crate) fn leader(world: &World) -> Option<(Ballot, usize)> {
 pub(crate) fn served(world: &World) -> Vec<usize> {
     let leader = leader(world).map(|(_, leader)| leader);
     let outside = leader.filter(|leader| !world.core.contains(leader));
-    let net = lock(&world.net);
+    let net = world.net.lock();
     let cut = |node: usize| outside.is_some_and(|leader| net.is_cut(node, leader));
     world.core.iter().copied().filter(|node| !cut(*node)).collect()
 }
@@ -604,7 +603,7 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
 
 /// Final checks of the client history, including linearizability.
 pub(crate) fn check_history(world: &mut World) {
-    let fenced = world.clients.epochs.check(&lock(&world.ledger));
+    let fenced = world.clients.epochs.check(&world.ledger.lock());
     match fenced {
         Ok(count) => world.fenced_commands += count,
         Err(what) => return world.fail(what),
@@ -625,7 +624,7 @@ pub(crate) fn check_history(world: &mut World) {
     }
 
     let violation = {
-        let ledger = lock(&world.ledger);
+        let ledger = world.ledger.lock();
         let clients = &world.clients;
         let lost = clients.acknowledged.iter().find(|number| !ledger.applied.contains_key(number));
         let applied_rejected =
@@ -655,7 +654,7 @@ pub(crate) fn check_history(world: &mut World) {
         return world.fail(violation);
     }
 
-    if world.clients.is_explained_by(&lock(&world.ledger)) {
+    if world.clients.is_explained_by(&world.ledger.lock()) {
         return;
     }
 

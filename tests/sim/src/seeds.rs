@@ -10,8 +10,8 @@ fn clock_seed() -> u64 {
 ///
 /// # Errors
 /// What is expected instead.
-pub fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
-    let bad = || format!("'{text}' is not a range of seeds: use A..B or fresh:N");
+pub fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, InvalidSeeds> {
+    let bad = || InvalidSeeds(text.into());
     if let Some(count) = text.strip_prefix("fresh:") {
         let start = clock_seed();
         return Ok(start..start + count.parse::<u64>().map_err(|_| bad())?);
@@ -21,3 +21,8 @@ pub fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
     let to = to.parse().map_err(|_| bad())?;
     if from < to { Ok(from..to) } else { Err(bad()) }
 }
+
+/// The error of [`parse_seeds`].
+#[derive(Debug, thiserror::Error)]
+#[error("'{0}' is not a range of seeds: use A..B or fresh:N")]
+pub struct InvalidSeeds(String);

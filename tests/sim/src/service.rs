@@ -7,9 +7,9 @@ use crate::machine::{Command, Ledger, SimMachine};
 use crate::medium::Survival;
 use crate::process::Replica;
 use crate::random::mix;
-use crate::transport::lock;
 use crate::world::World;
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use quorate_consensus::{Ballot, Slot};
 use quorate_replica::{
     BackgroundSync, Committed, Context, DurableStateMachine, DynStateMachine, Failure, Leadership,
@@ -19,7 +19,7 @@ use quorate_replica::{Boundaries, Extensions, Timers};
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 /// The last commit of a state machine.
@@ -36,7 +36,7 @@ pub(crate) type Storage = Arc<Mutex<Option<Stored>>>;
 
 /// A power failure takes the commits that were not synced.
 pub(crate) fn lose_unsynced(storage: &Storage) {
-    let mut storage = lock(storage);
+    let mut storage = storage.lock();
     if let Some(synced) = storage.as_mut().and_then(|stored| stored.synced.take()) {
         *storage = Some(*synced);
     }
@@ -72,7 +72,7 @@ impl OnDisk {
 
     /// A step of a method that may fail.
     fn access(&self) -> io::Result<()> {
-        let mut error = lock(&self.error);
+        let mut error = self.error.lock();
         match *error {
             StorageError::After(0) => {
                 *error = StorageError::Returned;
@@ -113,7 +113,7 @@ impl DurableStateMachine for OnDisk {
         Extensions::NONE.timers().boundaries().views().background_sync();
 
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let Some(Stored { position, image, .. }) = lock(&self.storage).clone() else {
+        let Some(Stored { position, image, .. }) = self.storage.lock().clone() else {
             return Ok(None);
         };
         self.machine.restore(&mut &image[..])?;
@@ -133,7 +133,7 @@ impl DurableStateMachine for OnDisk {
         self.access().inspect_err(|_| {
             reply.extend_from_slice(b"failed");
             // The replica must continue without a restart (rule R15).
-            *lock(&self.error) = StorageError::None;
+            *self.error.lock() = StorageError::None;
         })?;
         self.machine.query(context, query, reply);
         Ok(())
@@ -142,16 +142,16 @@ impl DurableStateMachine for OnDisk {
     fn commit(&mut self, position: &[u8]) -> io::Result<()> {
         self.access()?;
         // Half of the processes leave the sync to the replica (rule K12).
-        let before = lock(&self.storage).take().filter(|_| mix(self.epoch).is_multiple_of(2));
+        let before = self.storage.lock().take().filter(|_| mix(self.epoch).is_multiple_of(2));
         let synced = before.map(|mut it| it.synced.take().unwrap_or_else(|| Box::new(it)));
-        *lock(&self.storage) =
+        *self.storage.lock() =
             Some(Stored { position: position.to_vec(), image: self.image(), synced });
         self.access()
     }
 
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
         self.check_no_snapshot();
-        let stored = lock(&self.storage).clone().ok_or(io::ErrorKind::NotFound)?;
+        let stored = self.storage.lock().clone().ok_or(io::ErrorKind::NotFound)?;
         assert!(stored.image == self.image(), "K13: a snapshot with an open transaction");
         Ok(Box::new(Frozen { stored, epoch: self.epoch, _frozen: Arc::clone(&self.frozen) }))
     }
@@ -167,7 +167,7 @@ impl DurableStateMachine for OnDisk {
             };
         }
         self.access()?;
-        *lock(&self.storage) = Some(stored);
+        *self.storage.lock() = Some(stored);
         self.access()
     }
 }
@@ -192,7 +192,7 @@ impl BackgroundSync for OnDisk {
     fn syncer(&self) -> Box<dyn Fn() -> io::Result<()> + Send + Sync> {
         let storage = Arc::clone(&self.storage);
         Box::new(move || {
-            lock(&storage).iter_mut().for_each(|stored| stored.synced = None);
+            storage.lock().iter_mut().for_each(|stored| stored.synced = None);
             Ok(())
         })
     }
@@ -202,10 +202,10 @@ impl Views for OnDisk {
     type View = <SimMachine as Views>::View;
 
     fn view(&self) -> io::Result<Self::View> {
-        let is_committed = lock(&self.storage).as_ref().is_none_or(|it| it.image == self.image());
+        let is_committed = self.storage.lock().as_ref().is_none_or(|it| it.image == self.image());
         if !is_committed {
             // A panic would only fail this read.
-            lock(&self.machine.ledger).fail("R16: a view with an open transaction".into());
+            self.machine.ledger.lock().fail("R16: a view with an open transaction".into());
         }
         Views::view(&self.machine)
     }
@@ -291,7 +291,7 @@ impl LogFollower {
 impl World {
     /// Repairs the storage of `node`, and restarts it if that has failed, as an operator would.
     pub(crate) fn repair_storage(&mut self, node: usize) {
-        let error = std::mem::take(&mut *lock(&self.replicas[node].storage_error));
+        let error = std::mem::take(&mut *self.replicas[node].storage_error.lock());
         if error == StorageError::Returned {
             self.coverage.observe(Row::F125);
             self.crash(node, Survival::Everything);
@@ -315,7 +315,7 @@ impl World {
         }
 
         let follower = &mut process.log_follower;
-        let checked = follower.poll(&lock(&self.ledger));
+        let checked = follower.poll(&self.ledger.lock());
         // A read that always waited would keep the replica awake, and hide a missing wake-up.
         let lag = core.applied_slot().0.saturating_sub(follower.next.0);
         if follower.pending.is_none() && lag > mix(process.epoch) % 60 {

@@ -6,7 +6,6 @@ use crate::checks;
 use crate::coverage::Row;
 use crate::medium::{Damage, FileDamage, SimMedium, Survival};
 use crate::random::Random;
-use crate::transport::lock;
 use crate::world::World;
 use quorate_consensus::{Ballot, Configuration, Incarnation, Slot};
 use quorate_pmem_log::{MediumKind, SyncSteps};
@@ -74,7 +73,7 @@ impl World {
     /// Marks the disk of `node` as failed. A durable state machine may have lost its own as well.
     fn mark_data_lost(&mut self, node: usize) {
         if self.shape.is_service && self.random.chance(500_000) {
-            *lock(&self.replicas[node].storage) = None;
+            *self.replicas[node].storage.lock() = None;
         }
         self.mark_log_damaged(node);
     }

@@ -22,15 +22,15 @@ use crate::random::Random;
 use crate::run::{Remedy, check_history, wait_for_convergence};
 use crate::service::OnDisk;
 use crate::shape::MS;
-use crate::transport::lock;
 use crate::world::{World, WorldEvent};
+use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{BootstrapRecord, Incarnation, Slot};
 use quorate_pmem_log::{LogOptions, LogReader, MediumKind, NewLog, SyncSteps};
 use quorate_replica::{Durable, RecoverError, Recovery, restore_into};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// The cluster that was replaced.
 pub(crate) struct Former {
@@ -126,7 +126,11 @@ impl World {
                 }
                 Err(RecoverError::HasQuorum) if self.may_all_members_lack_state() => break,
                 Ok(_) => return Some(Ok(directories)),
-                Err(RecoverError::Unfit { directory, what }) => (replica_of(&directory), what),
+                Err(
+                    ref error @ (RecoverError::Unfit { ref directory, .. }
+                    | RecoverError::IncompleteLog { ref directory }
+                    | RecoverError::TooFarAhead { ref directory, .. }),
+                ) => (replica_of(directory), error.to_string()),
                 Err(RecoverError::HasQuorum) => return Some(Err(RecoverError::HasQuorum)),
                 Err(error) => {
                     self.fail(format!("recover: {error}"));
@@ -163,7 +167,7 @@ impl World {
         let Some(promise) = self.carry_out(&mut directories, random) else { return };
         let Promise { kept, proven, remedy } = promise;
         let stored = self.backup_of_storage(node);
-        let storage = lock(&self.replicas[node].storage).clone();
+        let storage = self.replicas[node].storage.lock().clone();
         let voters = self.checks.members.newest().map(|(_, current)| current.voters.len());
 
         // A durable state machine does not apply again what it has stored.
@@ -174,7 +178,7 @@ impl World {
         let replica = &mut self.replicas[node];
         replica.medium = Arc::clone(&directories.disks[node]);
         replica.medium.control().calm();
-        *lock(&replica.storage) = storage;
+        *replica.storage.lock() = storage;
         replica.contacts = Some((0..self.shape.nodes).collect());
         replica.was_damaged = true;
         replica.may_refuse = stored.as_ref().is_some_and(|stored| stored.slot > proven);
@@ -199,16 +203,18 @@ impl World {
     /// Runs `recover` until it completes; the machine may fail meanwhile.
     fn carry_out(&mut self, directories: &mut Directories, random: &mut Random) -> Option<Promise> {
         let node = directories.survivors[0];
-        let applied = lock(&self.ledger).last_slot().max(self.checks.committed);
+        let applied = self.ledger.lock().last_slot().max(self.checks.committed);
         let mut promise = None;
         loop {
             let plan = match directories.plan() {
                 Ok(plan) => plan,
                 // The failure came after the last step.
                 Err(RecoverError::HasQuorum) => return promise,
-                Err(RecoverError::Unfit { directory, .. })
-                    if replica_of(&directory) != node && self.is_recovered(directories) =>
-                {
+                Err(
+                    RecoverError::Unfit { directory, .. }
+                    | RecoverError::IncompleteLog { directory }
+                    | RecoverError::TooFarAhead { directory, .. },
+                ) if replica_of(&directory) != node && self.is_recovered(directories) => {
                     return promise;
                 }
                 Err(error) => {
@@ -366,7 +372,7 @@ impl World {
         let former = self.former.get_or_insert(Former { replicas, checks, ledger });
 
         self.checks = former.checks.inherited_through(kept);
-        self.ledger = Arc::new(Mutex::new(lock(&former.ledger).inherited_through(kept.0)));
+        self.ledger = Arc::new(Mutex::new(former.ledger.lock().inherited_through(kept.0)));
         self.clients.begin_history();
         self.operator.abandon_request();
         self.acts = Acts::new(Random::new(self.random.word()));
@@ -425,7 +431,7 @@ impl World {
         let Some(subject) = replica.subject_of_any_cluster() else { return };
         former.checks.note_vote(&subject, &mut seen);
         let checked = former.checks.after_turn(&subject, &mut seen, &self.shape);
-        let violation = lock(&former.ledger).violation.clone().or(checked.err());
+        let violation = former.ledger.lock().violation.clone().or(checked.err());
         if let Some(process) = &mut replica.process {
             process.seen = seen;
         }
@@ -436,7 +442,7 @@ impl World {
 
     fn check_successor(&mut self) {
         wait_for_convergence(self);
-        if lock(&self.ledger).is_entry_due() {
+        if self.ledger.lock().is_entry_due() {
             self.fail("N9: no state machine has entered the new cluster".into());
         }
     }

@@ -1,6 +1,5 @@
 //! The trace of a run, and the state of all replicas at a violation.
 
-use crate::transport::lock;
 use crate::world::World;
 use quorate_replica::Node;
 
@@ -28,7 +27,7 @@ impl World {
     }
 
     fn log_states(&mut self) {
-        let channels = lock(&self.net).describe();
+        let channels = self.net.lock().describe();
         for channel in channels {
             self.log(|| channel);
         }

@@ -3,21 +3,17 @@
 use crate::network::Net;
 use crate::spy::Spy;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_consensus::NodeId;
 use quorate_transport::{
     Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Transport, Wake,
 };
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The network, shared by the world and all transports. One thread uses it. The lock is needed
 /// because a transport must be `Send`.
 pub(crate) type SharedNet = Arc<Mutex<Net>>;
-
-/// Locks a mutex. Poisoning is ignored, since a panic ends the run.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The transport of one process.
 #[derive(Debug)]
@@ -33,13 +29,13 @@ impl SimTransport {
     /// Creates the transport of replica `node`, counted from 0.
     #[must_use]
     pub(crate) fn new(net: SharedNet, spy: Arc<Mutex<Spy>>, node: usize) -> Self {
-        let for_epoch = lock(&net).has_for_epoch();
+        let for_epoch = net.lock().has_for_epoch();
         Self { net, spy, node, for_epoch }
     }
 
     fn index(&self, peer: NodeId) -> Result<usize, PostError> {
         let index = usize::from(peer.0).wrapping_sub(1);
-        let known = lock(&self.net).has_peer(self.node, index);
+        let known = self.net.lock().has_peer(self.node, index);
         if known { Ok(index) } else { Err(PostError::Unknown(peer)) }
     }
 }
@@ -50,13 +46,13 @@ impl Transport for SimTransport {
     }
 
     fn peers(&self) -> Vec<NodeId> {
-        let peers = lock(&self.net).peers(self.node);
+        let peers = self.net.lock().peers(self.node);
         peers.into_iter().map(|node| NodeId(node as u16 + 1)).collect()
     }
 
     fn add_peer(&mut self, peer: NodeId, address: &str) -> Result<(), PeerError> {
         let index = usize::from(peer.0).wrapping_sub(1);
-        if lock(&self.net).add_peer(self.node, index) {
+        if self.net.lock().add_peer(self.node, index) {
             return Ok(());
         }
         Err(PeerError::Unusable(peer, address.to_owned(), "no such replica in this run".into()))
@@ -64,49 +60,49 @@ impl Transport for SimTransport {
 
     fn remove_peer(&mut self, peer: NodeId) {
         if let Ok(index) = self.index(peer) {
-            lock(&self.net).remove_peer(self.node, index);
+            self.net.lock().remove_peer(self.node, index);
         }
     }
 
     fn unregister(&mut self, region: RegionId) -> Result<(), RegionError> {
-        lock(&self.net).regions(self.node).unregister(region)
+        self.net.lock().regions(self.node).unregister(region)
     }
 
     fn register(&mut self, region: RegionId, length: usize) -> Result<(), RegionError> {
-        lock(&self.net).regions(self.node).register(region, length)
+        self.net.lock().regions(self.node).register(region, length)
     }
 
     fn grant(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError> {
         let Ok(from) = self.index(peer) else {
-            return lock(&self.net).regions(self.node).grant(region, peer);
+            return self.net.lock().regions(self.node).grant(region, peer);
         };
-        lock(&self.net).grant(self.node, from, region)
+        self.net.lock().grant(self.node, from, region)
     }
 
     fn grant_for_epoch(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError> {
         match self.index(peer) {
-            Ok(from) if self.for_epoch => lock(&self.net).grant_for_epoch(self.node, from, region),
+            Ok(from) if self.for_epoch => self.net.lock().grant_for_epoch(self.node, from, region),
             _ => Err(RegionError::Lasting(region, peer)),
         }
     }
 
     fn revoke(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError> {
         match self.index(peer) {
-            Ok(from) => lock(&self.net).revoke(self.node, from, region),
-            Err(_) => lock(&self.net).regions(self.node).revoke(region, peer),
+            Ok(from) => self.net.lock().revoke(self.node, from, region),
+            Err(_) => self.net.lock().regions(self.node).revoke(region, peer),
         }
     }
 
     fn device_resets(&mut self) -> u64 {
-        lock(&self.net).card_resets(self.node)
+        self.net.lock().card_resets(self.node)
     }
 
     fn copy_out(&self, region: RegionId, offset: usize, into: &mut [u8]) {
-        lock(&self.net).regions_ref(self.node).copy_out(region, offset, into);
+        self.net.lock().regions_ref(self.node).copy_out(region, offset, into);
     }
 
     fn load(&self, region: RegionId, offset: usize) -> u64 {
-        lock(&self.net).regions_ref(self.node).load(region, offset)
+        self.net.lock().regions_ref(self.node).load(region, offset)
     }
 
     fn write(
@@ -117,7 +113,7 @@ impl Transport for SimTransport {
         pieces: &[Bytes],
     ) -> Result<OpNumber, PostError> {
         let to = self.index(peer)?;
-        let mut spy = lock(&self.spy);
+        let mut spy = self.spy.lock();
         if spy.is_cut() {
             return Err(PostError::Down(peer));
         }
@@ -126,16 +122,16 @@ impl Transport for SimTransport {
             spy.on_row(peer, &bytes);
         }
         drop(spy);
-        lock(&self.net).post_write(self.node, to, region, offset, bytes)
+        self.net.lock().post_write(self.node, to, region, offset, bytes)
     }
 
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {
         let to = self.index(peer)?;
-        let mut spy = lock(&self.spy);
+        let mut spy = self.spy.lock();
         if spy.is_cut() {
             return Err(PostError::Down(peer));
         }
-        let mut net = lock(&self.net);
+        let mut net = self.net.lock();
         net.accept(self.node, to, &message)?;
         spy.on_message(&message);
         drop(spy);
@@ -145,11 +141,11 @@ impl Transport for SimTransport {
     fn flush(&mut self) {}
 
     fn poll(&mut self, events: &mut Vec<Event>) {
-        lock(&self.net).take_inbox(self.node, events);
+        self.net.lock().take_inbox(self.node, events);
     }
 
     fn has_events(&mut self) -> bool {
-        lock(&self.net).has_events(self.node)
+        self.net.lock().has_events(self.node)
     }
 
     fn park(&mut self, _timeout: Duration) {}
@@ -159,12 +155,12 @@ impl Transport for SimTransport {
     }
 
     fn hints(&self) -> bool {
-        lock(&self.net).hints()
+        self.net.lock().hints()
     }
 
     fn reset(&mut self, peer: NodeId, _reason: &str) {
         if let Ok(to) = self.index(peer) {
-            let mut net = lock(&self.net);
+            let mut net = self.net.lock();
             net.note_reset(self.node, to);
             net.fail(self.node, to, 0);
             net.fail(self.node, to, 1);
@@ -173,7 +169,7 @@ impl Transport for SimTransport {
 
     fn status(&self, peer: NodeId) -> LinkStatus {
         self.index(peer)
-            .map_or_else(|_| LinkStatus::default(), |to| lock(&self.net).status(self.node, to))
+            .map_or_else(|_| LinkStatus::default(), |to| self.net.lock().status(self.node, to))
     }
 }
 

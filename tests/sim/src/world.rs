@@ -20,13 +20,14 @@ use crate::run::Remedy;
 use crate::shape::{MS, Shape};
 use crate::successor::Former;
 use crate::tasks::SlowTask;
-use crate::transport::{SharedNet, lock};
+use crate::transport::SharedNet;
+use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, Buggify, RoleName, Slot};
 use quorate_pmem_log::MediumKind;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 pub(crate) use crate::event::WorldEvent;
 
@@ -245,7 +246,7 @@ impl World {
             WorldEvent::Checkpoint(node, epoch) => self.checkpoint(node, epoch),
             WorldEvent::Net(event) => {
                 let net = Arc::clone(&self.net);
-                let mut net = lock(&net);
+                let mut net = net.lock();
                 net.now = self.now;
                 net.on_event(event);
                 self.after_net(&mut net);
@@ -274,7 +275,7 @@ impl World {
     /// Changes the network and schedules the resulting events.
     pub(crate) fn with_net(&mut self, act: impl FnOnce(&mut Net)) {
         let net = Arc::clone(&self.net);
-        let mut net = lock(&net);
+        let mut net = net.lock();
         net.now = self.now;
         act(&mut net);
         self.after_net(&mut net);
@@ -326,7 +327,7 @@ impl World {
         let clock = stale.unwrap_or(clock);
 
         let Some(process) = &mut self.replicas[node].process else { return };
-        lock(&self.net).now = self.now;
+        self.net.lock().now = self.now;
         // A stale clock was read by a turn that has begun.
         let skipped = process.tasks.skip(&mut process.node, clock).filter(|_| stale.is_none());
         let turn = match skipped {
@@ -432,7 +433,7 @@ impl World {
         let leading = if leads { core.ballot().pack() } else { 0 };
         let unnamed = core.votes() && !is_named(&subject);
 
-        let sent = lock(&process.spy).row_promised.take();
+        let sent = process.spy.lock().row_promised.take();
         let hidden = sent.filter(|sent| *sent != core.promised() && !dead);
         let hidden = hidden
             .map(|sent| format!("A6: a row has promise {sent} instead of {}", core.promised()));
@@ -455,14 +456,14 @@ impl World {
         }
         // That leader may fail before the repair is durable.
         self.replicas[node].damaged.take_if(|(ballot, _)| followed > Some(*ballot));
-        lock(&self.net).note_ballots(node, promised, leading);
+        self.net.lock().note_ballots(node, promised, leading);
         self.note_role(node, role, commit, led);
         if let Some(line) = line {
             self.log(|| line);
         }
 
         // First, since it names the command.
-        let violation = lock(&self.ledger).violation.clone();
+        let violation = self.ledger.lock().violation.clone();
         if let Some(what) = violation {
             self.fail(format!("{what} (replica {}, epoch {epoch})", node + 1));
         }
@@ -488,7 +489,7 @@ impl World {
         }
 
         if self.random.below(PROBE_EVERY) == 0 {
-            let waiting = lock(&self.net).queued_bytes();
+            let waiting = self.net.lock().queued_bytes();
             if waiting > QUEUE_BYTES_MAX {
                 self.fail(format!("I15: {waiting} bytes are queued in one direction of a channel"));
             }
@@ -598,7 +599,7 @@ impl World {
         let spy = Arc::clone(&process.spy);
         let medium = Arc::clone(&replica.medium);
         let probed =
-            self.checks.probe(node, &self.shape, &medium, &lock(&spy), replica.was_damaged);
+            self.checks.probe(node, &self.shape, &medium, &spy.lock(), replica.was_damaged);
         if let Err(what) = probed {
             self.fail(format!("{what} (replica {}, its disk)", node + 1));
         }
@@ -621,7 +622,7 @@ impl World {
     fn poll_clients(&mut self, node: usize) {
         let ledger = Arc::clone(&self.ledger);
         let stamp_ms = self.replicas[node].process.as_ref().map_or(0, |it| it.handle.stamp_ms());
-        let free = self.clients.poll(node, stamp_ms, &lock(&ledger));
+        let free = self.clients.poll(node, stamp_ms, &ledger.lock());
         self.after_clients(free);
     }
 
@@ -652,7 +653,7 @@ impl World {
         let handle = process.handle.clone();
         let at = self.replica_state(node);
         self.clients.own_records = self.replicas[node].medium.newest_records();
-        self.clients.own_records.extend_from_slice(&lock(&self.net).newest_record);
+        self.clients.own_records.extend_from_slice(&self.net.lock().newest_record);
         self.clients.send_random(client, &handle, &self.shape, &mut self.client_random, at);
         self.exchange(node);
         self.after_clients(Vec::new());
@@ -713,7 +714,7 @@ impl World {
 
         self.replicas[node].medium.control().kill();
         {
-            let spy = lock(&process.spy);
+            let spy = process.spy.lock();
             let (sent, vote) = &mut self.replicas[node].sent;
             *sent = (*sent).max(spy.promised);
             *vote = (*vote).max(spy.vote);

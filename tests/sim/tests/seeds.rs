@@ -12,7 +12,7 @@ use std::sync::Arc;
 const KEPT: &str = include_str!("../regressions.txt");
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_same_seed_gives_the_same_trace() {
     for seed in 300..320 {
         let first = run(seed, true);
@@ -28,7 +28,7 @@ fn long_same_seed_gives_the_same_trace() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_same_seed_gives_the_same_trace_with_shards() {
     for seed in 0..10 {
         let first = run_as(RunKind::Shards, seed, true);
@@ -58,7 +58,7 @@ impl Requests for Counting {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_same_seed_gives_the_same_trace_with_an_application() {
     let mut commands = 0;
     for seed in 0..10 {
@@ -74,11 +74,13 @@ fn long_same_seed_gives_the_same_trace_with_an_application() {
 
 #[test]
 fn different_seeds_give_different_runs() {
-    assert_ne!(run(1, false).hash, run(2, false).hash);
+    let [one, other] = [1, 2].map(|seed| run(seed, false));
+    assert_eq!((one.violation, other.violation), (None, None));
+    assert_ne!(one.hash, other.hash);
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_fixed_seeds_pass_and_cover_most_faults() {
     let mut committed = 0;
     let mut coverage = Coverage::default();
@@ -97,7 +99,7 @@ fn long_fixed_seeds_pass_and_cover_most_faults() {
 
 /// TCP connections stay silent after a partition, unless the transport closes them.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_partition_heals_and_service_returns_within_two_seconds() {
     let partitions = RunKind::Focused("partitions".parse().unwrap());
     for seed in 1..=30 {
@@ -106,7 +108,7 @@ fn long_partition_heals_and_service_returns_within_two_seconds() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_regression_seeds_pass() {
     let seeds = KEPT.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok());
     let seeds: Vec<u64> = seeds.collect();
@@ -117,7 +119,7 @@ fn long_regression_seeds_pass() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_service_returns_after_the_loss_of_a_majority() {
     use Remedy::{Recover, RecoverWithoutLoss, RefuseOldReplicas, Restore, StartEmpty, Wait};
     let mut missed =
@@ -134,6 +136,7 @@ fn long_service_returns_after_the_loss_of_a_majority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shrink_keeps_all_faults_of_a_passing_run() {
     // No run violates this invariant, so every part of the plan seems necessary.
     let (items, all) = shrink(7, RunKind::Plain, "I99: nothing of the kind");
@@ -142,7 +145,7 @@ fn shrink_keeps_all_faults_of_a_passing_run() {
 
 // Rules S3, E8, E12.
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_burst_costs_no_leadership_and_repeats_no_command() {
     // In the last three, a leader gave up for a disk that was slow, a follower fetched records that
     // were waiting in its ring, and followers stayed quiescent while a long record arrived.

@@ -8,6 +8,7 @@
 use crate::link::{Cause, Failure};
 use crate::peer::DataChannel;
 use crate::setup::end::Role;
+use crate::setup::error::SetupError;
 use crate::setup::handshake::{Message, Offer, Purpose};
 use crate::setup::negotiation::Negotiation;
 use crate::setup::reaper::Reaped;
@@ -73,9 +74,9 @@ impl RdmaTransport {
                 self.peers[index].channel = DataChannel::Connecting(negotiation);
             }
             Err(reason) => {
-                self.peers[index].rdma_failed(&reason, Duration::ZERO);
+                self.peers[index].rdma_failed(&reason.to_string(), Duration::ZERO);
                 self.statistics.rdma_failures += 1;
-                self.send_message(index, &Message::UseTcp(reason));
+                self.send_message(index, &Message::UseTcp(reason.to_string()));
                 self.use_tcp(index, now, events);
             }
         }
@@ -107,17 +108,20 @@ impl RdmaTransport {
         index: usize,
         purpose: Purpose,
         now: Instant,
-    ) -> Result<Reaped<Negotiation>, String> {
+    ) -> Result<Reaped<Negotiation>, SetupError> {
         let peer = self.peers[index].id;
         if let Some(reason) = self.regions.unfenced(peer) {
-            return Err(reason);
+            return Err(SetupError::Unfenced(reason));
         }
         // A peer has one negotiation and one registration at most.
         if self.reaper.is_behind(2 * self.peers.len()) {
-            return Err("the driver has not destroyed the earlier connections yet".into());
+            return Err(SetupError::CleanupPending);
         }
 
-        let open = self.hardware.get().ok_or_else(|| self.hardware.reason_of_loss())?;
+        let open = self
+            .hardware
+            .get()
+            .ok_or_else(|| SetupError::NoDevice(self.hardware.reason_of_loss()))?;
         let role = if self.local > peer { Role::Dialer } else { Role::Acceptor };
         let started =
             Negotiation::start(Arc::clone(&open.adapter), &self.tasks, role, purpose, now)?;
@@ -235,8 +239,8 @@ impl RdmaTransport {
                     self.peers[index].channel = DataChannel::Tcp(Some(negotiation));
                 }
                 Err(reason) => {
-                    self.peers[index].last_error.clone_from(&reason);
-                    self.send_message(index, &Message::UseTcp(reason));
+                    self.peers[index].last_error = reason.to_string();
+                    self.send_message(index, &Message::UseTcp(reason.to_string()));
                     return;
                 }
             }
@@ -308,7 +312,7 @@ impl RdmaTransport {
                 self.peers[index].channel = DataChannel::Tcp(Some(negotiation));
             }
             Err(reason) => {
-                self.peers[index].last_error = reason;
+                self.peers[index].last_error = reason.to_string();
                 self.peers[index].retry_later(now);
             }
         }
@@ -341,7 +345,7 @@ impl RdmaTransport {
                 {
                     open.adapter.avoid_inline_data();
                 }
-                self.fail_negotiation(index, &reason, now, events);
+                self.fail_negotiation(index, &reason.to_string(), now, events);
                 return;
             }
         };

@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn messages_have_the_recorded_format() {
-        quorate_support_checks::assert_recorded(
+        quorate_support::assert_recorded(
             "rdma-handshake.hex",
             messages().iter().map(Message::encode),
         );

@@ -137,7 +137,7 @@ impl Hardware {
                         self.state = State::Opening(task);
                         return false;
                     }
-                    Err(reason) => reason,
+                    Err(error) => error.to_string(),
                 }
             }
             State::Opening(task) => match task.take() {

@@ -3,6 +3,7 @@
 pub(crate) mod adapter;
 pub(crate) mod channel_setup;
 pub(crate) mod end;
+pub(crate) mod error;
 pub(crate) mod handshake;
 pub(crate) mod hardware;
 pub(crate) mod negotiation;

@@ -17,6 +17,7 @@ use crate::mailbox;
 use crate::regions::Grant;
 use crate::setup::adapter::Adapter;
 use crate::setup::end::{End, NewEnd, Rendezvous, Role};
+use crate::setup::error::SetupError;
 use crate::setup::handshake::{Attempt, Message, Offer, Purpose};
 use crate::setup::tasks::{Task, Tasks};
 use crate::wakeup::PROBE_IMMEDIATE;
@@ -77,7 +78,7 @@ impl Negotiation {
         role: Role,
         purpose: Purpose,
         now: Instant,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SetupError> {
         let creator = Arc::clone(&adapter);
         Ok(Self {
             // SipHash with a random key: only the peer can learn the nonce.
@@ -131,12 +132,12 @@ impl Negotiation {
 
     /// Advances the setup. Returns a message for the peer, if one is due. The caller adds the
     /// grants to an offer.
-    pub(crate) fn step(&mut self, tasks: &Tasks) -> Result<Option<Message>, String> {
+    pub(crate) fn step(&mut self, tasks: &Tasks) -> Result<Option<Message>, SetupError> {
         match std::mem::take(&mut self.stage) {
             Stage::Creating(task) => match task.take() {
                 None => self.stage = Stage::Creating(task),
                 Some(created) => {
-                    let end = created.map_err(|error| error.to_string())?;
+                    let end = created?;
                     let memory = end.mailbox.memory();
                     let offer = Offer {
                         nonce: self.nonce,
@@ -170,7 +171,7 @@ impl Negotiation {
             Stage::Connecting(task) => match task.take() {
                 None => self.stage = Stage::Connecting(task),
                 Some(connected) => {
-                    self.stage = Stage::Connected(connected.map_err(|error| error.to_string())?);
+                    self.stage = Stage::Connected(connected?);
                     return self.step(tasks);
                 }
             },
@@ -185,7 +186,7 @@ impl Negotiation {
     }
 
     /// Sends the probe when it is the turn of this end, and checks for its completion.
-    fn probe(&mut self, end: &mut End) -> Result<Option<Message>, String> {
+    fn probe(&mut self, end: &mut End) -> Result<Option<Message>, SetupError> {
         if (self.role == Role::Dialer || self.peer_probe_arrived)
             && !self.probe_arrived
             && !self.probe_pending
@@ -196,19 +197,19 @@ impl Negotiation {
         }
 
         let mut completions: Vec<Completion> = Vec::new();
-        end.queue.poll(&mut completions).map_err(|error| error.to_string())?;
+        end.queue.poll(&mut completions)?;
         for completion in completions {
             match completion.status {
                 // The peer's probe. The receive is posted again, for a wake-up.
                 Status::SUCCESS if completion.received => {
                     let into = end.mailbox.sink(mailbox::WAKEUP, 8);
                     let posted = end.pair.post_receive_into(completion.id, into);
-                    posted.map_err(|error| error.to_string())?;
+                    posted?;
                 }
                 Status::SUCCESS => self.probe_arrived = true,
                 status => {
                     self.inline_failed = completion.id == INLINE_PROBE_ID;
-                    return Err(format!("the probe failed: {status}"));
+                    return Err(SetupError::Probe { status });
                 }
             }
         }
@@ -258,7 +259,7 @@ impl Negotiation {
 }
 
 /// Posts one request of each kind that a connection uses: a driver can fail some of them.
-fn post_probe(end: &mut End, peer: Remote) -> Result<(), String> {
+fn post_probe(end: &mut End, peer: Remote) -> Result<(), SetupError> {
     let at = |offset: usize| Remote { address: peer.address.wrapping_add(offset as u64), ..peer };
     let pieces = end.pair.depths().pieces as usize;
     let length = mailbox::PROBE_BYTES / pieces;
@@ -285,14 +286,14 @@ fn post_probe(end: &mut End, peer: Remote) -> Result<(), String> {
         chain.write(PROBE_ID, at(mailbox::PROBE), &sources[..1], Some(PROBE_IMMEDIATE));
     }
     chain.signal_last();
-    end.pair.post(chain).map_err(|failure| failure.to_string())
+    Ok(end.pair.post(chain)?)
 }
 
 /// Connects the device to itself and exchanges probes, as two replicas do.
 ///
 /// # Errors
 /// The reason for which channels would use TCP.
-pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), String> {
+pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), SetupError> {
     struct NoWake;
     impl Wake for NoWake {
         fn wake(&self) {}
@@ -307,7 +308,7 @@ pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), String> {
 
     while !(one.is_complete() && other.is_complete()) {
         if now.elapsed() >= NEGOTIATION_TIMEOUT {
-            return Err("a connection of the device to itself timed out".into());
+            return Err(SetupError::SelfTestTimeout);
         }
         let exchanged = exchange(&tasks, &mut one, &mut other)
             .and_then(|()| exchange(&tasks, &mut other, &mut one));
@@ -322,7 +323,7 @@ pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), String> {
 }
 
 /// Advances one end, and passes its message to the other.
-fn exchange(tasks: &Tasks, from: &mut Negotiation, to: &mut Negotiation) -> Result<(), String> {
+fn exchange(tasks: &Tasks, from: &mut Negotiation, to: &mut Negotiation) -> Result<(), SetupError> {
     match from.step(tasks)? {
         Some(Message::Offer(offer)) => {
             to.on_offer(offer);

@@ -4,6 +4,7 @@
 //! second for it. A device that is being reset delays every call that creates an object. The thread
 //! of the replica must continue meanwhile.
 
+use crate::setup::error::SetupError;
 use quorate_transport::Wake;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -36,9 +37,9 @@ impl Tasks {
     pub(crate) fn start<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<Task<T>, String> {
+    ) -> Result<Task<T>, SetupError> {
         if Arc::strong_count(&self.running) > TASKS_MAX {
-            return Err(format!("the driver has not answered {TASKS_MAX} earlier calls"));
+            return Err(SetupError::DriverBusy { calls: TASKS_MAX });
         }
 
         let (sender, task) = Task::channel();
@@ -51,7 +52,7 @@ impl Tasks {
             waker.wake();
         };
         let thread = std::thread::Builder::new().name("quorate-verbs".into()).spawn(run);
-        thread.map(|_| task).map_err(|error| format!("cannot start a thread: {error}"))
+        thread.map(|_| task).map_err(|error| SetupError::Thread { error })
     }
 }
 

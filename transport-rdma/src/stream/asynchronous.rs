@@ -1,10 +1,11 @@
 //! [`TokioStream`]: a [`Stream`] for tokio.
 
-use super::{Poller, Stream, lock};
+use super::{Poller, Stream};
+use parking_lot::Mutex;
 use quorate_ffi::verbs::CompletionChannel;
 use std::io::{self, IoSlice, Read, Write};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -20,7 +21,7 @@ struct Tasks(Mutex<[Option<Waker>; 2]>);
 
 impl Wake for Tasks {
     fn wake(self: Arc<Self>) {
-        let wakers = std::mem::take(&mut *lock(&self.0));
+        let wakers = std::mem::take(&mut *self.0.lock());
         wakers.into_iter().flatten().for_each(Waker::wake);
     }
 }
@@ -63,12 +64,12 @@ impl TokioStream {
         mut call: impl FnMut(&mut Stream) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
         // Stored before the call, so that no wake-up after it is lost.
-        lock(&self.tasks.0)[task] = Some(context.waker().clone());
+        self.tasks.0.lock()[task] = Some(context.waker().clone());
         loop {
             match call(&mut self.stream) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
-                    lock(&self.tasks.0)[task] = None;
+                    self.tasks.0.lock()[task] = None;
                     self.poller.iter().for_each(|poller| poller.note_activity());
                     return Poll::Ready(result);
                 }
@@ -76,7 +77,7 @@ impl TokioStream {
             let both = Waker::from(Arc::clone(&self.tasks));
             ready!(self.channel.poll_read_ready(&mut Context::from_waker(&both)))?.clear_ready();
             // The event has woken both tasks, and taken their wakers.
-            lock(&self.tasks.0)[task] = Some(context.waker().clone());
+            self.tasks.0.lock()[task] = Some(context.waker().clone());
         }
     }
 }

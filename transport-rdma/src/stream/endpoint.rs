@@ -2,7 +2,8 @@
 
 use super::buffers::Buffers;
 use super::supervisor::{Command, Mailbox, Supervisor};
-use super::{Stream, StreamOptions, lock, probe};
+use super::{Stream, StreamOptions, probe};
+use parking_lot::Mutex;
 use quorate_ffi::verbs::{
     ConnectOptions, Device, InitQueuePair, Library, NewQueuePair, VerbsError,
 };
@@ -10,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -184,7 +185,7 @@ impl<T> Default for Inbox<T> {
 
 impl<T> Inbox<T> {
     pub(super) fn push(&self, item: T) {
-        let (items, waker) = &mut *lock(&self.0);
+        let (items, waker) = &mut *self.0.lock();
         items.push_back(item);
         if let Some(waker) = waker.take() {
             waker.wake();
@@ -192,7 +193,7 @@ impl<T> Inbox<T> {
     }
 
     fn poll(&self, context: &Context<'_>) -> Poll<T> {
-        let (items, waker) = &mut *lock(&self.0);
+        let (items, waker) = &mut *self.0.lock();
         *waker = Some(context.waker().clone());
         items.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
@@ -218,7 +219,7 @@ impl Drop for Share {
         let bytes = self.0.options.stream.registered_bytes();
         if self.0.registered_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
             // An open context delays the removal of its device, and has a slot of shared memory.
-            let devices = std::mem::take(&mut *lock(&self.0.devices));
+            let devices = std::mem::take(&mut *self.0.devices.lock());
             drop(devices);
         }
     }
@@ -256,7 +257,7 @@ impl Resources {
     /// A failure is not remembered, since it may be that of a reset or of a port that is down.
     fn probe(&self, name: &str) -> io::Result<()> {
         // The lock makes other connections wait for the result.
-        let mut probed = lock(&self.probed);
+        let mut probed = self.probed.lock();
         if !probed.contains(name) {
             probe::run(&self.library, name)?;
             probed.insert(name.to_owned());
@@ -266,7 +267,7 @@ impl Resources {
 
     /// Allocates buffers. The device stays open until the last stream ends, or it is removed.
     fn buffers(&self, name: &str) -> io::Result<Buffers> {
-        let known = lock(&self.devices).get(name).cloned();
+        let known = self.devices.lock().get(name).cloned();
         let device = known.map_or_else(|| self.library.open(name), Ok).map_err(io::Error::other)?;
         if device.is_iwarp() {
             self.probe(name)?;
@@ -276,8 +277,8 @@ impl Resources {
         while device.next_event().is_some() {}
         let buffers = Buffers::new(&device, self.options.stream);
         let replaced = match &buffers {
-            Err(error) if error.is_device_lost() => lock(&self.devices).remove(name),
-            _ => lock(&self.devices).insert(name.to_owned(), device),
+            Err(error) if error.is_device_lost() => self.devices.lock().remove(name),
+            _ => self.devices.lock().insert(name.to_owned(), device),
         };
         drop(replaced);
         buffers.map_err(io::Error::other)

@@ -28,13 +28,14 @@ pub use poller::Poller;
 
 use buffers::Buffers;
 use connection::Connection;
+use parking_lot::Mutex;
 use protocol::Violation;
 use quorate_ffi::verbs::{self, CompletionChannel, QueuePair, Status};
 use quorate_transport_tcp::{ByteStream, Readiness};
 use std::io::{self, IoSlice, Read, Write};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 use supervisor::Registration;
@@ -92,10 +93,6 @@ pub struct Stream {
     registration: Option<Registration>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Stream {
     /// Starts a stream on a connected queue pair that was made for `buffers`, and has all of
     /// [`Buffers::receives`] posted. The peer's queue pair must be ready to receive.
@@ -126,18 +123,18 @@ impl Stream {
 
     /// Sets the waker for progress that the descriptor does not signal.
     pub fn set_waker(&mut self, waker: Waker) {
-        lock(&self.connection).set_waker(waker);
+        self.connection.lock().set_waker(waker);
     }
 
     /// Whether a read would not block. It makes no system call, unless another call waits.
     pub fn has_input(&mut self) -> bool {
-        lock(&self.connection).has_input()
+        self.connection.lock().has_input()
     }
 
     /// Wakes the calls that can proceed now. While the caller promises that it `will_repeat` this,
     /// the descriptor signals nothing.
     pub(crate) fn poll(&self, will_repeat: bool) {
-        lock(&self.connection).poll(will_repeat);
+        self.connection.lock().poll(will_repeat);
     }
 
     /// Succeeds when the peer's device has acknowledged all written bytes.
@@ -145,13 +142,13 @@ impl Stream {
     /// # Errors
     /// `WouldBlock` until then, or why the stream has ended.
     pub fn deliver(&mut self) -> io::Result<()> {
-        lock(&self.connection).deliver()
+        self.connection.lock().deliver()
     }
 }
 
 impl Read for Stream {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        lock(&self.connection).read(into)
+        self.connection.lock().read(into)
     }
 }
 
@@ -161,7 +158,7 @@ impl Write for Stream {
     }
 
     fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        lock(&self.connection).write(pieces)
+        self.connection.lock().write(pieces)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -4,9 +4,9 @@
 //! each read or write, a reader waits here instead, and some thread calls [`Poller::poll`].
 
 use super::connection::Connection;
-use super::lock;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -47,19 +47,19 @@ impl Poller {
     /// Forgets all readers without waking them.
     pub fn clear(&self) {
         // A waker may own a task, whose stream takes the lock when it is dropped.
-        let readers = std::mem::take(&mut lock(&self.polling).readers);
+        let readers = std::mem::take(&mut self.polling.lock().readers);
         drop(readers);
     }
 
     /// Wakes the readers that have input. After the spin time it wakes all, so that they arm their
     /// queues. Returns whether it has woken any.
     pub fn poll(&self) -> bool {
-        let mut polling = lock(&self.polling);
+        let mut polling = self.polling.lock();
         let is_over = polling.active_at.elapsed() >= self.spin;
         if is_over {
             self.is_active.store(false, SeqCst);
         }
-        let readers = polling.readers.extract_if(.., |(it, _)| is_over || lock(it).has_input());
+        let readers = polling.readers.extract_if(.., |(it, _)| is_over || it.lock().has_input());
         let wakers: Vec<_> = readers.map(|(_, waker)| waker).collect();
         drop(polling);
         wakers.iter().for_each(Waker::wake_by_ref);
@@ -71,7 +71,7 @@ impl Poller {
         if self.spin.is_zero() {
             return;
         }
-        let mut polling = lock(&self.polling);
+        let mut polling = self.polling.lock();
         polling.active_at = Instant::now();
         if !self.is_active.swap(true, SeqCst) {
             self.on_active.wake_by_ref();
@@ -81,8 +81,8 @@ impl Poller {
     /// Wakes `waker` when `connection` has input, or the spin time ends. Returns false instead if
     /// that has happened already.
     pub(super) fn watch(&self, connection: &Arc<Mutex<Connection>>, waker: &Waker) -> bool {
-        let mut polling = lock(&self.polling);
-        if !self.is_active() || lock(connection).has_input() {
+        let mut polling = self.polling.lock();
+        if !self.is_active() || connection.lock().has_input() {
             return false;
         }
         match polling.readers.iter_mut().find(|(other, _)| Arc::ptr_eq(other, connection)) {
@@ -94,7 +94,7 @@ impl Poller {
 
     /// The stream is being dropped. Only the endpoint's thread may free its connection.
     pub(super) fn forget(&self, connection: &Arc<Mutex<Connection>>) {
-        let mut polling = lock(&self.polling);
+        let mut polling = self.polling.lock();
         let reader = polling.readers.extract_if(.., |(it, _)| Arc::ptr_eq(it, connection)).next();
         drop(polling);
         drop(reader);

@@ -3,9 +3,10 @@
 use super::buffers::Buffers;
 use super::connection::Connection;
 use super::endpoint::{Inbox, Resources, Share};
-use super::{PROBE_INTERVAL, Stream, StreamError, lock};
+use super::{PROBE_INTERVAL, Stream, StreamError};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
+use parking_lot::Mutex;
 use quorate_ffi::verbs::{self, ConnectRequest, ConnectionEvent, Listener, QueuePair};
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +14,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// Time for a dialer to confirm a connection that was accepted.
@@ -162,11 +163,11 @@ impl Supervisor {
             let now = Instant::now();
             if now >= probed_at + PROBE_INTERVAL {
                 probed_at = now;
-                self.open.values().for_each(|open| lock(&open.connection).probe());
+                self.open.values().for_each(|open| open.connection.lock().probe());
                 self.accepted.retain(|_, accepted| now < accepted.deadline);
             }
             self.lingering.retain(|(open, deadline)| {
-                let delivered = lock(&open.connection).deliver();
+                let delivered = open.connection.lock().deliver();
                 now < *deadline && delivered.is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock)
             });
             self.listen_again();
@@ -196,7 +197,7 @@ impl Supervisor {
             }
             Command::Watch(id, connection, manager, share) => {
                 if let Err(error) = self.watch(id, &manager) {
-                    lock(&connection).close(StreamError::Device(error.to_string()));
+                    connection.lock().close(StreamError::Device(error.to_string()));
                 }
                 self.open.insert(id, Open { connection, manager, _share: share });
             }
@@ -288,7 +289,7 @@ impl Supervisor {
         let Some(open) = self.open.get_mut(&id) else { return };
         while let Some(event) = open.manager.next_event() {
             if event == ConnectionEvent::Disconnected {
-                lock(&open.connection).close(StreamError::Closed);
+                open.connection.lock().close(StreamError::Closed);
             }
         }
     }

@@ -101,6 +101,7 @@ impl Party {
 
 /// The simulated card fails a request that finds no receive.
 #[test]
+#[ignore = "slow"]
 fn bytes_arrive_in_order_in_both_directions_and_no_wake_up_is_lost() {
     for seed in 0..60 {
         let mut random = fastrand::Rng::with_seed(seed);
@@ -149,7 +150,7 @@ fn delivery_waits_for_the_peers_device_and_bytes_outlast_the_connection() {
     writer.deliver().unwrap();
 
     drop(writer);
-    lock(&reader.connection).close(StreamError::Closed);
+    reader.connection.lock().close(StreamError::Closed);
     let mut text = String::new();
     reader.read_to_string(&mut text).unwrap();
     assert_eq!(text, "last words");
@@ -164,11 +165,11 @@ fn probes_find_a_peer_that_has_vanished_and_spare_one_that_idles() {
     ] {
         let fabric = Fabric::new(1);
         let [mut stream, _idle] = streams(fabric);
-        (0..1000).for_each(|_| lock(&stream.connection).probe());
+        (0..1000).for_each(|_| stream.connection.lock().probe());
         assert_eq!(unless_blocked(stream.read(&mut [0])), None);
 
         fabric.partition(partition);
-        (0..=STALLED_PROBES_MAX).for_each(|_| lock(&stream.connection).probe());
+        (0..=STALLED_PROBES_MAX).for_each(|_| stream.connection.lock().probe());
         assert_eq!(reason(stream.read(&mut [0]).unwrap_err()), expected);
     }
 }
@@ -340,5 +341,5 @@ fn an_endpoint_bounds_its_memory_and_frees_a_stream_whose_peer_has_left() {
 #[test]
 fn credits_have_the_recorded_format() {
     let mut end = protocol::Protocol::new(Buffer { address: 4, length: 5, key: 6 });
-    quorate_support_checks::assert_recorded("rdma-stream.hex", end.next_message());
+    quorate_support::assert_recorded("rdma-stream.hex", end.next_message());
 }

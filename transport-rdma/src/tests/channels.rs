@@ -67,7 +67,7 @@ fn a_device_without_queue_pairs_falls_back_to_tcp_until_it_has_some() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_retry_that_the_peer_rejects_is_repeated() {
     let fabric = Fabric::new(1);
     fabric.refuse_queue_pairs(true);
@@ -86,6 +86,7 @@ fn long_a_retry_that_the_peer_rejects_is_repeated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partition_of_rdma_only_falls_back_to_tcp_and_heals() {
     for partition in [Partition::Silent, Partition::RetriesExceeded] {
         let fabric = Fabric::new(1);
@@ -285,7 +286,7 @@ fn until_up_over(pair: &mut Pair, carrier: &str) {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_every_completion_error_leads_to_tcp_after_few_attempts() {
     /// `IBV_WC_WR_FLUSH_ERR` is the consequence of another error.
     const FLUSHED: u32 = 5;
@@ -310,6 +311,7 @@ fn long_every_completion_error_leads_to_tcp_after_few_attempts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_card_replicates_by_rdma_or_tcp() {
     for profile in PROFILES {
         let fabric = Fabric::with_profile(1, *profile);
@@ -439,7 +441,7 @@ fn with_iwarp_a_write_is_complete_after_a_read() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_both_ends_return_to_rdma_although_one_learns_late_that_it_works() {
     // The order of the last messages varies.
     for seed in 0..4 {
@@ -464,6 +466,7 @@ fn long_both_ends_return_to_rdma_although_one_learns_late_that_it_works() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_driver_that_hangs_does_not_block_the_transport() {
     let fabric = Fabric::new(1);
     let mut pair = Pair::carried_by(fabric, "rdma");

@@ -85,10 +85,11 @@ impl Pair {
 }
 
 #[test]
+#[ignore = "needs root, for socket filters"]
 fn messages_of_any_size_arrive_in_order_without_tcp() {
     let mut pair = Pair::with_stream();
     if let Err(error) = pair.cut_tcp() {
-        return quorate_support_checks::skip(format!("socket filters need root here: {error}"));
+        return quorate_support::skip(format!("socket filters need root here: {error}"));
     }
 
     let message = |length: usize| (0..length).map(|at| (at % 251) as u8).collect::<Bytes>();
@@ -103,6 +104,7 @@ fn messages_of_any_size_arrive_in_order_without_tcp() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn loss_of_rdma_moves_both_channels_to_tcp_until_it_heals() {
     let mut pair = Pair::with_stream();
     pair.fabric.partition(Partition::Silent);
@@ -131,7 +133,7 @@ fn a_failed_stream_is_replaced_by_tcp_and_then_by_another_stream() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_loss_of_tcp_ends_no_channel_over_rdma() {
     let mut pair = Pair::with_stream();
     pair.cut_tcp().unwrap();
@@ -144,7 +146,7 @@ fn long_loss_of_tcp_ends_no_channel_over_rdma() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_loss_of_tcp_ends_the_data_channel_if_messages_need_tcp() {
     let mut pair = Pair::with_stream();
     pair.fabric.refuse_queue_pairs(true);

@@ -26,7 +26,7 @@ fn the_fence_test_tells_a_broken_fence_from_one_that_holds() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_diagnosis_lists_devices_and_problems() {
     let fabric = Fabric::new(1);
     let library = Fabric::library();

@@ -356,7 +356,7 @@ fn an_eager_writer_over_tcp_succeeds() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_an_eager_writer_over_tcp_succeeds_after_an_epoch_over_rdma() {
     // The writes arrive before the owner learns of the epoch.
     let (mut pair, _) = pair_with_grant(14);
@@ -386,7 +386,7 @@ fn tcp_writes_are_rejected_in_an_epoch_over_rdma() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_fault_failed_deregistration_disables_rdma_to_the_peer() {
     for by_revoke in [false, true] {
         let (mut pair, grant) = pair_with_grant(9);

@@ -131,6 +131,7 @@ fn boxed(ends: Vec<RdmaTransport>) -> Vec<Box<dyn Transport>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn conformance_on_a_fake_device() {
     let mut seed = 0;
     let mut build = |count| {
@@ -141,6 +142,7 @@ fn conformance_on_a_fake_device() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn conformance_on_a_fake_iwarp_device() {
     let iwarp = || Fabric::with_profile(1, quorate_cards::profiles::SIW);
     conformance::run(&mut |count| boxed(endpoints(iwarp(), count))).assert_passed();

@@ -23,7 +23,7 @@ fn rounds(fabric: &Fabric, directory: &Path, boot: &str) -> Result<u32, ProofErr
 const ALL: u32 = PROOF_ROUNDS * PROOF_BYTES.len() as u32;
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_proof_is_valid_for_one_boot_device_and_address() {
     let home = tempfile::tempdir().unwrap();
     let home = home.path().join("log");
@@ -51,7 +51,7 @@ fn long_a_proof_is_valid_for_one_boot_device_and_address() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_fault_a_broken_fence_is_rejected_and_its_proof_deleted() {
     let home = tempfile::tempdir().unwrap();
     let fabric = Fabric::new(3);
@@ -70,7 +70,7 @@ fn long_fault_a_broken_fence_is_rejected_and_its_proof_deleted() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_a_device_that_returns_is_used_after_its_own_test() {
     let home = tempfile::tempdir().unwrap();
     let fabric = Fabric::new(5);

@@ -10,6 +10,7 @@
 //! with a late fence and with none, must show records that completed and were not reported.
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_consensus::{Accept, Ballot, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
 use quorate_ffi::verbs::Library;
 use quorate_transport::integrity::Randomness;
@@ -19,7 +20,7 @@ use quorate_transport_rdma::{AdapterOptions, RdmaOptions, RdmaTransport, StartEr
 use quorate_transport_tcp::TcpOptions;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 const OWNER: NodeId = NodeId(1);
@@ -204,7 +205,7 @@ impl Writer {
 
     fn ship(&mut self, exchange: &Exchange) -> Result<(), String> {
         let Some(account) = &mut self.account else { return Ok(()) };
-        let credit = *lock(&exchange.credit);
+        let credit = *exchange.credit.lock();
         if credit.epoch == account.epoch {
             self.ring.set_consumed(credit.consumed);
         }
@@ -273,7 +274,7 @@ impl Owner {
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let epoch = self.next_epoch(deadline)?;
         self.ring.reset(epoch);
-        *lock(&exchange.credit) = Credit { epoch, consumed: 0 };
+        *exchange.credit.lock() = Credit { epoch, consumed: 0 };
         match self.transport.grant_for_epoch(region, WRITER) {
             Ok(()) => {}
             // The channel uses TCP, as after a failure. With a lasting grant it returns to RDMA.
@@ -290,7 +291,7 @@ impl Owner {
         while reported < enough {
             let has_ended = self.turn().is_some() || !self.transport.status(WRITER).data_up;
             reported = self.read(reported)?;
-            *lock(&exchange.credit) = Credit { epoch, consumed: self.ring.consumed() };
+            *exchange.credit.lock() = Credit { epoch, consumed: self.ring.consumed() };
             if has_ended || Instant::now() > deadline {
                 self.transport.reset(WRITER, "no round");
                 return Ok(());
@@ -391,8 +392,4 @@ impl Owner {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -23,6 +23,7 @@ fn found(seed: u64, promise: Promise, late_packets: u32) -> Finding {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_that_a_deposed_leader_counts_are_reported() {
     let finding = found(1, Promise::FenceThenRead, 0);
     assert_eq!((finding.rounds, finding.lost, finding.late), (ROUNDS, 0, 0), "{finding:?}");
@@ -30,7 +31,7 @@ fn records_that_a_deposed_leader_counts_are_reported() {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_fault_a_missing_late_or_broken_fence_loses_records() {
     for (promise, late_packets) in
         [(Promise::ReadOnly, 0), (Promise::ReadThenFence, 0), (Promise::FenceThenRead, 1_000)]

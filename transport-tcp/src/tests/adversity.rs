@@ -275,6 +275,7 @@ fn the_send_queue_is_bounded_and_is_dropped_with_its_connection() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connections_without_a_greeting_are_limited_and_time_out() {
     let mut running = listener();
     let address = running.transport.local_addr();

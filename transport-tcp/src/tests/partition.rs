@@ -102,11 +102,12 @@ impl Running {
 }
 
 #[test]
+#[ignore = "needs root, for socket filters"]
 fn partition_closes_silent_connections_and_heals_within_two_seconds() {
     let senders: [&[NodeId]; 4] = [&[A, B], &[A], &[B], &[]];
     let mut links = senders.map(Link::connected);
     if let Err(error) = links.iter().try_for_each(Link::cut) {
-        return quorate_support_checks::skip(format!("socket filters need root here: {error}"));
+        return quorate_support::skip(format!("socket filters need root here: {error}"));
     }
     until("every connection is closed", || {
         for link in &mut links {

@@ -198,7 +198,7 @@ fn exchange_messages(adjust: impl Fn(&mut StreamOptions<Box<Pipes>>)) {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_conformance_of_streams_without_a_descriptor() {
     conformance::run(&mut |count| options(count, 64 << 10).map(start).collect()).assert_passed();
 }

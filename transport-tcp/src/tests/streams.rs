@@ -146,8 +146,6 @@ fn lengths() -> impl Strategy<Value = Vec<usize>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-
     #[test]
     fn writes_do_not_depend_on_how_the_stream_is_split(
         payloads in payloads(),

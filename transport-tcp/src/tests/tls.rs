@@ -44,7 +44,7 @@ pub(super) fn tls([certificate, key]: [&'static [u8]; 2]) -> Tls {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 fn long_conformance_of_encrypted_connections() {
     let mut build = |count: u16| {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();

@@ -13,6 +13,7 @@
 mod edits;
 mod running;
 
+use anyhow::{Context, Result, anyhow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
@@ -60,7 +61,7 @@ struct Edit {
 }
 
 /// Checks that every edit applies.
-pub(crate) fn check() -> Result<Report, String> {
+pub(crate) fn check() -> Result<Report> {
     let mut report = Report::new("mutations", "mutations");
     let catalogue = catalogue()?;
     report.checked(catalogue.len());
@@ -84,7 +85,7 @@ pub(crate) fn check() -> Result<Report, String> {
 
 /// The rules that mutations break, each with whether a random run of the simulator must find one of
 /// these mutations.
-pub(crate) fn broken_rules() -> Result<BTreeMap<String, bool>, String> {
+pub(crate) fn broken_rules() -> Result<BTreeMap<String, bool>> {
     let mut broken = BTreeMap::new();
     for Mutation { rules, found_by, .. } in catalogue()? {
         let mut suites = found_by.iter().filter_map(|command| running::suite(command));
@@ -97,9 +98,9 @@ pub(crate) fn broken_rules() -> Result<BTreeMap<String, bool>, String> {
 }
 
 /// All mutations.
-fn catalogue() -> Result<Vec<Mutation>, String> {
+fn catalogue() -> Result<Vec<Mutation>> {
     let directory = root().join(DIRECTORY);
-    let wrong = |error| format!("{DIRECTORY}: {error}");
+    let wrong = |error| anyhow!("{DIRECTORY}: {error}");
     let mut paths = Vec::new();
     for entry in fs::read_dir(&directory).map_err(wrong)? {
         paths.push(entry.map_err(wrong)?.path());
@@ -109,8 +110,7 @@ fn catalogue() -> Result<Vec<Mutation>, String> {
     let mut all = Vec::new();
     for path in paths {
         let text = fs::read_to_string(&path).map_err(wrong)?;
-        let subject: Subject =
-            toml::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+        let subject: Subject = toml::from_str(&text).with_context(|| path.display().to_string())?;
         all.extend(subject.mutation);
     }
     Ok(all)

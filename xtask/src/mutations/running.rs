@@ -1,11 +1,12 @@
 //! Builds the test suites from mutated sources, and runs them for each mutation.
 
+use anyhow::{Context, Result, anyhow, bail};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -62,9 +63,9 @@ pub(super) fn suite(command: &str) -> Option<(&'static str, Vec<&str>)> {
 }
 
 /// Runs each selected mutation under the suites that must detect it.
-pub(crate) fn run(selection: &Selection) -> Result<Report, String> {
+pub(crate) fn run(selection: &Selection) -> Result<Report> {
     let all = catalogue()?;
-    let texts = mutated(&all).map_err(|faults| faults.join("\n"))?;
+    let texts = mutated(&all).map_err(|faults| anyhow!(faults.join("\n")))?;
     copy(texts)?;
     let selected = select(&all, selection);
     let commands = selected.iter().flat_map(|mutation| &mutation.found_by);
@@ -81,9 +82,9 @@ pub(crate) fn run(selection: &Selection) -> Result<Report, String> {
                 match suites.detects(command, &mutation.name) {
                     Ok(what) => printed.push(format!("{command}: {what}")),
                     Err(what) => {
-                        printed.push(format!("NOT FOUND by {command}: {what}"));
+                        printed.push(format!("NOT FOUND by {command}: {what:#}"));
                         let fault = format!("{}: {command}: {what}", mutation.name);
-                        missed.lock().unwrap_or_else(PoisonError::into_inner).push(fault);
+                        missed.lock().push(fault);
                     }
                 }
             }
@@ -96,7 +97,7 @@ pub(crate) fn run(selection: &Selection) -> Result<Report, String> {
 
     let mut report = Report::new("mutations", "mutations");
     report.checked(selected.len());
-    let missed = missed.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let missed = missed.into_inner();
     let is_missed = |mutation: &&&Mutation| {
         missed.iter().any(|fault: &String| fault.starts_with(&format!("{}:", mutation.name)))
     };
@@ -128,9 +129,9 @@ fn select<'a>(all: &'a [Mutation], selection: &Selection) -> Vec<&'a Mutation> {
 
 /// Writes the mutated copy of all tracked files. Unchanged files are not written, so that a
 /// repeated run compiles little.
-fn copy(mut texts: BTreeMap<&str, String>) -> Result<(), String> {
+fn copy(mut texts: BTreeMap<&str, String>) -> Result<()> {
     let directory = root().join(COPY).join("source");
-    let read = |path: &str| fs::read(root().join(path)).map_err(|error| format!("{path}: {error}"));
+    let read = |path: &str| fs::read(root().join(path)).map_err(|error| anyhow!("{path}: {error}"));
     for (library, line) in [
         ("consensus/src/lib.rs", "\npub mod mutation;\n"),
         // The Redis front end depends on nothing below this crate.
@@ -162,7 +163,7 @@ fn copy(mut texts: BTreeMap<&str, String>) -> Result<(), String> {
         let _ = fs::remove_file(directory.join(stale));
     }
     let listed = fs::create_dir_all(&directory).and_then(|()| fs::write(&list, paths.join("\n")));
-    listed.map_err(|error| format!("{}: {error}", list.display()))?;
+    listed.with_context(|| list.display().to_string())?;
 
     for (path, bytes) in files {
         let to = directory.join(path);
@@ -170,7 +171,7 @@ fn copy(mut texts: BTreeMap<&str, String>) -> Result<(), String> {
             continue;
         }
         let written = to.parent().map_or(Ok(()), fs::create_dir_all);
-        written.and_then(|()| fs::write(&to, bytes)).map_err(|error| format!("{path}: {error}"))?;
+        written.and_then(|()| fs::write(&to, bytes)).map_err(|error| anyhow!("{path}: {error}"))?;
     }
     Ok(())
 }
@@ -194,7 +195,7 @@ pub fn active(name: &str) -> bool {{
 }
 
 /// Builds the `needed` suites in the copy, and returns the program of each.
-fn build(needed: &[&str]) -> Result<BTreeMap<&'static str, PathBuf>, String> {
+fn build(needed: &[&str]) -> Result<BTreeMap<&'static str, PathBuf>> {
     let directory = root().join(COPY);
     let command = |verb| {
         let mut build = cargo();
@@ -236,7 +237,7 @@ fn build(needed: &[&str]) -> Result<BTreeMap<&'static str, PathBuf>, String> {
     for (suite, _, target) in SUITES.into_iter().filter(|(suite, ..)| needed.contains(suite)) {
         let built = messages.iter().filter(|message| message["target"]["name"] == target);
         let path = built.filter_map(|message| message["executable"].as_str()).next_back();
-        programs.insert(suite, path.ok_or_else(|| format!("{target} was not built"))?.into());
+        programs.insert(suite, path.with_context(|| format!("{target} was not built"))?.into());
     }
     Ok(programs)
 }
@@ -250,38 +251,42 @@ struct Suites {
 impl Suites {
     /// Checks that `command` fails with the mutation `name` and passes without it. Returns the
     /// failure, or the reason why the mutation was not detected.
-    fn detects(&self, command: &str, name: &str) -> Result<String, String> {
-        let (suite, mut options) = suite(command).ok_or("unknown suite")?;
+    fn detects(&self, command: &str, name: &str) -> Result<String> {
+        let (suite, mut options) = suite(command).context("unknown suite")?;
         let mut program = self.programs[suite].as_path();
         let replay = root().join("tests/proof/conform.py");
         if suite == "conform" {
             // Random runs only: a script finds the fault for which it was written.
-            let directory = program.parent().and_then(Path::to_str).ok_or("no directory")?;
+            let directory = program.parent().and_then(Path::to_str).context("no directory")?;
             options.extend(["--no-scripts", "--fail-fast", "--programs", directory]);
             program = &replay;
         }
         match suite {
             "sim" => return simulate(program, &options, name, SEED_MAX),
             "redis" => return simulate(program, &options, name, REDIS_SEED_MAX),
+            // Slow tests count too, but very slow ones only if the catalogue names them.
+            "walks" | "rdma" if !options.contains(&"--ignored") => {
+                options.extend(["--include-ignored", "--skip", "long_"]);
+            }
             _ => {}
         }
-        let mut passed = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut passed = self.passed.lock();
         if !passed.contains_key(command) {
             let failure = fails(program, &options, None, SEARCH_TIMEOUT)?;
             passed.insert(command.to_owned(), failure.is_none());
         }
         if !passed[command] {
-            return Err("fails without a mutation, too".into());
+            bail!("fails without a mutation, too");
         }
         drop(passed);
         let timeout = if suite == "conform" { SEARCH_TIMEOUT } else { TIMEOUT };
-        let printed = fails(program, &options, Some(name), timeout)?.ok_or("passes")?;
+        let printed = fails(program, &options, Some(name), timeout)?.context("passes")?;
         Ok(what_failed(&printed))
     }
 }
 
 /// The first seed that fails with the mutation `name` and passes without.
-fn simulate(program: &Path, options: &[&str], name: &str, last: u64) -> Result<String, String> {
+fn simulate(program: &Path, options: &[&str], name: &str, last: u64) -> Result<String> {
     let run = |first: u64, end: u64, name| {
         let seeds = format!("{first}..{end}");
         let options = [&["--fail-fast", "--seeds", &seeds], options].concat();
@@ -290,18 +295,18 @@ fn simulate(program: &Path, options: &[&str], name: &str, last: u64) -> Result<S
     let mut first = 1;
     while first <= last {
         let printed = run(first, last + 1, Some(name))?;
-        let printed = printed.ok_or_else(|| format!("no failure up to seed {last}"))?;
+        let printed = printed.with_context(|| format!("no failure up to seed {last}"))?;
         let failure = printed.lines().find_map(|line| {
             let (seed, what) = line.strip_prefix("seed ")?.split_once(" FAILED: ")?;
             Some((seed.parse::<u64>().ok()?, what))
         });
-        let Some((seed, what)) = failure else { return Err(format!("no seed in: {printed}")) };
+        let Some((seed, what)) = failure else { bail!("no seed in: {printed}") };
         if run(seed, seed + 1, None)?.is_none() {
             return Ok(format!("seed {seed}: {what}"));
         }
         first = seed + 1;
     }
-    Err("each failing seed fails without the mutation, too".into())
+    Err(anyhow!("each failing seed fails without the mutation, too"))
 }
 
 /// Runs a program with the mutation `name`, or with none. Returns its output if it fails.
@@ -310,12 +315,12 @@ fn fails(
     options: &[&str],
     name: Option<&str>,
     timeout: Duration,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>> {
     static RUNS: AtomicUsize = AtomicUsize::new(0);
     let number = RUNS.fetch_add(1, Ordering::Relaxed);
     let path = root().join(COPY).join(format!("output-{number}.txt"));
-    let log = File::create(&path).map_err(|error| error.to_string())?;
-    let errors = log.try_clone().map_err(|error| error.to_string())?;
+    let log = File::create(&path)?;
+    let errors = log.try_clone()?;
     let mut command = Command::new(program);
     command.args(options).current_dir(root().join(COPY).join("source/tests/protocol"));
     command.stdin(Stdio::null()).stdout(log).stderr(errors).env("RUST_BACKTRACE", "0");
@@ -323,10 +328,10 @@ fn fails(
         Some(name) => command.env(VARIABLE, name),
         None => command.env_remove(VARIABLE),
     };
-    let mut child = command.spawn().map_err(|error| format!("{}: {error}", program.display()))?;
+    let mut child = command.spawn().with_context(|| program.display().to_string())?;
     let start = Instant::now();
     let status = loop {
-        if let Some(status) = child.try_wait().map_err(|error| error.to_string())? {
+        if let Some(status) = child.try_wait()? {
             break Some(status);
         }
         if start.elapsed() > timeout {
@@ -336,7 +341,7 @@ fn fails(
         }
         thread::sleep(Duration::from_millis(10));
     };
-    let printed = fs::read(&path).map_err(|error| error.to_string())?;
+    let printed = fs::read(&path)?;
     let _ = fs::remove_file(&path);
     Ok(match status {
         Some(status) if status.success() => None,

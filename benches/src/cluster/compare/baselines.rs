@@ -7,7 +7,7 @@ use crate::process::{Process, ids, loopback, unused, wait_for};
 use anyhow::{Result, ensure};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
-use quorate_benches_report::Sample;
+use quorate_benches::Sample;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;

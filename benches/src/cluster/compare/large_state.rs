@@ -8,7 +8,7 @@ use crate::machine::{resident_bytes, settle};
 use crate::process::{Process, ids};
 use crate::scratch::Scratch;
 use anyhow::Result;
-use quorate_benches_report::{Sample, Turn, Unit, Work};
+use quorate_benches::{Sample, Turn, Unit, Work};
 use quorate_cli::admin::checkpoint;
 use std::time::{Duration, Instant};
 

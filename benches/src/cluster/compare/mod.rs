@@ -2,7 +2,6 @@
 //! alike. `benches/README.md` describes the rows.
 
 mod baselines;
-#[cfg(feature = "peers")]
 mod cores;
 mod helper;
 mod large_state;
@@ -23,7 +22,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
 use programs::{Program, ProgramArgs};
 use publish::Publisher;
-use quorate_benches_report::{Conditions, Figure, Sample, Turn, Work};
+use quorate_benches::{Conditions, Figure, Sample, Turn, Work};
 use redis::Durability::{File, Memory};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
@@ -83,7 +82,7 @@ const SECTIONS: &[(&str, &[Rows])] = &[
             (&[18], |run| servers::replicated_writes(run, 18, File)),
         ],
     ),
-    ("libraries", &[(&[13], libraries)]),
+    ("libraries", &[(&[13], cores::measure)]),
     (
         "redis",
         &[
@@ -99,15 +98,6 @@ const SECTIONS: &[(&str, &[Rows])] = &[
     ("shared-memory", &[(&[15], one_sided::measure)]),
     ("idle", &[(&[16], servers::idle)]),
 ];
-
-#[cfg(feature = "peers")]
-use cores::measure as libraries;
-
-#[cfg(not(feature = "peers"))]
-fn libraries(_: &mut Comparison) -> Result<()> {
-    let peer = "omnipaxos and raft-rs";
-    Err(Missing { peer, remedy: "pass `--features peers` to cargo".into() }.into())
-}
 
 /// A peer that is not installed. It fails only a run that publishes, or that selects its rows.
 #[derive(Debug, thiserror::Error)]
@@ -169,7 +159,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
 /// Starts three replicas with the defaults of `quorate serve`, not those of `quorate cluster`.
 fn start_cluster(args: &ClusterArgs, durability: &str) -> Result<Scratch> {
     let mut manifest = manifest(args, durability);
-    manifest.timers.quiesce_after_heartbeats = None;
+    manifest.quiesce = false;
     Scratch::start(args, manifest)
 }
 

@@ -4,8 +4,8 @@
 use super::{Comparison, Helper, Missing};
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
+use quorate_benches::{Sample, Turn, Unit, Work, median};
 use quorate_benches_commit::{Latency, Load, Mode, two_cores};
-use quorate_benches_report::{Sample, Turn, Unit, Work, median};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -3,7 +3,7 @@
 use super::{Results, write};
 use anyhow::{Context, Result, ensure};
 use procfs::{CpuInfo, Current};
-use quorate_benches_report::{Figure, Page};
+use quorate_benches::{Figure, Page};
 use std::path::Path;
 use std::process::Command;
 

@@ -7,7 +7,7 @@ use crate::load::{Keys, Load, LoadResult, Operation, Server};
 use crate::machine::used_cores;
 use crate::process::ids;
 use anyhow::Result;
-use quorate_benches_report::{Sample, Turn, Unit, Work};
+use quorate_benches::{Sample, Turn, Unit, Work};
 use std::time::Duration;
 
 pub(super) const KEYS: u64 = 100_000;
@@ -144,11 +144,11 @@ pub(super) fn large_values(run: &mut Comparison) -> Result<()> {
 }
 
 pub(super) fn idle(run: &mut Comparison) -> Result<()> {
-    for (name, heartbeats) in
-        [("idle, with heartbeats", 0), ("idle, heartbeats stopped (quiescent)", 40)]
+    for (name, quiesce) in
+        [("idle, with heartbeats", false), ("idle, heartbeats stopped (quiescent)", true)]
     {
         let mut args = run.args.cluster.clone();
-        args.settings.push(format!("timers.quiesce_after_heartbeats={heartbeats}"));
+        args.settings.push(format!("unstable.quiesce={quiesce}"));
         let cluster = start_cluster(&args, "file")?;
         first_write(&cluster.leader)?;
         std::thread::sleep(QUIESCE_TIME);

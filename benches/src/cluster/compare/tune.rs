@@ -7,18 +7,18 @@ use crate::machine::observe;
 use crate::{ClusterArgs, scratch};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use quorate_benches_report::{Point, median, pareto_front};
+use quorate_benches::{Point, median, pareto_front};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Configuration keys, each with the values to try besides its default.
-const DIMENSIONS: [(&str, &[u64]); 4] = [
-    ("limits.batch_bytes_max", &[4 << 10, 32 << 10, 1 << 20]),
-    ("limits.window_bytes_max", &[64 << 10, 1 << 20]),
-    ("replica.spin_us", &[0, 30, 300]),
-    ("client.threads", &[1, 2, 4]),
+const DIMENSIONS: [(&str, &[&str]); 4] = [
+    ("unstable.batch_bytes_max", &["4KiB", "32KiB", "1MiB"]),
+    ("unstable.window_bytes_max", &["64KiB", "1MiB"]),
+    ("unstable.spin", &["0", "30us", "300us"]),
+    ("client.threads", &["1", "2", "4"]),
 ];
 /// Fewer turns than for a row leave time for more configurations.
 const TURNS_MAX: u32 = 3;

@@ -20,7 +20,7 @@ pub(super) struct Row {
 /// A time with three significant digits and its unit.
 pub(super) fn time(micros: f64) -> String {
     let (value, unit) = if micros < 1e3 { (micros, "µs") } else { (micros / 1e3, "ms") };
-    format!("{} {unit}", quorate_benches_report::rounded(value))
+    format!("{} {unit}", quorate_benches::rounded(value))
 }
 
 /// `rows` is not empty.
@@ -31,7 +31,7 @@ pub(super) fn svg(title: &str, rows: &[Row]) -> String {
     let x = |micros| LEFT + (RIGHT - LEFT) * (decade(micros) - first) / (last - first);
 
     let height = HEADER_HEIGHT + ROW_HEIGHT * rows.len();
-    let mut svg = quorate_benches_report::svg_start(WIDTH, height);
+    let mut svg = quorate_benches::svg_start(WIDTH, height);
     svg += &format!("<text x='8' y='18' font-weight='bold'>{title}, logarithmic</text>\n");
     for exponent in first as i32..=last as i32 {
         let micros = 10f64.powi(exponent);

@@ -5,7 +5,7 @@ use super::agent::{Machine, Mode, Origin};
 use super::load::{Load, Sample};
 use super::plot::{self, Row, time};
 use anyhow::{Context, Result};
-use quorate_benches_report::median;
+use quorate_benches::median;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;

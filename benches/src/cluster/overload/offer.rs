@@ -2,7 +2,7 @@
 
 use crate::load::key;
 use anyhow::Result;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;

@@ -16,7 +16,7 @@ const LATENCY_COLOR: &str = "#d55e00";
 
 pub(super) fn svg(runs: &[Run]) -> String {
     let height = PANEL_HEIGHT * runs.len();
-    let mut svg = quorate_benches_report::svg_start(WIDTH, height);
+    let mut svg = quorate_benches::svg_start(WIDTH, height);
     svg += &format!(
         "<text x='{RIGHT}' y='16' text-anchor='end'><tspan fill='{GOODPUT_COLOR}'>goodput</tspan> \
          and <tspan fill='{LATENCY_COLOR}'>median latency</tspan> of each second</text>\n"

@@ -48,7 +48,7 @@ fn wait(address: &str, before: &Status, deadline: Instant) -> Result<Status> {
         let status = request(address, admin::required_status)?;
         let checkpoints = &status.checkpoints;
         if checkpoints.newest_slot >= before.applied_slot {
-            return Ok(status);
+            return Ok(status.into());
         }
         if checkpoints.failed > before.checkpoints.failed {
             bail!("{address}: the checkpoint failed: {}", checkpoints.error);

@@ -2,8 +2,8 @@
 
 use crate::admin::{self, AdminError, Poll, REPLY_TIMEOUT, code};
 use crate::arguments::InitArgs;
+use crate::problem::{ServerProblem, ServerStatus};
 use anyhow::{Result, bail};
-use quorate::status::{Problem, Status};
 pub use quorate_resp::Grace;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -67,10 +67,10 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
 /// Waits until the replicas have a leader and report no problem, so that the next command of a
 /// script finds a working cluster. The cluster exists in any case, so a timeout is no error.
 fn await_service(addresses: &[String], deadline: Instant) {
-    let serves = |status: &Status| {
-        status.leader.is_some() && status.problem.as_ref().is_none_or(Problem::is_warning)
+    let serves = |status: &ServerStatus| {
+        status.leader.is_some() && status.server_problem().is_none_or(ServerProblem::is_warning)
     };
-    while !admin::poll(addresses).iter().filter_map(Poll::reachable).all(serves) {
+    while !admin::poll(addresses).iter().flat_map(|poll| &poll.status).all(serves) {
         if Instant::now() >= deadline {
             println!("it does not serve yet: `quorate status` shows why");
             return;

@@ -7,7 +7,6 @@
 pub mod request;
 
 use crate::admin::{self, ChangeReply};
-use crate::advice;
 use crate::arguments::{MemberArgs, MemberCommand};
 use crate::config::{Config, MemberConfig};
 use anyhow::{Result, bail};
@@ -114,7 +113,7 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
 
     // Outdated fields may come from an earlier process that had more state.
     if !peer.link.data_up || peer.outdated {
-        return Ok(Some(match advice::for_text(&peer.link.last_error).as_str() {
+        return Ok(Some(match peer.link.last_error.as_str() {
             "" => absent,
             error => format!("the leader has no connection to replica {node}: {error}"),
         }));

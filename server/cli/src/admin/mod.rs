@@ -9,6 +9,7 @@ pub mod status;
 pub mod top;
 pub mod transfer;
 
+use crate::problem::ServerStatus;
 use anyhow::{Result, bail};
 use quorate::members::MemberChange;
 use quorate::status::{RoleName, Status};
@@ -283,16 +284,16 @@ pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
 ///
 /// # Errors
 /// [`AdminError`].
-pub fn status(address: &str) -> Result<Status, AdminError> {
+pub fn status(address: &str) -> Result<ServerStatus, AdminError> {
     status_within(address, TIMEOUT)
 }
 
 /// [`status`] for a command that cannot go on without this replica, and so waits longer.
-fn required_status(address: &str) -> Result<Status, AdminError> {
+fn required_status(address: &str) -> Result<ServerStatus, AdminError> {
     status_within(address, REPLY_TIMEOUT)
 }
 
-fn status_within(address: &str, timeout: Duration) -> Result<Status, AdminError> {
+fn status_within(address: &str, timeout: Duration) -> Result<ServerStatus, AdminError> {
     let mut reader = request(address, &["QUORATE", "STATUS"], timeout)?;
     let line = read_line(&mut reader)?;
     let length: usize = line
@@ -303,7 +304,9 @@ fn status_within(address: &str, timeout: Duration) -> Result<Status, AdminError>
 
     let mut text = vec![0; length];
     reader.read_exact(&mut text)?;
-    serde_json::from_slice(&text).map_err(|error| AdminError::Reply(error.to_string()))
+    serde_json::from_slice(&text)
+        .and_then(|json| ServerStatus::from_json(&json))
+        .map_err(|error| AdminError::Reply(error.to_string()))
 }
 
 /// Result of polling one replica.
@@ -312,14 +315,14 @@ pub struct Poll {
     /// Client address of the replica.
     pub address: String,
     /// Its status, or why there is none.
-    pub status: Result<Status, AdminError>,
+    pub status: Result<ServerStatus, AdminError>,
 }
 
 impl Poll {
     /// The status, if the replica replied.
     #[must_use]
     pub fn reachable(&self) -> Option<&Status> {
-        self.status.as_ref().ok()
+        self.status.as_deref().ok()
     }
 }
 

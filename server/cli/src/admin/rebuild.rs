@@ -1,8 +1,8 @@
 //! `quorate rebuild`: replaces the state of a diverged replica by that of its peers.
 
 use crate::admin;
-use crate::advice;
 use crate::arguments::RebuildArgs;
+use crate::problem::explain;
 use anyhow::{Context, Result, bail};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
                 "timed out after {} checkpoint(s) of peers (--timeout). Replica {} reports: {}",
                 status.checkpoints.received.saturating_sub(before.checkpoints.received),
                 status.node,
-                advice::for_status(&status)
+                explain(&status)
             );
         }
     }

@@ -1,9 +1,10 @@
 //! `quorate status`: the state of a cluster as a table, its problems, and what to do about them.
 
 use crate::admin::{self, Poll};
-use crate::advice;
 use crate::arguments::StatusArgs;
 use crate::evidence;
+use crate::hint::Hint;
+use crate::problem::{ServerProblem, explain};
 use anyhow::Result;
 use quorate::NodeId;
 use quorate::options::Durability;
@@ -34,7 +35,7 @@ pub fn run(args: &StatusArgs) -> Result<ExitCode> {
 
 /// Polls the members until the leader shows a recent write that every running voter has made
 /// durable, or for a short time. Also returns what it does not show.
-fn poll_with_evidence(addresses: &[String]) -> (Vec<Poll>, Vec<Problem>) {
+fn poll_with_evidence(addresses: &[String]) -> (Vec<Poll>, Vec<ServerProblem>) {
     let mut polls = admin::poll_members(addresses);
     let Some((address, leader)) = admin::leader(&polls) else { return (polls, Vec::new()) };
     let address = address.to_owned();
@@ -50,7 +51,9 @@ fn poll_with_evidence(addresses: &[String]) -> (Vec<Poll>, Vec<Problem>) {
     };
     let missing_at = |leader: &Status| {
         let mut missing = evidence::missing_evidence(leader, slot);
-        missing.retain(|it| !matches!(it, Problem::VoterBehind { node, .. } if !is_running(*node)));
+        missing.retain(
+            |it| !matches!(it, ServerProblem::VoterBehind { node, .. } if !is_running(*node)),
+        );
         missing
     };
     let mut missing = missing_at(leader);
@@ -74,7 +77,7 @@ fn json(polls: &[Poll]) -> String {
         .iter()
         .map(|poll| match &poll.status {
             Ok(status) => {
-                let mut value = advice::status_json(status).unwrap_or_default();
+                let mut value = status.to_json().unwrap_or_default();
                 value["address"] = poll.address.clone().into();
                 value["reachable"] = true.into();
                 value
@@ -89,7 +92,7 @@ fn json(polls: &[Poll]) -> String {
 
 /// The table, and below it the problems. `missing` are those that only a probe shows.
 #[must_use]
-pub fn text(polls: &[Poll], missing: &[Problem]) -> String {
+pub fn text(polls: &[Poll], missing: &[ServerProblem]) -> String {
     let width = admin::column_width(polls.iter().map(|poll| &poll.address));
     let mut out = String::new();
     // Writing to a string cannot fail.
@@ -137,7 +140,7 @@ pub(crate) fn stages(polls: &[Poll]) -> String {
 }
 
 /// The problems, each in one line that begins with `!`, or that there is none.
-pub(crate) fn findings(polls: &[Poll], missing: &[Problem]) -> String {
+pub(crate) fn findings(polls: &[Poll], missing: &[ServerProblem]) -> String {
     let mut out = String::new();
     let problems = problems(polls, missing);
     if problems.is_empty() {
@@ -204,7 +207,7 @@ fn protocol(polls: &[Poll]) -> String {
 
 /// What is wrong, worst first, each with what to do. Only the current members count, whichever
 /// addresses were polled.
-fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
+fn problems(polls: &[Poll], missing: &[ServerProblem]) -> Vec<String> {
     let newest = admin::newest(polls);
     let leader = admin::leader(polls).map(|(_, status)| status);
     let mut problems = replicas_of_a_lost_cluster(polls);
@@ -217,15 +220,18 @@ fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
         problems.push(no_leader(polls, newest));
         problems.extend(newest.and_then(|newest| recovery_source(polls, newest)));
     }
-    let is_stuck = |problem: &Problem| matches!(problem, Problem::NoCommit { .. });
-    let is_reported = leader.and_then(|leader| leader.problem.as_ref()).is_some_and(is_stuck);
+    let is_stuck = |problem: &ServerProblem| {
+        matches!(problem, ServerProblem::Replica(Problem::NoCommit { .. }))
+    };
+    let is_reported =
+        leader.is_some_and(|leader| matches!(leader.problem, Some(Problem::NoCommit { .. })));
     let commits = leader.is_some() && !is_reported && !missing.iter().any(is_stuck);
     let unreported = missing.iter().filter(|problem| !(is_reported && is_stuck(problem)));
-    problems.extend(unreported.map(advice::for_problem));
+    problems.extend(unreported.map(Hint::with_hint));
     problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
 
     for poll in polls.iter().filter(|poll| is_member(poll, newest)) {
-        match &poll.status {
+        match poll.status.as_deref() {
             Ok(status) if status.problem.is_none() => {}
             // The usual remedy is a membership change, which needs a leader.
             Ok(Status {
@@ -332,7 +338,7 @@ fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
 }
 
 fn reason(poll: &Poll, status: &Status) -> String {
-    format!("replica {} ({}): {}", status.node, poll.address, advice::for_status(status))
+    format!("replica {} ({}): {}", status.node, poll.address, explain(status))
 }
 
 /// Whether `node` is a member of the cluster of `newest`.
@@ -501,7 +507,7 @@ fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String>
         ));
     }
     if !peer.link.data_up && own.is_some() {
-        let error = &advice::for_text(&peer.link.last_error);
+        let error = &peer.link.last_error;
         return Some(format!(
             "replica {} is up, but the leader has no connection to it: {}",
             peer.node,

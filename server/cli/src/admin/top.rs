@@ -75,13 +75,14 @@ mod tests {
     fn replicas_that_the_user_did_not_name_are_polled_until_they_are_removed() {
         let address = |name: &str| name.to_owned();
         let mut known = view::tests::status(1, 1);
-        let Ok(status) = &mut known.status else { panic!("a running replica") };
+        let mut status = known.reachable().expect("a running replica").clone();
         let member = |node: u16, name| quorate::members::Address {
             node: node.into(),
             peer: String::new(),
             client: address(name),
         };
         status.addresses = vec![member(2, "b"), member(3, "c")];
+        known.status = Ok(crate::problem::ServerStatus::new(status, None));
 
         let down = |name: &str| Poll {
             address: address(name),

@@ -24,7 +24,7 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         println!("replica {old} is already the leader");
         return Ok(ExitCode::SUCCESS);
     }
-    let members = admin::status(&address).ok().and_then(|status| status.configuration);
+    let members = admin::status(&address).ok().and_then(|status| status.configuration.clone());
     if let Some((to, members)) = args.to.zip(members)
         && members.voters.iter().all(|voter| voter.node.0 != to)
     {

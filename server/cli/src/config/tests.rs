@@ -25,11 +25,11 @@ fn minimal_file_gets_all_defaults_and_survives_a_round_trip() {
 #[test]
 fn misspelt_key_is_rejected_with_the_nearest_one() {
     let text = MINIMAL.replace("directory", "directroy");
-    let message = Config::parse(&text).unwrap_err();
+    let message = Config::parse(&text).unwrap_err().to_string();
     assert!(message.contains("did you mean `directory`?"), "{message}");
-    let text = format!("{MINIMAL}\n[timers]\nheartbeat = 3\n");
-    let message = Config::parse(&text).unwrap_err();
-    assert!(message.contains("did you mean `heartbeat_ms`?"), "{message}");
+    let text = format!("{MINIMAL}\n[timers]\nheartbeats = 3\n");
+    let message = Config::parse(&text).unwrap_err().to_string();
+    assert!(message.contains("did you mean `heartbeat`?"), "{message}");
 }
 
 #[test]
@@ -46,34 +46,74 @@ fn a_negative_dedicated_core_counts_from_the_last_permitted_processor() {
     assert!(config.check().unwrap_err().to_string().contains("fewer processors"));
 }
 
+fn parse_with(keys: &str) -> Result<Config> {
+    Config::parse(&format!("{keys}\n{MINIMAL}"))
+}
+
 #[test]
-fn timers_take_fractions_of_a_millisecond() {
-    let parse = |keys: &str| Config::parse(&format!("{MINIMAL}\n[timers]\n{keys}"));
-    let config = parse("heartbeat_ms = 0.25\nelection_timeout_min_ms = 1").unwrap();
-    assert_eq!(config.timers.heartbeat_ms, Some(Millis(Duration::from_nanos(250_000))));
-    assert_eq!(config.timers.election_timeout_min_ms, Some(Millis(Duration::from_millis(1))));
+fn durations_need_a_unit_and_one_key_sets_the_election_timeout() {
+    let config = parse_with("timers = { heartbeat = '0.25ms', election_timeout = '1s' }").unwrap();
+    config.check().unwrap();
+    let options = config.node_options();
+    assert_eq!(options.heartbeat_interval, Duration::from_micros(250));
+    assert_eq!(options.election_timeout_min, Duration::from_secs(1));
+    assert_eq!(options.election_timeout_max, Duration::from_secs(2));
     assert_eq!(Config::parse(&toml::to_string(&config).unwrap()).unwrap(), config);
 
-    for wrong in ["-1", "nan", "inf", "1e9"] {
-        let message = parse(&format!("lease_ms = {wrong}")).unwrap_err();
-        assert!(message.contains("use 0 to 86400000"), "{message}");
+    let error = |value| parse_with(&format!("timers.lease = {value}")).unwrap_err().to_string();
+    for wrong in ["500", "'500'", "'-1s'", "0.5", "'1MiB'", "''"] {
+        assert!(error(wrong).contains("for example \"500ms\""), "{}", error(wrong));
+    }
+    assert!(error("'1000years'").contains("the maximum is 366 days"));
+}
+
+#[test]
+fn sizes_take_a_unit_or_count_bytes() {
+    let parse = |value| parse_with(&format!("limits.memory_max = {value}"));
+    for (value, bytes) in
+        [("'256MiB'", 256 << 20), ("'1.5 GiB'", 3 << 29), ("'2MB'", 2 << 20), ("7", 7)]
+    {
+        assert_eq!(parse(value).unwrap().limits.memory_max, Some(bytes));
+    }
+    for wrong in ["-1", "'-1MiB'", "'5s'", "''", "'99999PiB'", "1.5", "'0.5'"] {
+        assert!(
+            parse(wrong).unwrap_err().to_string().contains("for example \"256MiB\""),
+            "{wrong}"
+        );
     }
 }
 
 #[test]
+fn following_the_error_about_obsolete_keys_gives_an_equivalent_file() {
+    let old = include_str!("obsolete.toml");
+    let mut file: toml::Table = format!("{old}\n[unstable]").parse().unwrap();
+    for line in Config::parse(old).unwrap_err().to_string().lines().skip(1) {
+        let (table, key) = line.split_whitespace().next().unwrap().split_once('.').unwrap();
+        file[table].as_table_mut().unwrap().remove(key).unwrap();
+        if let [_, setting, _, table, _] = line.split(['`', '[', ']']).collect::<Vec<_>>()[..] {
+            file[table].as_table_mut().unwrap().extend(setting.parse::<toml::Table>().unwrap());
+        }
+    }
+
+    // The old file spells out the defaults.
+    let options = |text: &str| format!("{:?}", Config::parse(text).unwrap().node_options());
+    assert_eq!(options(&file.to_string()), options(MINIMAL));
+}
+
+#[test]
 fn inconsistent_values_are_rejected() {
-    let of = |text: &str| Config::parse(text).unwrap().check().unwrap_err().to_string();
+    let of = |text: &str| format!("{:#}", Config::parse(text).unwrap().check().unwrap_err());
     assert!(of(&MINIMAL.replacen("node = 1", "node = 2", 1)).contains("replica.node is 2"));
     let text = MINIMAL.replace("directory =", "durability = \"disk\"\ndirectory =");
-    assert!(Config::parse(&text).unwrap_err().contains("'disk'"));
-    let text = format!("{MINIMAL}\n[timers]\nheartbeat_ms = 100\n");
+    assert!(Config::parse(&text).unwrap_err().to_string().contains("`disk`"));
+    let text = format!("{MINIMAL}\n[timers]\nheartbeat = '100ms'\n");
     assert!(of(&text).contains("three heartbeats"));
     let text = format!("{MINIMAL}\n[client]\non_follower = \"drop\"\n");
-    assert!(Config::parse(&text).unwrap_err().contains("redirect"));
-    let text = format!("{MINIMAL}\n[rdma]\nstall_ms = 49\n");
-    assert!(of(&text).contains("rdma.stall_ms is 49"));
+    assert!(Config::parse(&text).unwrap_err().to_string().contains("redirect"));
+    let text = format!("{MINIMAL}\n[rdma]\nstall_timeout = '49ms'\n");
+    assert!(of(&text).contains("rdma.stall_timeout is 49"));
     for bytes in [12 << 10, (16 << 20) + 64, 2_u64 << 30] {
-        let text = MINIMAL.replace("[replica]", &format!("[replica]\nsegment_bytes = {bytes}"));
+        let text = format!("{MINIMAL}\n[unstable]\nsegment_bytes = {bytes}");
         assert!(of(&text).contains("a multiple of 4096 from 16 KiB"), "{bytes}");
     }
     let limits = "[client]\nvalue_bytes_max =";
@@ -86,9 +126,9 @@ fn inconsistent_values_are_rejected() {
     let of_client = |keys: &str| of(&format!("{MINIMAL}\n[client]\n{keys}"));
     assert!(of_client("tls_certificate = \"a\"").contains("client.tls_key"));
     assert!(of_client("tls_ca = \"a\"").contains("requires client.tls_certificate"));
-    assert!(of(&format!("{MINIMAL}\n{limits} 32505857")).contains("use 1024 to 32505856"));
-    let text = MINIMAL.replace("directory =", "followers = \"lazy\"\ndirectory =");
-    let message = Config::parse(&text).unwrap_err();
+    assert!(of(&format!("{MINIMAL}\n{limits} 32505857")).contains("use 1.0 KiB to 31.0 MiB"));
+    let text = format!("{MINIMAL}\n[unstable]\nfollowers = 'lazy'");
+    let message = Config::parse(&text).unwrap_err().to_string();
     assert!(message.contains("expected `active` or `passive`"), "{message}");
 }
 
@@ -96,25 +136,28 @@ fn inconsistent_values_are_rejected() {
 fn passive_followers_require_rdma_and_memory_durability() {
     let passive = |transport: &str, durability: &str| {
         let keys = format!(
-            "followers = \"passive\"\ntransport = \"{transport}\"\ndurability = \
+            "transport = \"{transport}\"\ndurability = \
              \"{durability}\"\ndirectory ="
         );
-        Config::parse(&MINIMAL.replace("directory =", &keys)).unwrap()
+        Config::parse(
+            &(MINIMAL.replace("directory =", &keys) + "[unstable]\nfollowers = 'passive'"),
+        )
+        .unwrap()
     };
     let config = passive("rdma", "memory");
-    assert_eq!(check_followers(&config.replica), Ok(()));
+    check_followers(&config).unwrap();
     assert!(config.node_options().passive);
     let text = toml::to_string(&config).unwrap();
     assert_eq!(Config::parse(&text).unwrap(), config);
     assert!(!Config::parse(MINIMAL).unwrap().node_options().passive);
-    let rejected = check_followers(&passive("tcp", "memory").replica).unwrap_err();
+    let rejected = check_followers(&passive("tcp", "memory")).unwrap_err().to_string();
     assert!(rejected.contains("transport = \"rdma\""), "{rejected}");
     for (durability, reason) in [
         ("file", "survive power failure"),
         ("emulated", "survive a crash of all processes"),
         ("dax", "cannot be registered"),
     ] {
-        let rejected = check_followers(&passive("rdma", durability).replica).unwrap_err();
+        let rejected = check_followers(&passive("rdma", durability)).unwrap_err().to_string();
         assert!(rejected.contains(reason), "{durability}: {rejected}");
         assert!(rejected.contains("durability = \"memory\""), "{durability}: {rejected}");
     }
@@ -135,7 +178,9 @@ fn documented_example_parses() {
     defaults.timers = TimerConfig::default();
     defaults.limits = LimitConfig::default();
     defaults.checkpoints = CheckpointConfig::default();
-    defaults.client.request_timeout_ms = None;
+    defaults.client.request_timeout = None;
+    defaults.unstable = UnstableConfig::default();
+    defaults.client.idle_timeout = None;
     defaults.replica.priority = None;
     let options = |config: &Config| format!("{:?}", config.node_options());
     assert_eq!(options(&config), options(&defaults));
@@ -169,45 +214,35 @@ fn documented_example_parses() {
     assert_eq!(replica, ReplicaConfig { directory, listen_peer, ..minimal });
 
     // The example and the tables have every key, with the same defaults.
-    let tables = ["replica", "client", "metrics", "timers", "limits", "rdma", "checkpoints"];
+    let tables =
+        ["replica", "client", "metrics", "timers", "limits", "rdma", "checkpoints", "unstable"];
     // A copy of the example must not hold back the protocol version of a cluster, occupy a core,
     // or admit clients without TLS.
     let is_in_example =
         |key: &String| !["protocol_max", "dedicated_core", "listen_rdma"].contains(&&**key);
     assert!(page.contains("\n| `listen_rdma` |"));
     assert!(page.contains("\n| `dedicated_core` |"));
-    let keys = tables.into_iter().flat_map(keys).filter(is_in_example);
+    let keys = tables
+        .into_iter()
+        .flat_map(|table| suggestion::known_keys(&format!("[{table}]")))
+        .filter(is_in_example);
     for key in keys {
         let line = example.lines().find_map(|line| line.strip_prefix(&format!("{key} = ")));
         let value = line.unwrap_or_else(|| panic!("`{key}` is not in the example"));
         let row = rows.clone().find(|line| line.starts_with(&format!("| `{key}` |")));
         let row = row.unwrap_or_else(|| panic!("`{key}` is in no table"));
 
-        let number = value.split_whitespace().next().and_then(|value| value.parse().ok());
-        if let Some(default) = default_number(row) {
-            assert_eq!(Some(default), number, "defaults of `{key}` in its table and example");
+        let value = value.split_whitespace().next().unwrap().trim_matches('"');
+        let default = row.split(" | ").nth(2).unwrap_or_default().replace([',', ' '], "");
+        if default.starts_with(|first: char| first.is_ascii_digit()) {
+            let rest =
+                default.strip_prefix(value).filter(|rest| !rest.starts_with(char::is_numeric));
+            assert!(
+                rest.is_some(),
+                "`{key}` is {value} in the example, but {default} in its table"
+            );
         }
     }
-}
-
-/// The default in the row of a key, if it is a number.
-fn default_number(row: &str) -> Option<u64> {
-    let default = row.split(" | ").nth(2)?.replace(',', "");
-    let mut words = default.split(' ');
-    let number: u64 = words.next()?.parse().ok()?;
-    let unit = match words.next() {
-        Some("KiB") => 1 << 10,
-        Some("MiB") => 1 << 20,
-        _ => 1,
-    };
-    Some(number * unit)
-}
-
-/// The keys of a table, from the error about an unknown one.
-fn keys(table: &str) -> Vec<String> {
-    let error = Config::parse(&format!("[{table}]\nunknown = 0\n")).unwrap_err();
-    let expected = error.lines().find_map(|line| line.split_once("`, expected ")).unwrap();
-    expected.1.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 #[cfg(feature = "rdma")]
@@ -222,4 +257,28 @@ fn clients_over_rdma_need_permission_for_plaintext() {
     assert!(config.check().unwrap_err().to_string().contains("client.tls_only = false"));
     config.client.tls_only = false;
     config.check().unwrap();
+}
+
+#[test]
+fn a_key_in_the_wrong_table_gets_its_table_and_an_unrelated_one_no_guess() {
+    let error = |key| parse_with(&format!("{key} = 1")).unwrap_err().to_string();
+    assert!(error("client.memory_max").ends_with("\n`memory_max` belongs under [limits]"));
+    assert!(error("client.timeout").ends_with("did you mean `idle_timeout`?"));
+    assert!(!error("checkpoints.interval").contains("did you mean"));
+}
+
+#[test]
+fn a_value_with_the_wrong_unit_is_rejected_with_its_key() {
+    for (key, wrong, right) in [
+        ("timers.election_timeout", "'500m'", "'500ms'"),
+        ("timers.heartbeat", "'1ns'", "'1ms'"),
+        ("limits.memory_max", "4096", "0"),
+        ("checkpoints.log_bytes", "256", "'256KiB'"),
+        ("client.buffer_bytes_max", "32", "'32MB'"),
+        ("client.request_timeout", "0", "'10m'"),
+    ] {
+        let check = |value| parse_with(&format!("{key} = {value}")).unwrap().check();
+        assert!(check(wrong).unwrap_err().to_string().starts_with(key), "{key}");
+        check(right).unwrap();
+    }
 }

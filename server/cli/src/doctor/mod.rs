@@ -2,13 +2,13 @@
 
 pub(crate) mod connection_check;
 
-use crate::advice;
 use crate::arguments::DoctorArgs;
 #[cfg(feature = "rdma")]
 use crate::config::network;
 use crate::config::{Config, TransportKind};
 use crate::doctor::connection_check::Connection;
-use anyhow::{Context, Result};
+use crate::hint::Hint;
+use anyhow::{Context, Result, anyhow};
 use quorate::options::MediumKind;
 use quorate_pmem_log::{FileMedium, MappedMedium, OpenError};
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ impl Findings {
     }
 
     pub(crate) fn bad(&mut self, text: &str) {
-        self.line(format!("missing  {}", advice::for_text(text)));
+        self.line(format!("missing  {text}"));
     }
 
     pub(crate) fn line(&mut self, text: String) {
@@ -155,7 +155,11 @@ fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
                 ));
                 supported.push(kind.to_string());
             }
-            Err(error) => found.bad(&format!("durability {kind} in {}: {error}", parent.display())),
+            Err(error) => found.bad(&format!(
+                "durability {kind} in {}: {}",
+                parent.display(),
+                error.with_hint()
+            )),
         }
     }
     Ok(supported)
@@ -191,7 +195,7 @@ fn clock(found: &mut Findings) {
     if step < Duration::from_millis(1) {
         found.good(&text);
     } else {
-        found.bad(&format!("{text}: too coarse for leases, keep lease_ms = 0"));
+        found.bad(&format!("{text}: too coarse for leases, keep lease = 0"));
     }
 }
 
@@ -215,7 +219,7 @@ fn selection(file: &Path, found: &mut Findings) -> Result<()> {
 
 /// The supported transports, and the device for passive followers or why there is none.
 #[cfg(feature = "rdma")]
-fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String, String>) {
+fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String>) {
     let diagnosis = quorate_transport_rdma::diagnosis::diagnose(!quick);
     for line in &diagnosis.lines {
         if line.good {
@@ -230,15 +234,15 @@ fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String,
     supported.extend(diagnosis.usable.iter().map(|device| format!("rdma on {device}")));
     let passive = match (diagnosis.fenced.first(), diagnosis.usable.is_empty()) {
         (Some(device), _) => Ok(device.clone()),
-        (None, true) => Err("there is no usable RDMA device".into()),
-        (None, false) if quick => Err("the fence test was skipped: run without --quick".into()),
-        (None, false) => Err("the fence test failed: see above".into()),
+        (None, true) => Err(anyhow!("there is no usable RDMA device")),
+        (None, false) if quick => Err(anyhow!("the fence test was skipped: run without --quick")),
+        (None, false) => Err(anyhow!("the fence test failed: see above")),
     };
     (supported, passive)
 }
 
 #[cfg(not(feature = "rdma"))]
-fn transports(_quick: bool, found: &mut Findings) -> (Vec<String>, Result<String, String>) {
+fn transports(_quick: bool, found: &mut Findings) -> (Vec<String>, Result<String>) {
     found.bad("rdma: not included in this build (feature `rdma`)");
-    (vec!["tcp".to_owned()], Err("this build does not include RDMA (feature `rdma`)".into()))
+    (vec!["tcp".to_owned()], Err(anyhow!("this build does not include RDMA (feature `rdma`)")))
 }

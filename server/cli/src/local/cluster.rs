@@ -2,9 +2,9 @@
 
 use crate::admin::init::{self, Grace, InitReply};
 use crate::admin::{self, Poll};
-use crate::advice;
 use crate::arguments::ClusterArgs;
 use crate::config::{check_followers, check_transport};
+use crate::hint::Hint;
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
 use crate::local::processes::{ClusterProcesses, ReplicaProcess};
@@ -95,7 +95,7 @@ fn run_in(
 
 /// The cluster in the directory, or a new one, with the options of the command line.
 fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
-    check_transport(args.transport).map_err(|text| anyhow::anyhow!("--transport: {text}"))?;
+    check_transport(args.transport).context("--transport")?;
 
     let existing = Manifest::read(directory)?;
     if let Some(existing) = &existing {
@@ -109,10 +109,10 @@ fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
         durability: durability.unwrap_or(MediumKind::File),
         transport: args.transport,
         followers: args.followers,
+        quiesce: true,
         timers: args.timers.config(),
     };
-    check_followers(&manifest.config(directory, 1).replica)
-        .map_err(|text| anyhow::anyhow!("--followers: {text}"))?;
+    check_followers(&manifest.config(directory, 1)).context("--followers")?;
     Ok(manifest)
 }
 
@@ -213,7 +213,7 @@ impl Display {
     /// Reports problems that last, once.
     fn report_problems(&mut self, polls: &[Poll]) {
         let reasons = polls.iter().filter_map(Poll::reachable).map(|status| {
-            let problem = advice::for_problem(status.problem.as_ref()?);
+            let problem = status.problem.as_ref()?.with_hint();
             Some(format!("replica {}: {problem}", status.node))
         });
         let reasons: Vec<String> = reasons.flatten().collect();
@@ -261,9 +261,16 @@ fn exit_notice(replica: &ReplicaProcess, exit: ExitStatus) -> String {
 /// The last error in a replica's log, or else the path of the log.
 fn last_error(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
-    let mut lines = text.lines().rev().take(20);
-    let last = lines.find_map(|line| line.strip_prefix("error: "));
-    last.map_or_else(|| format!("Its log is {}", log.display()), ToString::to_string)
+    let mut hint = String::new();
+    for line in text.lines().rev().take(20) {
+        if let Some(error) = line.strip_prefix("error: ") {
+            return format!("{error}{hint}");
+        }
+        if let Some(text) = line.strip_prefix("hint: ") {
+            hint = format!(". {text}");
+        }
+    }
+    format!("Its log is {}", log.display())
 }
 
 /// Writes to standard output, and ignores a closed pipe or a full disk: the replicas must continue.

@@ -3,10 +3,10 @@
 use crate::config::memory::available_bytes;
 use crate::config::{
     Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TimerConfig,
-    TransportKind,
+    TransportKind, UnstableConfig,
 };
 use anyhow::{Context, Result};
-use quorate_resp::{files, hex};
+use quorate_resp::files;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{Read, Write};
@@ -14,22 +14,24 @@ use std::path::{Path, PathBuf};
 
 /// A local cluster: replicas 1 to N on consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Manifest {
     /// Number of replicas.
     pub replicas: u16,
     /// Client port of replica 1.
     pub base_port: u16,
     /// `file`, `dax`, `emulated` or `memory`.
-    #[serde(with = "crate::config::medium_name")]
     pub durability: quorate::options::MediumKind,
     /// Transport between replicas.
     pub transport: TransportKind,
     /// How followers vote.
     #[serde(default, skip_serializing_if = "Followers::is_active")]
     pub followers: Followers,
-    /// Timers of the protocol.
-    #[serde(default)]
+    /// Whether an idle cluster stops its heartbeats. Replicas on one machine do not need them,
+    /// because a crash closes their connections.
+    #[serde(skip)]
+    pub quiesce: bool,
+    /// Timers of the protocol. Like `quiesce`, they are chosen again at each start.
+    #[serde(skip)]
     pub timers: TimerConfig,
 }
 
@@ -42,6 +44,7 @@ impl Default for Manifest {
             durability: quorate::options::MediumKind::File,
             transport: TransportKind::default(),
             followers: Followers::default(),
+            quiesce: true,
             timers: TimerConfig::default(),
         }
     }
@@ -98,7 +101,7 @@ impl Manifest {
             let mut random = [0; 32];
             fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
             let mut file = files::create(&path)?;
-            file.write_all(hex::encode(&random).as_bytes())?;
+            file.write_all(hex::encode(random).as_bytes())?;
             files::finish(&path, &file)
         };
         write().with_context(|| format!("cannot write {}", path.display()))
@@ -142,17 +145,14 @@ impl Manifest {
                 directory: directory.join(format!("replica-{node}")).join("log"),
                 durability: self.durability,
                 transport: self.transport,
-                followers: self.followers,
                 listen_peer: None,
                 secret_file: Some(directory.join(Self::SECRET_FILE_NAME)),
                 trusted_network: false,
                 tls_certificate: None,
                 tls_key: None,
                 tls_ca: None,
-                spin_us: crate::config::default_spin_us(),
                 dedicated_core: None,
                 readmit: false,
-                segment_bytes: quorate::options::SEGMENT_BYTES,
                 priority: None,
                 protocol_max: None,
             },
@@ -166,6 +166,11 @@ impl Manifest {
             },
             rdma: Default::default(),
             checkpoints: Default::default(),
+            unstable: UnstableConfig {
+                followers: self.followers,
+                quiesce: self.quiesce,
+                ..UnstableConfig::default()
+            },
         }
     }
 }

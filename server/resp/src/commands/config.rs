@@ -85,7 +85,7 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
 
 fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &mut Writer<'_>) {
     let settings = &session.settings;
-    let idle_seconds = settings.idle_timeout.map_or(0, |timeout| timeout.as_secs());
+    let idle_seconds = settings.idle_timeout.map_or(0, |timeout| timeout.as_secs().max(1));
     let (threshold_us, len_max) = session.statistics.slow_log.limits();
     let known = [
         ("appendfsync", "always".to_owned()),

@@ -4,6 +4,7 @@
 //! `MEMBERS` and `INIT` reply with their outcome, so they return a sequel that `complete` awaits
 //! after the batch.
 
+use crate::AdminError;
 use crate::backend::{Backend, Freshness, Grace};
 use crate::sequel::{Deferred, Sequel};
 use crate::session::Session;
@@ -26,7 +27,7 @@ pub(crate) fn run<B: Backend>(
         }
         word if is(word, "backup") => match backend.backup() {
             Ok(reply) => return Some(Sequel::SendBackup(reply)),
-            Err(reason) => writer.error(&format!("ERR {reason}")),
+            Err(error) => writer.error(&error.to_string()),
         },
         word if is(word, "probe") => {
             backend.probe();
@@ -79,13 +80,13 @@ pub(crate) async fn complete<B: Backend>(
         },
     };
     session.statistics.errors.fetch_add(1, Ordering::Relaxed);
-    Writer::new(out, protocol).error(&failure);
+    Writer::new(out, protocol).error(&failure.to_string());
 }
 
-fn answer(result: Result<(), String>, writer: &mut Writer<'_>) {
+fn answer(result: Result<(), AdminError>, writer: &mut Writer<'_>) {
     match result {
         Ok(()) => writer.ok(),
-        Err(reason) => writer.error(&format!("ERR {reason}")),
+        Err(error) => writer.error(&error.to_string()),
     }
 }
 

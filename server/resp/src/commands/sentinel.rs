@@ -87,7 +87,7 @@ fn put_instance(
     writer: &mut Writer<'_>,
 ) {
     let (host, port) = split(address);
-    let run_id = crate::hex::encode(&Sha1::digest(address));
+    let run_id = hex::encode(Sha1::digest(address));
     let epoch = topology.epoch.to_string();
     let others = topology.others.len().to_string();
     let quorum = (topology.others.len().div_ceil(2) + 1).to_string();

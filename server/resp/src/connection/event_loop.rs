@@ -6,13 +6,14 @@
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
+use parking_lot::Mutex;
 use quorate::front_end::{Executor, FrontEnd, LocalClient};
 use std::cell::Cell;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -61,10 +62,6 @@ struct Readiness {
     task: Option<Waker>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl EventLoop {
     /// An event loop without connections. `runtime` provides timers and further threads.
     ///
@@ -95,7 +92,7 @@ impl EventLoop {
         let descriptor = stream.as_raw_fd();
         let index = descriptor as usize;
 
-        let mut sockets = lock(&self.sockets);
+        let mut sockets = self.sockets.lock();
         if sockets.len() <= index {
             sockets.resize_with(index + 1, Readiness::default);
         }
@@ -108,14 +105,14 @@ impl EventLoop {
     /// Collects socket events. Returns whether there is work.
     fn poll(&self, is_readable: bool) -> bool {
         POLLS.set(true);
-        let mut sockets = lock(&self.sockets);
+        let mut sockets = self.sockets.lock();
         // No socket was ever adopted, as at a follower without clients, so there is nothing to
         // poll.
         if sockets.is_empty() {
             return false;
         }
 
-        let Poller { poll, events, has_more } = &mut *lock(&self.poller);
+        let Poller { poll, events, has_more } = &mut *self.poller.lock();
         if is_readable || *has_more {
             let is_interrupted = poll.poll(events, Some(Duration::ZERO)).is_err();
             *has_more = is_interrupted || events.iter().count() == EVENTS_MAX;
@@ -194,7 +191,7 @@ struct Registration {
 impl Registration {
     /// Wakes this task at each event of the socket from now on, and updates its readiness.
     fn update<T>(&self, context: &Context<'_>, change: impl FnOnce(&mut Readiness) -> T) -> T {
-        let readiness = &mut lock(&self.event_loop.sockets)[self.index];
+        let readiness = &mut self.event_loop.sockets.lock()[self.index];
         readiness.task.get_or_insert_with(|| context.waker().clone());
         change(readiness)
     }
@@ -202,7 +199,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let mut sockets = lock(&self.event_loop.sockets);
+        let mut sockets = self.event_loop.sockets.lock();
         // The socket is still open and registered, so this cannot fail.
         let _ = self.event_loop.registry.deregister(&mut SourceFd(&(self.index as i32)));
         sockets[self.index] = Readiness::default();

@@ -49,11 +49,12 @@ pub(crate) use waiters::{Competitors, Waiter};
 
 use bytes::{Bytes, BytesMut};
 use mailbox::MailboxBytes;
+use parking_lot::{Mutex, MutexGuard};
 use quorate_machine::Observer;
 use quorate_store::{Event, Recorded, Store};
 use registry::Registry;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, oneshot};
 
 /// Maximum size of the events that wait for the dispatcher.
@@ -92,7 +93,7 @@ pub struct Broker {
 
 impl Broker {
     fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock()
     }
 
     /// Changes the registry, and then the events to record.

@@ -8,10 +8,11 @@
 
 use super::{Broker, Kind};
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_store::{Command, PackedItems, Subscriptions, glob};
 use std::collections::BTreeSet;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -47,7 +48,7 @@ pub(super) struct Reports {
 
 impl Reports {
     fn stored(&self) -> MutexGuard<'_, Subscriptions> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stored.lock()
     }
 
     fn set_reported(&self, changes: u64) {

@@ -7,9 +7,10 @@
 
 use super::Broker;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// A key with its database.
@@ -47,7 +48,7 @@ struct Signal {
 
 impl Signal {
     fn to_wake(&self) -> MutexGuard<'_, BTreeMap<Key, usize>> {
-        self.to_wake.lock().unwrap_or_else(PoisonError::into_inner)
+        self.to_wake.lock()
     }
 
     /// Wakes this waiter as the first of `count`. Returns `false` if it is awake already.
@@ -164,7 +165,7 @@ impl Drop for Waiter {
 
 impl Broker {
     pub(super) fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.lock()
     }
 
     /// The number of blocked clients.

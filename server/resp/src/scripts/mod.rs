@@ -8,7 +8,6 @@
 mod runner;
 
 use crate::commands::Form;
-use crate::hex;
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER};
 use quorate_store::{Args, Command, Items, Script, parse_integer};
 #[cfg(feature = "scripts")]
@@ -22,7 +21,7 @@ const SHA_BYTES: usize = 40;
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 fn sha_of(source: &[u8]) -> String {
-    hex::encode(&Sha1::digest(source))
+    hex::encode(Sha1::digest(source))
 }
 
 fn check_length(source: &[u8]) -> Result<(), ErrorText> {

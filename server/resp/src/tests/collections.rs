@@ -3,7 +3,7 @@
 use super::differential::{Redis, ask, connect};
 use super::*;
 use quorate_consensus::prng::Prng;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 
 /// Number of commands, unless `QUORATE_COMMANDS` is set.
 const COMMANDS: u64 = 30_000;
@@ -127,10 +127,10 @@ fn generate(random: &mut Prng) -> (Vec<String>, bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 async fn long_commands_on_collections_match_redis() {
     let Some((_redis, redis_address)) = Redis::start().await else {
-        quorate_support_checks::skip("redis-server is not installed");
+        quorate_support::skip("redis-server is not installed");
         return;
     };
     let address = random_scripts::start().await;

@@ -241,11 +241,11 @@ async fn quorate_read_sets_the_freshness_of_reads() {
     let rejected = "-ERR QUORATE READ takes LINEARIZABLE, STALE, or a slot from QUORATE SLOT\r\n";
     c.check("QUORATE READ -1", rejected).await;
     c.check("QUORATE READ soon", rejected).await;
-    c.check("QUORATE TRANSFER 2", "-ERR there is one replica\r\n").await;
+    c.check("QUORATE TRANSFER 2", "-ERR this command needs replication\r\n").await;
     let usage = "-ERR QUORATE TRANSFER takes the number of a replica\r\n";
     c.check("QUORATE TRANSFER x", usage).await;
 
-    let requested = backend.0.freshness.lock().expect("not poisoned").clone();
+    let requested = backend.0.freshness.lock().clone();
     let linear = Freshness::Linearizable;
     assert_eq!(requested, [linear, Freshness::AtLeast(17), Freshness::Stale, linear]);
 }

@@ -57,7 +57,7 @@ async fn a_membership_change_replies_in_order_and_is_no_part_of_a_transaction() 
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
     c.send(b"SET k 1\r\nQUORATE MEMBERS x\r\nGET k\r\n").await;
-    c.expect("+OK\r\n-ERR there are no members to change\r\n$1\r\n1\r\n").await;
+    c.expect("+OK\r\n-ERR this command needs replication\r\n$1\r\n1\r\n").await;
 
     c.send(b"MULTI\r\nQUORATE MEMBERS x\r\nEXEC\r\n").await;
     c.expect("+OK\r\n-ERR Command not allowed inside a transaction\r\n").await;
@@ -166,7 +166,7 @@ async fn command_newer_than_the_cluster_is_rejected_until_its_version_is_active(
     let backend = Single::new(1);
     let set_protocol = |active| {
         let cluster = ClusterProtocol { active, supported: vec![(1, 1), (2, active)] };
-        *backend.0.cluster_protocol.lock().expect("not poisoned") = cluster;
+        *backend.0.cluster_protocol.lock() = cluster;
     };
     set_protocol(0);
     let mut session = Session::new(1, None, Arc::default(), Arc::default());

@@ -10,7 +10,7 @@
 use super::*;
 use crate::commands::lookup;
 use quorate_consensus::prng::Prng;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -346,10 +346,10 @@ pub(super) async fn ask(stream: &mut TcpStream, requests: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 async fn long_replies_to_generated_requests_match_redis() {
     let Some((_redis, redis_address)) = Redis::start().await else {
-        quorate_support_checks::skip("redis-server is not installed");
+        quorate_support::skip("redis-server is not installed");
         return;
     };
     let backend = Single::new(0);
@@ -402,9 +402,10 @@ pub(super) async fn connect(theirs: SocketAddr, ours: SocketAddr) -> (TcpStream,
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server"]
 async fn the_commands_of_the_store_have_the_arities_and_categories_of_redis() {
     let Some((_redis, address)) = Redis::start().await else {
-        quorate_support_checks::skip("redis-server is not installed");
+        quorate_support::skip("redis-server is not installed");
         return;
     };
     let mut redis = TcpStream::connect(address).await.expect("accepts");

@@ -3,7 +3,7 @@
 use super::differential::{Redis, ask, connect};
 use super::*;
 use quorate_store::rdb;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 use tokio::net::{TcpListener, TcpStream};
 
 /// Creates every type in each of its encodings, with integers of each width and compressible text.
@@ -68,10 +68,11 @@ async fn copy(from: &mut TcpStream, to: &mut TcpStream) {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server"]
 async fn files_and_payloads_pass_between_redis_and_the_store() {
     let directory = tempfile::tempdir().expect("a directory");
     let Some((redis, redis_address)) = Redis::start_in(directory.path()).await else {
-        quorate_support_checks::skip("redis-server is not installed");
+        quorate_support::skip("redis-server is not installed");
         return;
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");

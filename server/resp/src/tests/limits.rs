@@ -1,7 +1,7 @@
 //! Large commands and their limits.
 
 use super::*;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 
 #[tokio::test]
 async fn a_ceiling_that_is_met_repeatedly_is_reported_and_can_be_raised() {

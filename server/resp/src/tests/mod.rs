@@ -14,12 +14,14 @@ mod scripts;
 mod subscriptions;
 mod users;
 
+use crate::AdminError;
 use crate::pubsub::{self, Broker, Publisher};
 use crate::*;
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use quorate_store::{Limits, Store, frame};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::watch;
@@ -97,7 +99,7 @@ impl Single {
     }
 
     fn store(&self) -> MutexGuard<'_, Store> {
-        self.0.store.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.store.lock()
     }
 
     pub(super) fn set_time(&self, now_ms: u64) {
@@ -114,7 +116,7 @@ impl Single {
     }
 
     fn fail_with(&self, failure: Option<SubmitError>) {
-        *self.0.failure.lock().expect("not poisoned") = failure;
+        *self.0.failure.lock() = failure;
     }
 
     /// The numbers of writes and reads since the last call.
@@ -140,7 +142,7 @@ impl Single {
         commands: &[u8],
         mut run: impl FnMut(&mut Store, u64, &[u8], &mut BytesMut),
     ) -> Result<Bytes, SubmitError> {
-        if let Some(failure) = self.0.failure.lock().expect("not poisoned").clone() {
+        if let Some(failure) = self.0.failure.lock().clone() {
             return Err(failure);
         }
         let mut replies = BytesMut::new();
@@ -171,7 +173,7 @@ impl Backend for Single {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
         self.run(count, &commands, |store, now, command, out| {
-            let mut runner = self.0.runner.lock().expect("not poisoned");
+            let mut runner = self.0.runner.lock();
             let effects = store.resolve(now, &[command], 8 << 20, &mut *runner).pop().flatten();
             let command = effects.as_deref().unwrap_or(command);
             self.0.publisher.observe(store, |store| store.apply(now, command, out));
@@ -185,7 +187,7 @@ impl Backend for Single {
         freshness: Freshness,
     ) -> Result<Bytes, SubmitError> {
         self.0.reads.fetch_add(1, Ordering::SeqCst);
-        self.0.freshness.lock().expect("not poisoned").push(freshness);
+        self.0.freshness.lock().push(freshness);
         self.0.stale_reads.fetch_add(usize::from(freshness == Freshness::Stale), Ordering::SeqCst);
         drop(self.0.before_reads.lock().await);
         let replies = self.run(count, &queries, |store, now, query, out| {
@@ -198,15 +200,15 @@ impl Backend for Single {
     }
 
     fn is_unavailable(&self) -> bool {
-        matches!(*self.0.failure.lock().expect("not poisoned"), Some(SubmitError::Unavailable))
+        matches!(*self.0.failure.lock(), Some(SubmitError::Unavailable))
     }
 
-    fn transfer(&self, _: Option<u16>) -> Result<(), String> {
-        Err("there is one replica".into())
+    fn transfer(&self, _: Option<u16>) -> Result<(), AdminError> {
+        Err(AdminError::Unsupported)
     }
 
     fn cluster_protocol(&self) -> ClusterProtocol {
-        self.0.cluster_protocol.lock().expect("not poisoned").clone()
+        self.0.cluster_protocol.lock().clone()
     }
 
     fn broker(&self) -> &Arc<Broker> {
@@ -217,8 +219,8 @@ impl Backend for Single {
         17
     }
 
-    fn begin_checkpoint(&self) -> Result<(), String> {
-        Err("there are no checkpoints without replication".into())
+    fn begin_checkpoint(&self) -> Result<(), AdminError> {
+        Err(AdminError::Unsupported)
     }
 
     fn status_json(&self) -> String {
@@ -258,7 +260,7 @@ impl Client {
     fn connect_as(backend: &Single, session: Session, pipe_bytes: usize) -> Client {
         let runner =
             crate::scripts::Runner::new(&session.settings, Arc::clone(&backend.0.broker), WORKER);
-        *backend.0.runner.lock().expect("not poisoned") = runner;
+        *backend.0.runner.lock() = runner;
         let (stream, server) = tokio::io::duplex(pipe_bytes);
         let (stop, stopped) = watch::channel(false);
         let connection = Connection::new(server, backend.clone(), session, stopped);

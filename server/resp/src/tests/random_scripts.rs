@@ -5,7 +5,7 @@
 use super::differential::{Redis, ask, connect};
 use super::*;
 use quorate_consensus::prng::Prng;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 use tokio::net::{TcpListener, TcpStream};
 
 const SCRIPTS: u64 = 3_000;
@@ -142,10 +142,10 @@ async fn run(stream: &mut TcpStream, script: &str) -> (Option<String>, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 async fn long_generated_scripts_match_redis() {
     let Some((_redis, redis_address)) = Redis::start().await else {
-        quorate_support_checks::skip("redis-server is not installed");
+        quorate_support::skip("redis-server is not installed");
         return;
     };
     let (mut theirs, mut ours) = connect(redis_address, start().await).await;
@@ -177,7 +177,7 @@ async fn long_generated_scripts_match_redis() {
 
 /// `.ci/interpreter` runs this under AddressSanitizer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 async fn long_mutated_scripts_do_not_crash_the_interpreter() {
     let mut stream = TcpStream::connect(start().await).await.expect("accepts");
     let mut random = Prng::new(setting("QUORATE_SEED", 1));

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::users::Users;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 
 /// Sends a request of several words. Unlike [`Client::check`], words can contain spaces.
 async fn call(client: &mut Client, words: &[&str], expected: &str) {
@@ -244,7 +244,7 @@ async fn a_script_that_meets_a_limit_has_no_effect_also_if_it_catches_the_error(
 }
 
 #[tokio::test]
-#[ignore = "a search, or slow: `.ci/run long`"]
+#[ignore = "very slow"]
 async fn long_endless_scripts_are_stopped() {
     for script in [
         "while true do pcall(function() while true do end end) end",
@@ -263,6 +263,7 @@ async fn long_endless_scripts_are_stopped() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_script_that_overwhelms_the_compiler_fails_alone() {
     let deep = format!("{}a{}", "(".repeat(100), format!("){}", ".a".repeat(600)).repeat(100));
     let folded: String = (0..12_000).map(|number| format!("`{{a}}{number}`,")).collect();

@@ -3,7 +3,7 @@
 use super::differential::{Generator, Random, Redis};
 use super::*;
 use quorate_consensus::prng::Prng;
-use quorate_support_server::client::encode;
+use quorate_support::server::client::encode;
 use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -66,9 +66,10 @@ async fn listen(backend: Single) -> SocketAddr {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server"]
 async fn replies_to_subscribers_match_redis() {
     let Some((_redis, theirs)) = Redis::start().await else {
-        quorate_support_checks::skip("redis-server is not installed");
+        quorate_support::skip("redis-server is not installed");
         return;
     };
     let ours = listen(Single::new(1)).await;
@@ -89,9 +90,10 @@ async fn replies_to_subscribers_match_redis() {
 }
 
 #[tokio::test]
+#[ignore = "needs redis-server"]
 async fn notifications_about_keys_match_redis() {
     let Some((_redis, theirs)) = Redis::start().await else {
-        quorate_support_checks::skip("redis-server is not installed");
+        quorate_support::skip("redis-server is not installed");
         return;
     };
     let backend = Single::new(1);
@@ -222,7 +224,7 @@ async fn a_subscription_waits_while_the_replica_is_loading() {
     backend.fail_with(None);
 
     c.expect(&confirmation("subscribe", "a", 1)).await;
-    let freshness = backend.0.freshness.lock().expect("not poisoned").last().copied();
+    let freshness = backend.0.freshness.lock().last().copied();
     assert_eq!(freshness, Some(Freshness::Linearizable), "the connection permits stale reads");
 }
 

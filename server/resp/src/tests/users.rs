@@ -227,7 +227,8 @@ async fn a_further_password_ends_no_login() {
 }
 
 #[tokio::test]
-async fn long_replies_leave_no_effect_out_of_a_transaction() {
+#[ignore = "slow"]
+async fn large_replies_leave_no_effect_out_of_a_transaction() {
     let server = Server::new(FILE);
     let mut ops = server.connect();
     let reports = format!("COMMAND INFO{}\r\n", " set".repeat(4_000)).repeat(70);

@@ -4,6 +4,7 @@
 //! a renewal that has replaced the certificate but not yet its key leaves the old pair in use. Open
 //! connections are not affected.
 
+use super::TlsError;
 use super::{Pem, Validity, mismatch, provider};
 use quorate::tls::{Tls, TlsConfig};
 use std::path::PathBuf;
@@ -39,7 +40,7 @@ pub struct CertificateFiles {
 }
 
 /// The contents of the files.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Contents {
     certificate: Pem,
     key: Pem,
@@ -51,41 +52,39 @@ impl CertificateFiles {
     ///
     /// # Errors
     /// A text with the file and what to do.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), TlsError> {
         let contents = self.read()?;
         contents.load()?;
         self.verify(&contents)
     }
 
     /// Checks that the other end of a connection would accept the certificate now.
-    fn verify(&self, contents: &Contents) -> Result<(), String> {
+    fn verify(&self, contents: &Contents) -> Result<(), TlsError> {
         let chain = contents.certificate.certificates()?;
-        let file = self.certificate.display();
+        let file = self.certificate.clone();
         let validity = Validity::of(&chain);
         if validity.seconds_left() < 0 {
-            return Err(format!("the certificate {file} has expired: renew it"));
+            return Err(TlsError::Expired { file });
         }
         if validity.not_before > UnixTime::now().as_secs() {
-            return Err(format!("the certificate {file} is not valid yet: check the clocks"));
+            return Err(TlsError::NotYetValid { file });
         }
 
         let Some((host, ca)) = self.host.clone().zip(contents.ca.as_ref()) else { return Ok(()) };
         let verifier = WebPkiServerVerifier::builder_with_provider(ca.roots()?, provider()).build();
-        let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
-        let verifier = verifier.map_err(|error| error.to_string())?;
+        let name = ServerName::try_from(host)?;
+        let verifier = verifier?;
         let verified =
             verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now());
-        verified.map(drop).map_err(|error| {
-            format!(
-                "the other replicas would reject the certificate {file}: {error}. It must name {}, \
-                 and be signed by a CA in {}",
-                name.to_str(),
-                ca.path.display()
-            )
+        verified.map(drop).map_err(|error| TlsError::Untrusted {
+            file,
+            error: error.into(),
+            name: name.to_str().into(),
+            ca: ca.path.clone(),
         })
     }
 
-    fn read(&self) -> Result<Contents, String> {
+    fn read(&self) -> Result<Contents, TlsError> {
         let read =
             |key: &str, path: &PathBuf| Pem::read(&format!("{}.{key}", self.section), path.clone());
         Ok(Contents {
@@ -97,40 +96,38 @@ impl CertificateFiles {
 }
 
 impl Contents {
-    fn load(&self) -> Result<(TlsConfig, Validity), String> {
+    fn load(&self) -> Result<(TlsConfig, Validity), TlsError> {
         let config = TlsConfig { client: self.client()?, server: self.server()? };
         Ok((config, Validity::of(&self.certificate.certificates()?)))
     }
 
     /// For connections to other replicas.
-    fn client(&self) -> Result<Arc<ClientConfig>, String> {
+    fn client(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let roots =
             self.ca.as_ref().map_or_else(|| Ok(RootCertStore::empty().into()), Pem::roots)?;
         ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
+            .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(self.certificate.certificates()?, self.key.key()?)
             .map(Arc::new)
-            .map_err(|error| mismatch(&self.certificate, &self.key, &error))
+            .map_err(|error| mismatch(&self.certificate, &self.key, error))
     }
 
-    fn server(&self) -> Result<Arc<ServerConfig>, String> {
+    fn server(&self) -> Result<Arc<ServerConfig>, TlsError> {
         let builder = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?;
+            .with_safe_default_protocol_versions()?;
         let builder = match &self.ca {
             None => builder.with_no_client_auth(),
             Some(ca) => {
                 let verifier =
                     WebPkiClientVerifier::builder_with_provider(ca.roots()?, provider()).build();
-                builder.with_client_cert_verifier(verifier.map_err(|error| error.to_string())?)
+                builder.with_client_cert_verifier(verifier?)
             }
         };
         builder
             .with_single_cert(self.certificate.certificates()?, self.key.key()?)
             .map(Arc::new)
-            .map_err(|error| mismatch(&self.certificate, &self.key, &error))
+            .map_err(|error| mismatch(&self.certificate, &self.key, error))
     }
 }
 
@@ -145,7 +142,7 @@ impl Certificates {
     ///
     /// # Errors
     /// A text with the file and what to do.
-    pub fn open(files: CertificateFiles) -> Result<Self, String> {
+    pub fn open(files: CertificateFiles) -> Result<Self, TlsError> {
         let (certificates, reloader) = Reloader::new(files)?;
         tokio::spawn(reloader.run());
         Ok(certificates)
@@ -173,13 +170,13 @@ impl Certificates {
 struct Reloader {
     files: CertificateFiles,
     /// The result of the last check.
-    seen: Result<Contents, String>,
+    seen: Option<Contents>,
     is_refused: bool,
     config: watch::Sender<(TlsConfig, Validity)>,
 }
 
 impl Reloader {
-    fn new(files: CertificateFiles) -> Result<(Certificates, Self), String> {
+    fn new(files: CertificateFiles) -> Result<(Certificates, Self), TlsError> {
         let contents = files.read()?;
         let (sender, config) = watch::channel(contents.load()?);
         // At the start this is only a warning: a replica whose certificate its clients would reject
@@ -189,7 +186,7 @@ impl Reloader {
         }
         Ok((
             Certificates { config },
-            Self { files, seen: Ok(contents), is_refused: false, config: sender },
+            Self { files, seen: Some(contents), is_refused: false, config: sender },
         ))
     }
 
@@ -209,13 +206,14 @@ impl Reloader {
     /// Compares contents, since a copied file may keep its old modification time.
     fn check(&mut self) {
         let found = self.files.read();
-        let is_known = found == self.seen;
+        let is_known = found.as_ref().ok() == self.seen.as_ref();
         if is_known && !self.is_refused {
             return;
         }
         // Refused files are tried again: a certificate may not have been valid yet.
         let load = |contents: &Contents| self.files.verify(contents).and_then(|()| contents.load());
-        let loaded = found.as_ref().map_err(Clone::clone).and_then(load);
+        self.seen = found.as_ref().ok().cloned();
+        let loaded = found.and_then(|contents| load(&contents));
         self.is_refused = loaded.is_err();
         match loaded {
             Ok(config) => {
@@ -225,6 +223,5 @@ impl Reloader {
             Err(_) if is_known => {}
             Err(error) => tracing::warn!("the TLS certificate is not replaced: {error}"),
         }
-        self.seen = found;
     }
 }

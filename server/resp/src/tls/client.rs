@@ -1,5 +1,6 @@
 //! TLS for administrative commands, configured by environment variables.
 
+use super::TlsError;
 use super::{Pem, mismatch, provider};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -23,13 +24,10 @@ pub const LOGIN_VARIABLE: &str = "QUORATE_AUTH";
 ///
 /// # Errors
 /// A text with what to do.
-pub fn check_login_is_encrypted() -> Result<(), String> {
+pub fn check_login_is_encrypted() -> Result<(), TlsError> {
     let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     if is_set(LOGIN_VARIABLE) && !is_set(CA_VARIABLE) {
-        return Err(format!(
-            "the replica requires TLS, and the password would be sent without it: set \
-             {CA_VARIABLE}=FILE to the CA of its certificate"
-        ));
+        return Err(TlsError::PlaintextLogin);
     }
     Ok(())
 }
@@ -40,25 +38,24 @@ pub trait Stream: Read + Write {}
 impl<S: Read + Write> Stream for S {}
 
 /// Reads the file that an environment variable names.
-fn variable(name: &str) -> Result<Option<Pem>, String> {
+fn variable(name: &str) -> Result<Option<Pem>, TlsError> {
     let path = std::env::var_os(name).filter(|path| !path.is_empty());
     path.map(|path| Pem::read(name, PathBuf::from(path))).transpose()
 }
 
 /// The configuration of the environment; `None` without TLS.
-fn config() -> Result<Option<ClientConfig>, String> {
+fn config() -> Result<Option<ClientConfig>, TlsError> {
     let Some(ca) = variable(CA_VARIABLE)? else { return Ok(None) };
     let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(ca.roots()?);
 
     let config = match (variable(CERTIFICATE_VARIABLE)?, variable(KEY_VARIABLE)?) {
         (None, None) => builder.with_no_client_auth(),
         (Some(certificate), Some(key)) => builder
             .with_client_auth_cert(certificate.certificates()?, key.key()?)
-            .map_err(|error| mismatch(&certificate, &key, &error))?,
-        _ => return Err(format!("set both {CERTIFICATE_VARIABLE} and {KEY_VARIABLE}, or neither")),
+            .map_err(|error| mismatch(&certificate, &key, error))?,
+        _ => return Err(TlsError::IncompleteIdentity),
     };
     Ok(Some(config))
 }
@@ -77,7 +74,8 @@ pub enum HandshakeError {
 /// # Errors
 /// [`HandshakeError`].
 pub fn secure(mut stream: TcpStream, address: &str) -> Result<Box<dyn Stream>, HandshakeError> {
-    let Some(config) = config().map_err(HandshakeError::Rejected)? else {
+    let Some(config) = config().map_err(|error| HandshakeError::Rejected(error.to_string()))?
+    else {
         return Ok(Box::new(stream));
     };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);

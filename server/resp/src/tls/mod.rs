@@ -4,9 +4,11 @@
 
 mod certificates;
 pub mod client;
+mod error;
 mod validity;
 
 pub use certificates::{CertificateFiles, Certificates};
+pub use error::TlsError;
 pub use validity::Validity;
 
 use std::fs;
@@ -33,44 +35,40 @@ struct Pem {
 
 impl Pem {
     /// Reads a file. `setting` names it in the error.
-    fn read(setting: &str, path: PathBuf) -> Result<Self, String> {
+    fn read(setting: &str, path: PathBuf) -> Result<Self, TlsError> {
         match fs::read(&path) {
             Ok(text) => Ok(Self { path, text }),
-            Err(error) => Err(format!("{setting}: cannot read {}: {error}", path.display())),
+            Err(error) => Err(TlsError::Read { setting: setting.into(), path, error }),
         }
     }
 
-    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+    fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.text).collect();
-        certificates.ok().filter(|found| !found.is_empty()).ok_or_else(|| {
-            format!("{} has no valid certificate: use a PEM file", self.path.display())
-        })
+        certificates
+            .ok()
+            .filter(|found| !found.is_empty())
+            .ok_or_else(|| TlsError::NoCertificate { path: self.path.clone() })
     }
 
-    fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
+    fn key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         PrivateKeyDer::from_pem_slice(&self.text).map_err(|_| {
-            let path = self.path.display();
-            format!("{path} has no valid private key: use a PEM file without a password")
+            let path = self.path.clone();
+            TlsError::NoKey { path }
         })
     }
 
     /// The certificates as trusted CAs.
-    fn roots(&self) -> Result<Arc<RootCertStore>, String> {
+    fn roots(&self) -> Result<Arc<RootCertStore>, TlsError> {
         let mut roots = RootCertStore::empty();
         for certificate in self.certificates()? {
-            roots.add(certificate).map_err(|error| format!("{}: {error}", self.path.display()))?;
+            roots
+                .add(certificate)
+                .map_err(|error| TlsError::InvalidCa { path: self.path.clone(), error })?;
         }
         Ok(Arc::new(roots))
     }
 }
 
-/// The text for a certificate and a key that cannot be used together.
-fn mismatch(certificate: &Pem, key: &Pem, error: &impl ToString) -> String {
-    format!(
-        "cannot use the certificate {} with the key {}: {}. Use the key that the certificate was \
-         created with",
-        certificate.path.display(),
-        key.path.display(),
-        error.to_string()
-    )
+fn mismatch(certificate: &Pem, key: &Pem, error: tokio_rustls::rustls::Error) -> TlsError {
+    TlsError::KeyMismatch { certificate: certificate.path.clone(), key: key.path.clone(), error }
 }

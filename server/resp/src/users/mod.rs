@@ -13,11 +13,15 @@
 //! needs `quorate status`. Password hashes also stay out of the log and of backups, and the file
 //! can be distributed with the configuration.
 
+mod error;
 pub(crate) mod permissions;
 
+pub use error::{RuleError, UsersError};
+
 use crate::files;
-use crate::hex;
 use crate::wire::writer::Writer;
+use hex::FromHex;
+use parking_lot::{RwLock, RwLockReadGuard};
 use permissions::{Call, Patterns, Permissions};
 use quorate_store::category::{ADMIN, Categories, DANGEROUS, SLOW};
 use quorate_store::{Args, category};
@@ -26,8 +30,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 /// The categories of `CLIENT KILL`.
 pub(crate) const KILL_CATEGORIES: Categories = ADMIN | DANGEROUS | SLOW;
@@ -71,7 +75,7 @@ impl User {
     }
 
     /// Changes the user by one rule, such as `on`, `>password` or `+@read`.
-    fn apply(&mut self, rule: &str, exists: CommandExists) -> Result<(), String> {
+    fn apply(&mut self, rule: &str, exists: CommandExists) -> Result<(), RuleError> {
         match rule {
             "on" => self.is_enabled = true,
             "off" => self.is_enabled = false,
@@ -97,13 +101,13 @@ impl User {
         Ok(())
     }
 
-    fn apply_operator(&mut self, rule: &str, exists: CommandExists) -> Result<(), String> {
-        let (operator, text) = rule.split_at_checked(1).ok_or("not a rule")?;
+    fn apply_operator(&mut self, rule: &str, exists: CommandExists) -> Result<(), RuleError> {
+        let (operator, text) = rule.split_at_checked(1).ok_or(RuleError::Unknown)?;
         let hash = match operator {
             ">" | "<" => Sha256::digest(text).into(),
-            "#" | "!" => hex::decode(text.as_bytes()).ok_or("a hash has 64 hexadecimal digits")?,
+            "#" | "!" => FromHex::from_hex(text).ok().ok_or(RuleError::InvalidHash)?,
             "~" | "&" if text.is_empty() || text.contains(char::is_whitespace) => {
-                return Err("a pattern cannot be empty or contain spaces".into());
+                return Err(RuleError::InvalidPattern);
             }
             "~" => {
                 self.permissions.keys.add(text);
@@ -113,9 +117,9 @@ impl User {
                 self.permissions.channels.add(text);
                 return Ok(());
             }
-            "%" => return Err("a pattern of keys is for reads and writes: use ~PATTERN".into()),
+            "%" => return Err(RuleError::ReadWritePattern),
             "+" | "-" => return self.permissions.add_rule(operator == "+", text, exists),
-            _ => return Err("not a rule".into()),
+            _ => return Err(RuleError::Unknown),
         };
         self.passwords.retain(|password| *password != hash);
         if matches!(operator, ">" | "#") {
@@ -188,7 +192,7 @@ impl Users {
     ///
     /// # Errors
     /// A text with the file and the line.
-    pub fn open(file: &Path, exists: CommandExists) -> Result<Self, String> {
+    pub fn open(file: &Path, exists: CommandExists) -> Result<Self, UsersError> {
         let users = Self { file: Some(file.to_owned()), ..Self::default() };
         users.load(exists)?;
         Ok(users)
@@ -198,29 +202,24 @@ impl Users {
     ///
     /// # Errors
     /// If an enabled user has `nopass` or an empty password.
-    pub fn exposed(self) -> Result<Self, String> {
+    pub fn exposed(self) -> Result<Self, UsersError> {
         let users = Self { is_exposed: true, ..self };
         users.read().values().try_for_each(|user| users.check_exposure(user))?;
         Ok(users)
     }
 
-    fn check_exposure(&self, user: &User) -> Result<(), String> {
+    fn check_exposure(&self, user: &User) -> Result<(), UsersError> {
         if self.is_exposed && user.is_open() {
-            return Err(format!(
-                "the user '{}' has `nopass` or an empty password, so this replica would be open to \
-                 its network: give it a password or turn it off, or set `trusted_network = true` \
-                 in [replica]",
-                user.name
-            ));
+            return Err(UsersError::NoPassword { user: user.name.clone() });
         }
         Ok(())
     }
 
-    fn load(&self, exists: CommandExists) -> Result<(), String> {
+    fn load(&self, exists: CommandExists) -> Result<(), UsersError> {
         let file = self.file()?;
         let name = file.display();
         let text = std::fs::read_to_string(file)
-            .map_err(|error| format!("cannot read the users in {name}: {error}"))?;
+            .map_err(|error| UsersError::Read { name: file.into(), error })?;
 
         let mut users = BTreeMap::new();
         for (index, line) in text.lines().enumerate() {
@@ -233,18 +232,25 @@ impl Users {
             };
             let place = format!("{name}:{}", index + 1);
             let mut user =
-                User::new(user.ok_or_else(|| format!("{place}: expected `user NAME RULE…`"))?);
+                User::new(user.ok_or_else(|| UsersError::Syntax { place: place.clone() })?);
             for (number, rule) in (1..).zip(words) {
                 // Only a rule about commands is quoted in the error. Any other word may be a
                 // password, even without its `>`.
                 let shown =
                     if rule.starts_with(['+', '-']) { format!(" '{rule}'") } else { String::new() };
-                user.apply(rule, exists)
-                    .map_err(|error| format!("{place}: rule {number}{shown}: {error}"))?;
+                user.apply(rule, exists).map_err(|error| UsersError::RuleInFile {
+                    place: place.clone(),
+                    number,
+                    shown,
+                    error,
+                })?;
             }
-            self.check_exposure(&user).map_err(|error| format!("{place}: {error}"))?;
+            self.check_exposure(&user).map_err(|error| UsersError::UserInFile {
+                place: place.clone(),
+                error: error.into(),
+            })?;
             if users.insert(user.name.clone(), Arc::new(user)).is_some() {
-                return Err(format!("{place}: the user exists already"));
+                return Err(UsersError::Duplicate { place });
             }
         }
 
@@ -252,17 +258,16 @@ impl Users {
         Ok(())
     }
 
-    fn file(&self) -> Result<&Path, String> {
-        let missing = "there is no file of users: set `users` in the [client] section";
-        self.file.as_deref().ok_or_else(|| missing.into())
+    fn file(&self) -> Result<&Path, UsersError> {
+        self.file.as_deref().ok_or(UsersError::NoFile)
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<User>>> {
-        self.users.read().unwrap_or_else(PoisonError::into_inner)
+        self.users.read()
     }
 
     fn change<R>(&self, change: impl FnOnce(&mut BTreeMap<String, Arc<User>>) -> R) -> R {
-        let result = change(&mut self.users.write().unwrap_or_else(PoisonError::into_inner));
+        let result = change(&mut self.users.write());
         self.version.fetch_add(1, Ordering::Release);
         result
     }
@@ -353,7 +358,7 @@ impl Users {
         writer.bulk(b"flags");
         write_list(user.flags().iter().map(ToString::to_string), writer);
         writer.bulk(b"passwords");
-        write_list(user.passwords.iter().map(|hash| hex::encode(hash)), writer);
+        write_list(user.passwords.iter().map(hex::encode), writer);
         let keys = user.permissions.keys.rules('~');
         let channels = user.permissions.channels.rules('&');
         let commands = user.permissions.command_rules();
@@ -365,9 +370,9 @@ impl Users {
         writer.array(0);
     }
 
-    fn set(&self, name: &str, rules: Args<'_>, exists: CommandExists) -> Result<(), String> {
+    fn set(&self, name: &str, rules: Args<'_>, exists: CommandExists) -> Result<(), UsersError> {
         if name.is_empty() || name.contains(|character: char| character.is_whitespace()) {
-            return Err("the name of a user cannot be empty or contain spaces".into());
+            return Err(UsersError::InvalidName);
         }
         self.change(|users| {
             // The rules change a copy, so that an invalid one leaves the user as it was.
@@ -376,7 +381,7 @@ impl Users {
                 // The error quotes only the first character, since the rest may be a password.
                 let shown = rule.split_at_checked(1).map_or("", |(operator, _)| operator);
                 user.apply(&rule, exists)
-                    .map_err(|error| format!("error in the rule '{shown}…': {error}"))?;
+                    .map_err(|error| UsersError::Rule { shown: shown.into(), error })?;
             }
             self.check_exposure(&user)?;
             users.insert(name.to_owned(), Arc::new(user));
@@ -395,14 +400,14 @@ impl Users {
         writer.int(count as i64);
     }
 
-    fn save(&self) -> Result<(), String> {
+    fn save(&self) -> Result<(), UsersError> {
         let file = self.file()?;
         let text: String = self.read().values().map(|user| user.line() + "\n").collect();
         let written = files::create(file).and_then(|mut unfinished| {
             unfinished.write_all(text.as_bytes())?;
             files::finish(file, &unfinished)
         });
-        written.map_err(|error| format!("cannot write {}: {error}", file.display()))
+        written.map_err(|error| UsersError::Write { file: file.into(), error })
     }
 }
 
@@ -428,6 +433,6 @@ mod tests {
     #[test]
     fn the_digest_that_peers_compare_is_the_recorded_one() {
         let digest = Users::default().digest();
-        quorate_support_checks::assert_recorded("digest-users.hex", [digest.to_le_bytes()]);
+        quorate_support::assert_recorded("digest-users.hex", [digest.to_le_bytes()]);
     }
 }

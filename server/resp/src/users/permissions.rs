@@ -5,6 +5,7 @@
 //! keyspace notifications. The checks for those are conservative: they compare only the literal
 //! prefix of a pattern, and deny what that does not prove.
 
+use super::RuleError;
 use crate::pubsub::Kind;
 use crate::wire::errors::ErrorText;
 use quorate_store::category::{self, ADMIN, Categories, PUBSUB, READ, SCRIPTING, WRITE};
@@ -112,21 +113,20 @@ impl Permissions {
         allows: bool,
         name: &str,
         exists: fn(&str, Option<&str>) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), RuleError> {
         let name = name.to_ascii_lowercase();
         let selector = if name == "@all" {
             Selector::All
         } else if let Some(name) = name.strip_prefix('@') {
-            let unknown = || format!("the categories are all, {}", category::NAMES.join(", "));
-            Selector::Category(category::named(name).ok_or_else(unknown)?)
+            Selector::Category(category::named(name).ok_or(RuleError::UnknownCategory)?)
         } else {
             let (command, subcommand) =
                 name.split_once('|').map_or((&*name, None), |(name, sub)| (name, Some(sub)));
             if !exists(command, subcommand) {
-                return Err("there is no such command".into());
+                return Err(RuleError::UnknownCommand);
             }
             if !allows && ["auth", "hello", "quit", "reset"].contains(&command) {
-                return Err("this command works without a login, so it cannot be denied".into());
+                return Err(RuleError::AlwaysAllowed);
             }
             Selector::Command(command.into(), subcommand.map(Into::into))
         };

@@ -206,6 +206,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
+    #[ignore = "slow"]
     fn nested_savepoints_return_to_their_states() {
         let mut random = Prng::new(1);
         let mut store = Store::default();

@@ -4,6 +4,7 @@ use super::scripts::{Increment, script};
 use super::*;
 
 #[test]
+#[ignore = "slow"]
 fn checkpoint_has_all_kinds_as_they_were_at_its_start() {
     let mut store = Store::default();
     for number in 0..9_000 {
@@ -98,6 +99,7 @@ fn transaction_cannot_return_a_copied_string_without_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn trim_that_leaves_few_elements_has_no_limit_and_counts_memory_as_a_restart_does() {
     let mut store = Store::default();
     run(&mut store, &Command::Configure(Setting::TimeLimitMs(40)));
@@ -155,6 +157,7 @@ fn hash_that_is_changed_packed_equals_one_that_is_changed_as_a_tree() {
 
 // Rule D4. A difference between these images would take a healthy replica out of service.
 #[test]
+#[ignore = "slow"]
 fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
     let grow = ["hset h% # v", "rpush l% #", "sadd s% #", "zadd z% # m#", "rpush k# v"];
     let shrink = ["hdel h% #", "lpop l% 2", "spop s% 2", "zpopmin z% 2", "lpop k#"];

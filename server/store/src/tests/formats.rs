@@ -158,7 +158,7 @@ fn watches_and_flags_of_scripts_have_the_recorded_format() {
         Command::Eval(Script { is_read_only: true, key_count: 2, ..scripts::CALL }),
         Command::Eval(Script { only_loads: true, ..scripts::CALL }),
     ];
-    quorate_support_checks::assert_recorded("store-commands.hex", commands.map(|it| it.encoded()));
+    quorate_support::assert_recorded("store-commands.hex", commands.map(|it| it.encoded()));
 }
 
 /// No command of the recorded directory fails, so its digests do not cover these.
@@ -171,7 +171,7 @@ fn rare_replies_have_the_recorded_format() {
         token.encode(&mut out);
         out
     });
-    quorate_support_checks::assert_recorded("store-replies.hex", encodings);
+    quorate_support::assert_recorded("store-replies.hex", encodings);
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn state_besides_keys_and_values_has_the_recorded_image() {
 
     let bytes = image(&store.freeze());
     assert_eq!(image(&restored(&store).freeze()), bytes);
-    quorate_support_checks::assert_recorded("store-image.hex", [report.encoded().to_vec(), bytes]);
+    quorate_support::assert_recorded("store-image.hex", [report.encoded().to_vec(), bytes]);
 }
 
 /// Replies enter the digests, so replicas whose errors differ by a word would report a divergence.
@@ -228,5 +228,5 @@ fn commands_with_wrong_arguments_have_the_recorded_replies() {
         }
         siphasher::sip::SipHasher13::new().hash(replies.as_bytes()).to_le_bytes()
     });
-    quorate_support_checks::assert_recorded("store-errors.hex", digests);
+    quorate_support::assert_recorded("store-errors.hex", digests);
 }

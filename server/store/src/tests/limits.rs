@@ -19,6 +19,7 @@ fn with_list(len: usize) -> Store {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_command_completes_and_ends_its_log_entry() {
     let mut store = with_list(200_000);
     assert_eq!(cost(&mut store, "incr n"), ("1".into(), Duration::ZERO));
@@ -27,6 +28,7 @@ fn a_large_command_completes_and_ends_its_log_entry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_command_that_fails_is_charged_for_what_it_has_done() {
     let mut store = Store::new(Limits { max_reply_bytes: 64 << 20, ..Limits::default() });
     (0..9).for_each(|_| drop(run(&mut store, &format!("rpush l {}", "x".repeat(8_000_000)))));
@@ -36,6 +38,7 @@ fn a_command_that_fails_is_charged_for_what_it_has_done() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_runaway_command_meets_the_ceiling_of_work() {
     let mut store = Store::default();
     run(&mut store, &Command::Configure(Setting::TimeLimitMs(40)));
@@ -124,6 +127,7 @@ fn the_limit_of_memory_does_not_take_effect_between_the_writes_of_a_transaction(
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_write_takes_the_data_above_the_ceiling_of_memory() {
     let mut store = with_list(10_000);
     run(&mut store, &format!("set long {}", "v".repeat(10_000)));
@@ -141,6 +145,7 @@ fn no_write_takes_the_data_above_the_ceiling_of_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumers_drain_a_full_store_and_cannot_overfill_it() {
     const ENTRIES: usize = 20_000;
     let mut store = Store::default();

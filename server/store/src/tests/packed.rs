@@ -47,6 +47,7 @@ fn collections_within_the_redis_thresholds_are_compact_however_they_were_built()
 }
 
 #[test]
+#[ignore = "slow"]
 fn packed_collections_reply_as_trees_do() {
     const COMMANDS: &str = "hset h T T T T;hset h T T;hdel h T T;hmget h T T;hincrby h T N;\
         hgetall h;hrandfield h N withvalues;sadd s T T T;sadd s T T;srem s T;spop s;smembers s;\

@@ -1,8 +1,9 @@
 //! An open device of a fabric: its limits, and the checks of its control path.
 
 use super::state::{Events, Pair, Queue, Region, Service, State};
-use super::{FABRICS, Fabric, lock, requests};
+use super::{FABRICS, Fabric, requests};
 use crate::profiles::{LinkLayer, Profile};
+use parking_lot::MutexGuard;
 use quorate_ffi::declarations as sys;
 use quorate_ffi::provider::{
     Entry, Event, Keys, Listed, Location, Overrun, Provider, Receive, Requests, Signal,
@@ -14,7 +15,6 @@ use std::ffi::c_void;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
-use std::sync::MutexGuard;
 
 pub(super) struct FakeDevice {
     fabric: &'static Fabric,
@@ -24,7 +24,7 @@ pub(super) struct FakeDevice {
 
 impl FakeDevice {
     fn state(&self) -> MutexGuard<'static, State> {
-        lock(&self.fabric.state)
+        self.fabric.state.lock()
     }
 
     /// The state, for a call that goes through the kernel. That fails once the device was removed.
@@ -71,26 +71,26 @@ unsafe impl Provider for FakeDevice {
 
     fn devices() -> Vec<Listed> {
         let listed = |fabric: &&Fabric| {
-            let state = lock(&fabric.state);
+            let state = fabric.state.lock();
             let listed = Listed { name: fabric.name.clone(), transport: transport(&state.profile) };
             (!state.removed).then_some(listed)
         };
-        lock(&FABRICS).iter().filter_map(listed).collect()
+        FABRICS.lock().iter().filter_map(listed).collect()
     }
 
     fn locate(address: IpAddr) -> Option<Location> {
-        let fabric = lock(&FABRICS).iter().copied().find(|fabric| fabric.address() == address)?;
+        let fabric = FABRICS.lock().iter().copied().find(|fabric| fabric.address() == address)?;
         let gid = fabric.address.to_ipv6_mapped().octets();
         // Other processes have fabrics with the same addresses.
         let network = u64::from(std::process::id()) << 32 | u64::from(fabric.address.to_bits());
         let location = Location { device: fabric.name.clone(), gid, network };
-        (!lock(&fabric.state).removed).then_some(location)
+        (!fabric.state.lock().removed).then_some(location)
     }
 
     fn open(name: &str, signal: Signal) -> io::Result<Self> {
-        let found = lock(&FABRICS).iter().copied().find(|fabric| fabric.name == name);
+        let found = FABRICS.lock().iter().copied().find(|fabric| fabric.name == name);
         let fabric = found.ok_or(Errno::NODEV)?;
-        let mut state = lock(&fabric.state);
+        let mut state = fabric.state.lock();
         let context = state.number();
         state.contexts.insert(context, Events { pending: VecDeque::new(), signal });
         Ok(Self { fabric, context })

@@ -23,11 +23,11 @@ mod state;
 
 use crate::profiles::{Profile, RXE};
 use device::FakeDevice;
+use parking_lot::Mutex;
 use quorate_ffi::provider::{self, Event};
 use quorate_ffi::verbs::Library;
 use state::State;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use state::{Counts, Live, Partition, Service};
 
@@ -45,11 +45,6 @@ const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// All fabrics of the process, for `ibv_get_device_list`.
 static FABRICS: Mutex<Vec<&'static Fabric>> = Mutex::new(Vec::new());
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poison can be ignored: the test that panicked has already failed.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Fabric {
     /// Creates a fabric whose device has the limits of Soft-RoCE.
     #[must_use]
@@ -60,7 +55,7 @@ impl Fabric {
     /// Creates a fabric whose device has the limits and behaviors of `profile`, and a unique name.
     #[must_use]
     pub fn with_profile(seed: u64, profile: Profile) -> &'static Self {
-        let mut fabrics = lock(&FABRICS);
+        let mut fabrics = FABRICS.lock();
         let name = format!("fake{}", fabrics.len());
         let address = Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + fabrics.len() as u32);
         let state = Mutex::new(State::new(seed, profile));
@@ -90,81 +85,81 @@ impl Fabric {
     /// Counters since the fabric was created.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        lock(&self.state).counts
+        self.state.lock().counts
     }
 
     /// The numbers of existing objects: all zero after everything was destroyed.
     #[must_use]
     pub fn live(&self) -> Live {
-        lock(&self.state).live()
+        self.state.lock().live()
     }
 
     /// The service of each queue pair.
     #[must_use]
     pub fn services(&self) -> Vec<Service> {
-        lock(&self.state).pairs.values().map(|pair| pair.service).collect()
+        self.state.lock().pairs.values().map(|pair| pair.service).collect()
     }
 
     /// Whether a memory region with this key is registered.
     pub fn has_region(&self, key: u32) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.regions.get(&key).is_some_and(|region| region.late.is_none())
     }
 
     /// Partitions the network, or heals it.
     pub fn partition(&self, partition: Partition) {
-        lock(&self.state).faults.partition = partition;
+        self.state.lock().faults.partition = partition;
     }
 
     /// Lets this number of packets land after each `ibv_dereg_mr`, like a device whose fence fails.
     pub fn break_fence(&self, packets: u32) {
-        lock(&self.state).faults.late_packets = packets;
+        self.state.lock().faults.late_packets = packets;
     }
 
     /// Makes `ibv_create_qp` fail, like a device that has reached its limit.
     pub fn refuse_queue_pairs(&self, refuse: bool) {
-        lock(&self.state).faults.refuse_pairs = refuse;
+        self.state.lock().faults.refuse_pairs = refuse;
     }
 
     /// Makes `ibv_reg_mr` fail, as above the limit of locked memory.
     pub fn refuse_memory(&self, refuse: bool) {
-        lock(&self.state).faults.refuse_memory = refuse;
+        self.state.lock().faults.refuse_memory = refuse;
     }
 
     /// Makes `ibv_dereg_mr` fail. The region stays active.
     pub fn fail_deregistration(&self, fail: bool) {
-        lock(&self.state).faults.fail_deregistration = fail;
+        self.state.lock().faults.fail_deregistration = fail;
     }
 
     /// Makes `ibv_destroy_qp` fail. The queue pair stays active.
     pub fn fail_destruction(&self, fail: bool) {
-        lock(&self.state).faults.fail_destruction = fail;
+        self.state.lock().faults.fail_destruction = fail;
     }
 
     /// Sets the link state of the port, which raises an asynchronous event.
     pub fn set_port(&self, up: bool) {
-        lock(&self.state).set_port(up);
+        self.state.lock().set_port(up);
     }
 
     /// Raises the event of a second port that went down.
     pub fn fail_second_port(&self) {
-        lock(&self.state).notify_all(Event::PortDown(2));
+        self.state.lock().notify_all(Event::PortDown(2));
     }
 
     /// Moves every queue pair to the error state, like a device reset.
     pub fn fail_queue_pairs(&self) {
-        lock(&self.state).fail_pairs();
+        self.state.lock().fail_pairs();
     }
 
     /// Makes every request of a queue pair fail with `status` (`ibv_wc_status`) once `successes`
     /// requests of that queue pair have succeeded. 0 ends the fault.
     pub fn fail_requests(&self, successes: u32, status: u32) {
-        lock(&self.state).faults.failing_requests = (successes, status);
+        self.state.lock().faults.failing_requests = (successes, status);
     }
 
     /// Causes an event without a completion, as a device does for one that was polled before.
     pub fn signal_armed_queues(&self) {
-        lock(&self.state).queues.values_mut().for_each(state::Queue::signal);
+        self.state.lock().queues.values_mut().for_each(state::Queue::signal);
     }
 
     /// Blocks all calls that go through the kernel until the result is dropped. Such a call of the
@@ -184,10 +179,10 @@ impl Fabric {
         struct Hang<'a>(&'a Fabric);
         impl Drop for Hang<'_> {
             fn drop(&mut self) {
-                lock(&self.0.state).faults.hung_by = None;
+                self.0.state.lock().faults.hung_by = None;
             }
         }
-        let faults = &mut lock(&self.state).faults;
+        let faults = &mut self.state.lock().faults;
         faults.hung_by = Some(std::thread::current().id());
         faults.only_connections_hang = only_connections;
         Hang(self)
@@ -196,22 +191,22 @@ impl Fabric {
     /// Removes the device, as a reset or a driver reload does: its objects are destroyed, and calls
     /// on the open contexts fail with `EIO`.
     pub fn remove_device(&self) {
-        lock(&self.state).remove_device();
+        self.state.lock().remove_device();
     }
 
     /// Adds the removed device again.
     pub fn add_device(&self) {
-        lock(&self.state).removed = false;
+        self.state.lock().removed = false;
     }
 
     /// Moves up to `packets` packets and returns the number that moved.
     pub fn step(&self, packets: usize) -> usize {
-        lock(&self.state).step(packets)
+        self.state.lock().step(packets)
     }
 
     /// Sets the number of packets that move on each post and poll. With 0, only [`Fabric::step`]
     /// moves them.
     pub fn set_pace(&self, packets: usize) {
-        lock(&self.state).pace = packets;
+        self.state.lock().pace = packets;
     }
 }

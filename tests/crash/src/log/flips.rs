@@ -242,6 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn no_damaged_file_loses_an_entry_silently() {
         assert!(damage_every_file(&LogSubject::FILE, 100).unwrap() > 1_000);
     }

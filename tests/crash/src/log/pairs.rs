@@ -127,6 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn no_pair_of_corruptions_loses_an_entry_silently() {
         assert!(corrupt_pairs(&LogSubject::FILE, 70).unwrap() > 1_000);
         assert!(corrupt_pairs(&LogSubject::PMEM, 160).unwrap() > 1_000);

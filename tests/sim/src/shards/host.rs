@@ -8,7 +8,8 @@ use crate::process::{Replica, options};
 use crate::shape::{MS, Shape};
 use crate::spy::Spy;
 use crate::trace::describe;
-use crate::transport::{SimTransport, lock};
+use crate::transport::SimTransport;
+use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{MediumKind, SyncSteps};
 use quorate_replica::threads::{Hosted, Replicas};
@@ -17,7 +18,7 @@ use quorate_shards::links::{Multiplexer, ShardId};
 use quorate_shards::scheduler::{Control, Scheduler};
 use quorate_transport::{Transport, Wake};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) struct Host {
@@ -94,7 +95,7 @@ impl World {
         }
         self.log(|| format!("host {host} starts"));
         let peers: Vec<usize> = (0..HOSTS).filter(|peer| *peer != host).collect();
-        lock(&self.net).start(host, &peers);
+        self.net.lock().start(host, &peers);
 
         // No host crashes in the middle of a turn, so the spy watches a disk that never fails.
         let spy = Arc::new(Mutex::new(Spy::new(SimMedium::new(self.shape.profile))));
@@ -110,7 +111,7 @@ impl World {
     }
 
     pub(super) fn crash(&mut self, host: usize) {
-        lock(&self.net).stop(host);
+        self.net.lock().stop(host);
         let survival = self.random.pick(&[Survival::Everything, Survival::Subset]);
         for replica in &mut self.hosts[host].replicas {
             // The destructors of the replicas must not reach the disks of the next process.
@@ -260,7 +261,7 @@ impl World {
 
     fn check(&mut self, host: usize, shard: usize) -> Result<(), String> {
         let common = &mut self.shards[shard];
-        let ledger = lock(&common.ledger);
+        let ledger = common.ledger.lock();
         if let Some(violation) = &ledger.violation {
             return Err(violation.clone());
         }
@@ -328,7 +329,7 @@ impl World {
 
     /// Adds the state of all channels and replicas to the trace.
     pub(super) fn log_states(&mut self) {
-        let mut lines = lock(&self.net).describe();
+        let mut lines = self.net.lock().describe();
         for shard in 0..self.shards.len() {
             let nodes = self.hosts.iter().filter_map(|host| host.node(shard));
             lines.extend(nodes.map(|node| format!("shard {shard}: {}", describe(node))));

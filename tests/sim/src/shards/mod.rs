@@ -25,14 +25,15 @@ use crate::network::{Net, NetEvent};
 use crate::random::{Random, mix};
 use crate::run::Outcome;
 use crate::shape::{MS, Shape};
-use crate::transport::{SharedNet, lock};
+use crate::transport::SharedNet;
 use crate::world::EVENTS_MAX;
 use client::Client;
 use host::Host;
+use parking_lot::Mutex;
 use quorate_consensus::Buggify;
 use quorate_pmem_log::MediumKind;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 const HOSTS: usize = 3;
 /// Time limit for each condition of the liveness phase. Less than the timer of a quiescent
@@ -71,7 +72,7 @@ pub(crate) fn run(seed: u64, shape: Shape, trace: bool) -> Outcome {
         world.log_states();
     }
 
-    let net = lock(&world.net);
+    let net = world.net.lock();
     let shards = || world.shards.iter();
     Outcome {
         seed,
@@ -162,14 +163,14 @@ impl World {
         self.run_until(self.shape.safety_nanos)?;
 
         self.log(|| "no further fault begins".into());
-        lock(&self.net).calm();
+        self.net.lock().calm();
         self.buggify.stop();
         self.shape.slow_tasks_ppm = 0;
         for host in 0..HOSTS {
             self.await_all("has acknowledged a write", |world, shard| world.probe(host, shard))?;
         }
         self.await_all("is quiescent at one slot", |world, shard| world.is_settled(shard))?;
-        self.shards.iter().try_for_each(|shard| shard.client.check_the_end(&lock(&shard.ledger)))
+        self.shards.iter().try_for_each(|shard| shard.client.check_the_end(&shard.ledger.lock()))
     }
 
     /// Runs until `holds` has been true for each shard.
@@ -201,7 +202,7 @@ impl World {
                 return Err(format!("the run does not end: {EVENTS_MAX} events"));
             }
 
-            lock(&self.net).now = self.now;
+            self.net.lock().now = self.now;
             self.on_event(event)?;
             self.schedule_net();
         }
@@ -212,12 +213,12 @@ impl World {
     fn on_event(&mut self, event: Event) -> Result<(), String> {
         let is_safety_phase = self.now < self.shape.safety_nanos;
         match event {
-            Event::Net(event) => lock(&self.net).on_event(event),
+            Event::Net(event) => self.net.lock().on_event(event),
             Event::Turn(host) => self.turn(host)?,
             Event::Work(host, shard) => self.work(host, shard),
             Event::Start(host) => self.start(host),
             Event::Open(host, shard) => self.open(host, shard)?,
-            Event::Unblock(from, to) => lock(&self.net).unblock(from, to),
+            Event::Unblock(from, to) => self.net.lock().unblock(from, to),
             Event::Request if is_safety_phase => {
                 self.request();
                 // After a long pause, the next request finds its shard quiescent.
@@ -262,12 +263,12 @@ impl World {
             2 => {
                 self.log(|| format!("host {host} cannot reach host {peer}"));
                 let noticed_after = self.random.exponential(200 * MS);
-                lock(&self.net).block(host, peer, noticed_after, Row::F04);
+                self.net.lock().block(host, peer, noticed_after, Row::F04);
                 self.schedule_in(duration, Event::Unblock(host, peer));
             }
             3 => {
                 self.log(|| format!("a channel between hosts {host} and {peer} breaks"));
-                lock(&self.net).fail(host, peer, self.random.below(2) as usize);
+                self.net.lock().fail(host, peer, self.random.below(2) as usize);
             }
             _ => {
                 let random_shard = self.random_shard();
@@ -285,7 +286,7 @@ impl World {
 
     fn schedule_net(&mut self) {
         let net = Arc::clone(&self.net);
-        let mut net = lock(&net);
+        let mut net = net.lock();
         for (at, event) in net.due.drain(..) {
             self.schedule(at.max(self.now), Event::Net(event));
         }

@@ -3,6 +3,7 @@
 //! It is `learner AT`, `voter AT`, `replace OLD AT`, `move AT` or `remove NODE`, where `AT` is
 //! `NODE@PEER@CLIENT`. An empty address keeps the known one.
 
+use anyhow::{Result, anyhow, bail};
 use quorate::NodeId;
 use quorate::members::{Address, MemberChange};
 
@@ -10,28 +11,28 @@ use quorate::members::{Address, MemberChange};
 ///
 /// # Errors
 /// Which word is malformed, and how.
-pub fn parse(text: &str) -> Result<MemberChange, String> {
+pub fn parse(text: &str) -> Result<MemberChange> {
     match text.split_whitespace().collect::<Vec<_>>()[..] {
         ["learner", at] => Ok(MemberChange::Learner(address(at)?)),
         ["voter", at] => Ok(MemberChange::Voter(address(at)?)),
         ["replace", old, at] => Ok(MemberChange::Replace { old: node(old)?, new: address(at)? }),
         ["move", at] => Ok(MemberChange::Move(address(at)?)),
         ["remove", old] => Ok(MemberChange::Remove(node(old)?)),
-        _ => Err(format!("`{text}` is no change of a member: use `quorate member`")),
+        _ => Err(anyhow!("`{text}` is no change of a member: use `quorate member`")),
     }
 }
 
-fn node(text: &str) -> Result<NodeId, String> {
-    text.parse().map(NodeId).map_err(|_| format!("expected a number, got `{text}`"))
+fn node(text: &str) -> Result<NodeId> {
+    text.parse().map(NodeId).map_err(|_| anyhow!("expected a number, got `{text}`"))
 }
 
-fn address(text: &str) -> Result<Address, String> {
+fn address(text: &str) -> Result<Address> {
     let [number, peer, client] = text.split('@').collect::<Vec<_>>()[..] else {
-        return Err(format!("expected NODE@PEER@CLIENT, got `{text}`"));
+        bail!("expected NODE@PEER@CLIENT, got `{text}`");
     };
     let has_port = |at: &str| at.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
     if let Some(wrong) = [peer, client].iter().find(|at| !at.is_empty() && !has_port(at)) {
-        return Err(format!("expected HOST:PORT, got `{wrong}`"));
+        bail!("expected HOST:PORT, got `{wrong}`");
     }
     Ok(Address { node: node(number)?, peer: peer.to_owned(), client: client.to_owned() })
 }
@@ -58,7 +59,7 @@ mod tests {
         for text in
             ["learner 4@a:1@", "voter 4@@", "replace 2 4@a:1@a:2", "move 1@a:1@", "remove 3"]
         {
-            assert_eq!(parse(text).map(|change| format(&change)).as_deref(), Ok(text));
+            assert_eq!(format(&parse(text).unwrap()), text);
         }
     }
 

@@ -182,7 +182,10 @@ pub(super) mod tests {
                 "sum": 0, "counts": (0..20).map(|at| slot * u64::from(at == 6)).collect::<Vec<_>>(),
             } } },
         });
-        Poll { address: address(node), status: Ok(serde_json::from_value(status).unwrap()) }
+        Poll {
+            address: address(node),
+            status: Ok(crate::problem::ServerStatus::from_json(&status).unwrap()),
+        }
     }
 
     fn address(node: u16) -> String {

@@ -1,0 +1,132 @@
+//! A job queue with leases: three processes, each with an HTTP API.
+//!
+//! Start `cargo run --bin jobs -- 1`, and the same with 2 and 3. To
+//! create the cluster, add the argument `init` to one of them, only this once. Then:
+//!
+//! ```sh
+//! curl 127.0.0.1:8001/jobs -d 'send mail'              # add a job
+//! curl 127.0.0.1:8002/jobs/take -X POST                # {"id":1,"lease":1767225630000,…}
+//! curl 127.0.0.1:8003/jobs/1/1767225630000 -X DELETE   # job 1 is done
+//! ```
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{delete, post};
+use axum::{Json, Router};
+use quorate::{Context, Failure, Replica, Typed, TypedClient, TypedStateMachine};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A worker that does not finish within this time loses its job to another one.
+const LEASE_MS: u64 = 30_000;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Jobs {
+    last_id: u64,
+    /// Tasks by the end of their lease and their ID. The first one is the next to take.
+    queue: BTreeMap<(u64, u64), String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Job {
+    id: u64,
+    /// End of the lease, in milliseconds since 1970. Since it grows, an external system can reject
+    /// the worker of an older lease.
+    lease: u64,
+    task: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Command {
+    Add(String),
+    Take,
+    Finish { id: u64, lease: u64 },
+}
+
+impl TypedStateMachine for Jobs {
+    type Command = Command;
+    /// The job that the command added, took or finished.
+    type Reply = Option<Job>;
+    type Query = ();
+    type Answer = usize;
+
+    fn apply(&mut self, context: &Context, command: Command) -> Option<Job> {
+        let job = match command {
+            Command::Add(task) => {
+                self.last_id += 1;
+                Job { id: self.last_id, lease: context.time_ms, task }
+            }
+            Command::Take => {
+                let due = ..=(context.time_ms, u64::MAX);
+                let ((_, id), task) = self.queue.extract_if(due, |_, _| true).next()?;
+                Job { id, lease: context.time_ms + LEASE_MS, task }
+            }
+            Command::Finish { id, lease } => {
+                let task = self.queue.remove(&(lease, id))?;
+                return Some(Job { id, lease, task });
+            }
+        };
+        self.queue.insert((job.lease, job.id), job.task.clone());
+        Some(job)
+    }
+
+    fn query(&self, _: &Context, (): ()) -> usize {
+        self.queue.len()
+    }
+}
+
+type Client = TypedClient<Jobs>;
+
+async fn execute(client: Client, command: Command) -> Result<Json<Job>, (StatusCode, String)> {
+    match client.execute(&command).await {
+        Ok(Some(job)) => Ok(Json(job)),
+        Ok(None) => Err((StatusCode::NOT_FOUND, "no such job".into())),
+        // It had no effect: try again.
+        Err(Failure::Rejected(why)) => Err((StatusCode::SERVICE_UNAVAILABLE, why.to_string())),
+        Err(Failure::Unknown(why)) => Err((StatusCode::GATEWAY_TIMEOUT, why.to_string())),
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut arguments = std::env::args().skip(1).filter(|word| word != "init");
+    let usage = "usage: jobs REPLICA [init] [HOST] [DIRECTORY]";
+    let node: u16 = arguments.next().ok_or(usage)?.parse()?;
+    let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
+    let directory = arguments.next().unwrap_or_else(|| "target/jobs".into());
+
+    let replica = Replica::builder(node)
+        .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
+        .directory(format!("{directory}/{node}"))
+        .start(Typed::new(Jobs::default()))?;
+    if std::env::args().any(|word| word == "init") {
+        replica.handle().init().await?;
+    }
+    replica.ready().await?;
+
+    let add = async |State(client), task| execute(client, Command::Add(task)).await;
+    let take = async |State(client)| execute(client, Command::Take).await;
+    let finish = async |State(client), Path((id, lease))| {
+        execute(client, Command::Finish { id, lease }).await
+    };
+    let service = Router::new()
+        .route("/jobs", post(add))
+        .route("/jobs/take", post(take))
+        .route("/jobs/{id}/{lease}", delete(finish))
+        .with_state(Client::from(replica.handle()));
+
+    let listener = tokio::net::TcpListener::bind((host, 8000 + node)).await?;
+    let stop = async || drop(tokio::signal::ctrl_c().await);
+    axum::serve(listener, service).with_graceful_shutdown(stop()).await?;
+    replica.shutdown().await;
+    Ok(())
+}
+
+#[test]
+fn jobs_survive_faults() {
+    let command = |random: &mut quorate_test::Rng, done: &[_]| match random.choice(done) {
+        Some(&(Command::Take, Some(Job { id, lease, .. }))) => Command::Finish { id, lease },
+        _ if random.bool() => Command::Add("a task".into()),
+        _ => Command::Take,
+    };
+    quorate_test::Simulation::typed(Jobs::default, command, |_, _| ()).run(0..5);
+}

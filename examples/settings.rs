@@ -1,0 +1,125 @@
+//! A replicated configuration that clients watch: three processes, each with an HTTP API.
+//!
+//! Start `cargo run --bin settings -- 1`, and the same with 2 and 3. To
+//! create the cluster, add the argument `init` to one of them, only this once. Then:
+//!
+//! ```sh
+//! curl 127.0.0.1:8001/settings/after/0           # waits for the first change
+//! curl 127.0.0.1:8002/settings/color -d blue     # {"version":1,"values":{"color":"blue"}}
+//! ```
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use quorate::extensions::Views;
+use quorate::{
+    Consistency, Context, Extensions, Failure, Handle, Replica, Typed, TypedClient,
+    TypedStateMachine,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Settings {
+    /// Number of changes.
+    version: u64,
+    values: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Set {
+    name: String,
+    value: String,
+}
+
+impl TypedStateMachine for Settings {
+    type Command = Set;
+    type Reply = Settings;
+    type Query = ();
+    type Answer = Settings;
+
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views();
+
+    fn apply(&mut self, _: &Context, Set { name, value }: Set) -> Settings {
+        if self.values.get(&name) != Some(&value) {
+            self.values.insert(name, value);
+            self.version += 1;
+        }
+        self.clone()
+    }
+
+    fn query(&self, _: &Context, (): ()) -> Settings {
+        self.clone()
+    }
+}
+
+impl Views for Settings {
+    type View = Settings;
+
+    /// A copy, since settings are few.
+    fn view(&self) -> std::io::Result<Settings> {
+        Ok(self.clone())
+    }
+}
+
+type Response = Result<Json<Settings>, (StatusCode, String)>;
+
+fn unavailable(failure: Failure) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, failure.to_string())
+}
+
+/// Replies when the settings are newer than the version that the client has.
+async fn wait_for_change(State(replica): State<Handle>, Path(version): Path<u64>) -> Response {
+    loop {
+        let view = replica.view::<Settings>(Consistency::Stale).await.map_err(unavailable)?;
+        if view.state.version > version {
+            return Ok(Json(view.state));
+        }
+        replica.applied_after(view.slot).await.map_err(unavailable)?;
+    }
+}
+
+async fn set(State(replica): State<Handle>, Path(name): Path<String>, value: String) -> Response {
+    let settings = TypedClient::<Settings>::from(replica);
+    settings.execute(&Set { name, value }).await.map(Json).map_err(unavailable)
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let mut arguments = std::env::args().skip(1).filter(|word| word != "init");
+    let usage = "usage: settings REPLICA [init] [HOST] [DIRECTORY]";
+    let node: u16 = arguments.next().ok_or(usage)?.parse()?;
+    let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
+    let directory = arguments.next().unwrap_or_else(|| "target/settings".into());
+
+    let replica = Replica::builder(node)
+        .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
+        .directory(format!("{directory}/{node}"))
+        .start(Typed::new(Settings::default()))?;
+    if std::env::args().any(|word| word == "init") {
+        replica.handle().init().await?;
+    }
+    replica.ready().await?;
+
+    let service = Router::new()
+        .route("/settings/after/{version}", get(wait_for_change))
+        .route("/settings/{name}", post(set))
+        .with_state(replica.handle());
+    let listener = tokio::net::TcpListener::bind((host, 8000 + node)).await?;
+    tokio::select! {
+        served = axum::serve(listener, service) => served?,
+        // Without waiting for the watchers.
+        stopped = tokio::signal::ctrl_c() => stopped?,
+    }
+    replica.shutdown().await;
+    Ok(())
+}
+
+#[test]
+fn settings_survive_faults() {
+    let set = |random: &mut quorate_test::Rng, _: &[_]| Set {
+        name: random.u8(..5).to_string(),
+        value: random.u8(..5).to_string(),
+    };
+    quorate_test::Simulation::typed(Settings::default, set, |_, _| ()).run(0..5);
+}

@@ -1,0 +1,441 @@
+//! [`Application`] owns the state machine, and lends it to one task at a time.
+
+use super::task::{Fault, Frozen, Machine, Summary, Task, Work};
+use crate::checkpoint::view::CheckpointView;
+use crate::node::environment::Environment;
+use crate::node::integrity::divergence::{Agreement, Divergence};
+use crate::node::log::ReplicaLog;
+use crate::node::requests::reads::ReadTask;
+use crate::node::requests::sessions::Outcome;
+use crate::options::{NodeOptions, nanos};
+use crate::state::dynamic::DynStateMachine;
+use crate::state::replicated_state::{Position, ReplicatedState, is_supported};
+use crate::state::state_machine::Absent;
+use crate::status::Problem;
+use quorate_consensus::batch::take_item;
+use quorate_consensus::buggify::{Buggify, Point};
+use quorate_consensus::session::SessionTable;
+use quorate_consensus::{Entry, Nanos, Paxos, Slot, Value};
+use quorate_pmem_log::LogError;
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::atomic::Ordering;
+
+/// How long a task may run before the status reports it.
+const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
+
+/// How long a leader may execute a value that another replica has executed, at least.
+const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
+/// How long a task may run before the timeouts of other requests stand still (rule S17).
+const LONG_TASK: Nanos = Nanos::from_millis(250);
+/// Parts that follow each other within this time are a long command. A longer gap is a fault.
+const PART_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);
+
+/// Payload bytes applied per turn. This many small commands take about 10 ms.
+const APPLY_BYTES_PER_TURN: usize = 1 << 20;
+
+/// Commands applied per turn. A command may take 10 µs and more while a checkpoint shares the
+/// state.
+const APPLY_COMMANDS_PER_TURN: u64 = 1024;
+
+/// Even an empty value counts as this many bytes of the turn's budget.
+const VALUE_BYTES_MIN: usize = 64;
+
+/// Payload bytes per read of the log, if committed entries are not in memory.
+const REPLAY_BYTES: usize = 4 << 20;
+
+/// Who has the state machine.
+enum State {
+    /// No task runs. During a restore, the state machine in here is a placeholder.
+    Idle(Box<Machine>),
+    /// A [`Task`] has it. `slot` is `None` unless the task applies a value.
+    Running { slot: Option<Slot>, since: Nanos },
+    /// It was dropped after a panic or a storage error. Only a restart ends this state.
+    Failed(Box<Problem>),
+}
+
+/// The next value activates a protocol version that this replica does not support.
+#[derive(Debug)]
+pub(super) struct UnsupportedProtocol;
+
+/// The state machine, or what is known while it is away.
+pub(crate) struct Application {
+    state: State,
+    /// The state after the last task.
+    summary: Summary,
+    /// When the last value was applied, if it was a part of a longer batch.
+    part_applied_at: Option<Nanos>,
+    /// Since when a front end may have kept the main thread from asking for tasks.
+    unattended_since: Option<Nanos>,
+    /// Position of the task in its value.
+    position: Position,
+    /// Describes a command for the operator.
+    describe: fn(&[u8]) -> String,
+    /// Recognizes commands that remote clients may not send.
+    is_privileged: fn(&[u8]) -> bool,
+    /// See [`crate::Inspection::checkpoint_format`].
+    checkpoint_format: Option<u32>,
+    /// Committed entries of the log that are applied next.
+    replay: VecDeque<Entry>,
+    /// Payload bytes that this turn may still apply.
+    bytes_left: usize,
+    /// Value of the counter `commands_applied` at which this turn applies no more.
+    commands_end: u64,
+    /// The next slot activates a protocol version that this replica does not support. It applies
+    /// nothing more.
+    outdated: bool,
+    /// The last answer of [`crate::NodeOptions::leader_eligible`], unless the state is unusable.
+    leader_eligible: bool,
+}
+
+impl Application {
+    pub(crate) fn new(mut machine: Box<dyn DynStateMachine>, buggify: &Buggify) -> Self {
+        let is_durable = machine.as_durable().is_some();
+        let describe = machine.describe();
+        let is_privileged = machine.privileged();
+        let checkpoint_format = machine.checkpoint_format();
+        let mut state = ReplicatedState::new(machine);
+        state.budget = buggify.reply_budget.unwrap_or(state.budget);
+        Self {
+            summary: Summary::of(&state),
+            position: state.position.clone(),
+            state: State::Idle(Box::new(Machine {
+                state,
+                value: Value::noop(),
+                outcomes: Vec::new(),
+                reads: ReadTask::default(),
+                clock_start: None,
+                compared: None,
+                is_durable,
+            })),
+            part_applied_at: None,
+            unattended_since: None,
+            describe,
+            is_privileged,
+            checkpoint_format,
+            replay: VecDeque::new(),
+            bytes_left: 0,
+            commands_end: 0,
+            outdated: false,
+            leader_eligible: true,
+        }
+    }
+
+    /// The replicated state, unless a task has it.
+    pub(crate) fn state(&self) -> Option<&ReplicatedState<dyn DynStateMachine>> {
+        let State::Idle(machine) = &self.state else { return None };
+        Some(&machine.state)
+    }
+
+    /// Changes the replicated state, unless a task has it.
+    pub(crate) fn change<R>(
+        &mut self,
+        change: impl FnOnce(&mut ReplicatedState<dyn DynStateMachine>) -> R,
+    ) -> Option<R> {
+        let State::Idle(machine) = &mut self.state else { return None };
+        let changed = change(&mut machine.state);
+        self.summary = Summary::of(&machine.state);
+        Some(changed)
+    }
+
+    /// Hands over the state machine for a restore, unless a task has it.
+    pub(crate) fn take_for_restore(&mut self) -> Option<Box<dyn DynStateMachine>> {
+        self.change(|state| mem::replace(&mut state.machine, Box::new(Absent)))
+    }
+
+    /// The state after the last task. This is also available while a task runs.
+    pub(crate) fn summary(&self) -> &Summary {
+        &self.summary
+    }
+
+    /// Recognizes commands that remote clients may not send.
+    pub(crate) fn privileged(&self) -> fn(&[u8]) -> bool {
+        self.is_privileged
+    }
+
+    pub(crate) fn checkpoint_format(&self) -> Option<u32> {
+        self.checkpoint_format
+    }
+
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.outdated
+    }
+
+    pub(crate) fn is_leader_eligible(&self) -> bool {
+        self.leader_eligible
+    }
+
+    /// A front end is about to run on the replica's thread, and no task starts until it returns.
+    pub(crate) fn on_front_end_call(&mut self, now: Nanos) {
+        self.unattended_since.get_or_insert(now);
+    }
+
+    pub(crate) fn on_front_end_return(&mut self) {
+        self.unattended_since = None;
+    }
+
+    /// Whether no task runs, which is also the case after a failure.
+    pub(crate) fn is_idle(&self) -> bool {
+        !matches!(self.state, State::Running { .. })
+    }
+
+    /// Whether one long command keeps all others waiting: it runs, or its parts arrive.
+    #[inline]
+    pub(crate) fn is_occupied(&self, now: Nanos) -> bool {
+        self.part_applied_at.is_some_and(|at| now.since(at) < PART_INTERVAL_MAX)
+            || matches!(self.state, State::Running { since, .. } if now.since(since) >= LONG_TASK)
+    }
+
+    /// Drops the state machine. No task starts after this.
+    pub(crate) fn fail(&mut self, problem: Problem) {
+        if let State::Idle(machine) = mem::replace(&mut self.state, State::Failed(problem.into())) {
+            machine.discard();
+        }
+    }
+
+    pub(crate) fn failure(&self) -> Option<&Problem> {
+        let State::Failed(problem) = &self.state else { return None };
+        Some(problem)
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failure().is_some()
+    }
+
+    /// What is wrong with the state machine, for the operator.
+    pub(crate) fn problem(&self, core: Option<&Paxos>, now: Nanos) -> Option<Problem> {
+        let seconds_if_slow = |since| {
+            let elapsed = now.since(since);
+            (elapsed >= SLOW_TASK).then_some(elapsed.0 / 1_000_000_000)
+        };
+        match self.state {
+            State::Failed(_) => self.failure().cloned(),
+            State::Idle(_) => {
+                Some(Problem::FrontEndSlow { seconds: seconds_if_slow(self.unattended_since?)? })
+            }
+            State::Running { slot, since } => {
+                let seconds = seconds_if_slow(since)?;
+                Some(Problem::StateMachineSlow { subject: self.subject(core?, slot), seconds })
+            }
+        }
+    }
+
+    /// The value of `slot`, if that is the next one to apply, and is in memory.
+    fn committed_value<'a>(&'a self, core: &'a Paxos, slot: Slot) -> Option<&'a Value> {
+        let replayed = || self.replay.front().map(|entry| (entry.slot, &entry.value));
+        let next = core.next_to_apply().or_else(replayed);
+        next.filter(|(next, _)| *next == slot).map(|(_, value)| value)
+    }
+
+    /// What a task works on.
+    fn subject(&self, core: &Paxos, slot: Option<Slot>) -> String {
+        let Some(slot) = slot else { return "a query or a checkpoint".into() };
+        // Behind parts, the position is one in the resolved batch, which only the task has.
+        let value = self.committed_value(core, slot).filter(|_| !self.summary.has_parts);
+        let Some(value) = value else { return format!("slot {slot}") };
+        let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];
+        match take_item(&mut item) {
+            Some(command) => format!("slot {slot}, command {}", (self.describe)(command)),
+            None => format!("slot {slot}"),
+        }
+    }
+
+    /// Allows this turn to apply values. `commands_applied` is the counter so far.
+    pub(crate) fn renew_budget(&mut self, commands_applied: u64) {
+        self.bytes_left = APPLY_BYTES_PER_TURN;
+        self.commands_end = commands_applied + APPLY_COMMANDS_PER_TURN;
+    }
+
+    /// Whether this turn applies no further value.
+    pub(crate) fn is_budget_spent(&self, commands_applied: u64) -> bool {
+        self.bytes_left == 0 || commands_applied >= self.commands_end
+    }
+
+    /// Whether too many committed values wait for a slow state machine, or for a rebuild. This
+    /// replica then neither proposes nor receives further ones, so that its memory is bounded.
+    #[inline]
+    pub(crate) fn is_backlogged(
+        &self,
+        core: &Paxos,
+        env: &Environment,
+        divergence: &Divergence,
+    ) -> bool {
+        let NodeOptions { cache_bytes_max, window_bytes_max, .. } = env.options;
+        let is_applying = || core.next_to_apply().is_some() && !self.has_failed();
+        core.window_bytes() > cache_bytes_max + window_bytes_max.saturating_mul(2)
+            && (!self.is_idle() || divergence.agreement == Agreement::Rebuilding || is_applying())
+    }
+
+    /// Passes the application's tag and its decision about leadership to the core.
+    pub(crate) fn report_to(
+        &mut self,
+        core: &mut Paxos,
+        env: &Environment,
+        divergence: &Divergence,
+        log: &ReplicaLog,
+    ) {
+        self.check_eligibility(env, divergence);
+        let execution_max = || EXECUTION_MAX.max(nanos(env.options.execution_grace));
+        core.set_executing((!self.is_idle()).then(execution_max));
+        if self.has_failed() {
+            core.release_chosen_values();
+        }
+        core.set_app_tag(env.shared.app_tag.load(Ordering::Relaxed));
+        // A full log has its own reason to give up the leadership.
+        if !log.is_full() {
+            core.set_leader_eligible(self.leader_eligible);
+        }
+    }
+
+    pub(crate) fn check_eligibility(&mut self, env: &Environment, divergence: &Divergence) {
+        self.leader_eligible = env.options.internal.leader_eligible.get()
+            && !self.has_failed()
+            && divergence.is_trusted();
+    }
+}
+
+/// A task's life cycle: stage its input, [`Self::start`] it, [`Self::finish`] it, and take its
+/// output. The input and output buffers travel with the state machine, so the methods that use them
+/// panic while a task runs.
+impl Application {
+    #[inline]
+    fn machine(&mut self) -> &mut Machine {
+        let State::Idle(machine) = &mut self.state else { unreachable!("a task is running") };
+        machine
+    }
+
+    /// Reads the next committed entries from the log, for example after a restart, when they are
+    /// not in the core's memory. Entries below `log_from` were replaced by a fetched checkpoint.
+    pub(super) fn read_committed(
+        &mut self,
+        core: &Paxos,
+        log: &ReplicaLog,
+        log_from: Slot,
+        env: &Environment,
+    ) -> Result<(), LogError> {
+        let (first, commit) = (core.applied_slot().next(), core.commit_slot());
+        if first > commit || self.replay.front().is_some_and(|entry| entry.slot == first) {
+            return Ok(());
+        }
+        self.replay.clear();
+        if first < log_from || log.has_failed() {
+            return Ok(());
+        }
+
+        let mut entries = Vec::new();
+        let bytes_max = if env.buggify(Point::ShortReplay) { 1 } else { REPLAY_BYTES };
+        log.get().read(first, bytes_max, &mut entries)?;
+        // If the first entry was trimmed, this replica needs a peer's checkpoint.
+        if entries.first().is_some_and(|entry| entry.slot == first) {
+            self.replay.extend(entries.into_iter().take_while(|entry| entry.slot <= commit));
+        }
+        Ok(())
+    }
+
+    /// Stages the next committed value, if it is in memory, and charges it to the turn's budget.
+    #[inline]
+    pub(super) fn stage_committed(
+        &mut self,
+        core: &Paxos,
+        env: &Environment,
+    ) -> Result<Option<Work>, UnsupportedProtocol> {
+        let slot = core.applied_slot().next();
+        let Some(value) = self.committed_value(core, slot) else { return Ok(None) };
+        if !is_supported(value, env.options.protocol) {
+            self.outdated = true;
+            return Err(UnsupportedProtocol);
+        }
+
+        let is_last = env.buggify(Point::ShortApply);
+        let bytes = if is_last { usize::MAX } else { value.bytes.len().max(VALUE_BYTES_MIN) };
+        self.machine().value = value.clone();
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        Ok(Some(Work::Apply(slot)))
+    }
+
+    /// Stages a batch that the leader resolves before proposing it in `slot` (rule S13).
+    pub(super) fn stage_unresolved(&mut self, slot: Slot, batch: Value) -> Work {
+        self.machine().value = batch;
+        Work::Resolve(slot)
+    }
+
+    /// The queries of a [`Work::Read`], before and after the task. This also passes on the clock
+    /// that the task uses to check their deadlines.
+    pub(super) fn reads(&mut self, env: &Environment) -> &mut ReadTask {
+        let machine = self.machine();
+        machine.clock_start = env.shared.clock_start.get().copied();
+        &mut machine.reads
+    }
+
+    #[inline]
+    pub(super) fn start(&mut self, work: Work, now: Nanos) -> Task {
+        let slot = if let Work::Apply(slot) = work { Some(slot) } else { None };
+        let running = State::Running { slot, since: now };
+        let State::Idle(machine) = mem::replace(&mut self.state, running) else {
+            unreachable!("a task is running");
+        };
+        Task { machine, work, result: Ok(self.summary) }
+    }
+
+    /// Takes the state machine back. Returns the finished work and when it started, or the problem
+    /// that the caller must pass to [`Self::fail`].
+    #[inline]
+    pub(super) fn finish(
+        &mut self,
+        task: Task,
+        core: &Paxos,
+        now: Nanos,
+    ) -> Result<(Work, Nanos), Problem> {
+        let Task { mut machine, work, result } = task;
+        let State::Running { slot, since } = self.state else { unreachable!("no task is running") };
+        // A shared payload would keep its buffer alive until the next slot.
+        if slot.is_some() && machine.value.bytes.as_shared().is_some() {
+            machine.value = Value::noop();
+        }
+        self.state = State::Idle(machine);
+
+        self.summary = result.map_err(|fault| self.explain(fault, &work, core, slot))?;
+        if slot.is_some() {
+            self.part_applied_at = self.summary.has_parts.then_some(now);
+        }
+        Ok((work, since))
+    }
+
+    #[cold]
+    fn explain(&self, fault: Fault, work: &Work, core: &Paxos, slot: Option<Slot>) -> Problem {
+        match (fault, work) {
+            (Fault::Storage(cause), _) => Problem::StorageFailed { cause },
+            // No command is to blame, so the operator must not be advised to skip one.
+            (Fault::Panic(panic), Work::Commit { .. } | Work::Freeze(Frozen::Snapshot(_))) => {
+                Problem::StorageFailed { cause: format!("it panicked: {panic}") }
+            }
+            (Fault::Panic(panic), _) => {
+                let subject = self.subject(core, slot);
+                let cause = format!("the state machine panicked on {subject}: {panic}");
+                Problem::StateMachineFailed { cause }
+            }
+        }
+    }
+
+    /// The output of a [`Work::Resolve`].
+    pub(super) fn take_resolved(&mut self) -> Value {
+        mem::replace(&mut self.machine().value, Value::noop())
+    }
+
+    /// The output of a [`Work::Apply`], and the sessions that it refers to.
+    #[inline]
+    pub(super) fn take_outcomes(&mut self) -> (impl Iterator<Item = Outcome>, &SessionTable) {
+        let Machine { outcomes, state, .. } = self.machine();
+        (outcomes.drain(..), &state.sessions)
+    }
+
+    /// The state and its format, if the applied value has started a comparison (rule D4).
+    #[inline]
+    pub(super) fn take_compared(&mut self) -> Option<(CheckpointView, u32)> {
+        self.machine().compared.take().zip(self.checkpoint_format)
+    }
+
+    pub(super) fn on_applied(&mut self, slot: Slot) {
+        self.replay.pop_front_if(|entry| entry.slot <= slot);
+    }
+}

@@ -1,0 +1,284 @@
+//! The step that gives the state machine its tasks, and replies with their results.
+//!
+//! Selects the next work for the state machine: committed values, from memory or from the log, and
+//! reads whose slot has been applied.
+
+use super::state::UnsupportedProtocol;
+use super::task::{Frozen, Task, Work};
+use crate::checkpoint::{Contents, Job, StoredPosition};
+use crate::node::integrity::divergence::Agreement;
+use crate::node::parts::{Parts, Running};
+use crate::node::requests::reads::Read;
+use crate::node::requests::sessions::Moment;
+use crate::state::digests::Sample;
+use crate::status::Problem;
+use crate::status::stages::Stage;
+use quorate_consensus::buggify::Point;
+use quorate_consensus::{Nanos, Slot};
+use std::io::ErrorKind;
+use std::sync::atomic::Ordering;
+
+impl Running<'_> {
+    /// The next work for the state machine. `None` while another task runs, or if there is none.
+    pub(crate) fn next_task(&mut self) -> Option<Task> {
+        if self.parts.checkpoints.is_restoring() {
+            return None;
+        }
+        if self.parts.checkpoints.storage().is_some() && self.parts.application.is_idle() {
+            self.check_position();
+        }
+        self.parts.application.state()?;
+        let work = self.next_work()?;
+
+        let Parts { application, checkpoints, env, .. } = self.parts;
+        if let Work::Apply(slot) = work {
+            checkpoints.replay_time().begin_slot(slot, || env.precise_now());
+        }
+        Some(application.start(work, env.now()))
+    }
+
+    fn next_work(&mut self) -> Option<Work> {
+        if self.parts.checkpoints.storage().is_some() {
+            if !self.skip_stored() {
+                return None;
+            }
+            if let Some(work) = self.next_storage_work() {
+                return Some(work);
+            }
+        }
+        if self.parts.checkpoints.needs_view() {
+            return Some(Work::Freeze(Frozen::View(Ok(None))));
+        }
+        if self.has_reads() {
+            self.release_reads();
+            if self.parts.clients.reads.has_task() {
+                return self.next_work_beside_reads();
+            }
+        }
+        self.next_command_work()
+    }
+
+    #[inline]
+    fn next_command_work(&mut self) -> Option<Work> {
+        self.next_committed().or_else(|| self.next_resolution())
+    }
+
+    /// Reads are ready. They go first, unless they owe time to commands that wait (rule R15).
+    #[inline(never)]
+    fn next_work_beside_reads(&mut self) -> Option<Work> {
+        let now = self.parts.env.precise_now();
+        if self.parts.clients.reads.do_commands_go_first(now) {
+            if let Some(work) = self.next_command_work() {
+                return Some(work);
+            }
+            // The next turn applies more. One turn's worth would be no match for a long query.
+            if self.parts.application.is_budget_spent(self.parts.metrics.counters.commands_applied)
+            {
+                return None;
+            }
+        }
+
+        // Other threads cannot see the open transaction. The reads still go first after the commit,
+        // so no command comes between them (rule R16).
+        if let Some(storage) = self.parts.checkpoints.storage()
+            && self.core.applied_slot() > storage.committed()
+            && self.parts.clients.reads.has_view()
+        {
+            self.parts.clients.reads.on_commit(now);
+            return self.commit_work();
+        }
+
+        self.parts.clients.reads.begin_task(self.parts.application.reads(&self.parts.env), now);
+        self.parts.env.shared.is_querying.store(true, Ordering::Relaxed);
+        Some(Work::Read {
+            slot: self.core.applied_slot(),
+            time_ms: self.parts.time.at(self.parts.env.now()),
+        })
+    }
+
+    /// Takes the batch that the leader holds back, once all earlier slots are applied (rule S13).
+    fn next_resolution(&mut self) -> Option<Work> {
+        let batch = self.parts.batcher.begin_resolution(self.core.has_applied_all())?;
+        Some(self.parts.application.stage_unresolved(self.core.applied_slot().next(), batch))
+    }
+
+    /// The barrier of a leader follows all slots that were chosen before its start. If it does not
+    /// follow the stored one, logs were rolled back, and skipping would drop new commands.
+    fn check_position(&mut self) {
+        let stored = self.parts.checkpoints.stored_slot();
+        let has_barrier = self.core.is_leader() && self.core.has_committed_barrier();
+        let is_ahead = self.core.applied_slot() < stored && self.core.commit_slot() <= stored;
+        if has_barrier && is_ahead && !self.parts.application.has_failed() {
+            let cause = format!("it is at slot {stored}, which the logs of a quorum have lost");
+            self.parts.fail_application(Problem::StorageFailed { cause });
+            self.report_application();
+        }
+    }
+
+    /// Counts chosen slots as applied that a durable state machine had committed before its start.
+    /// Returns whether none is left: until then it gets no task (rule K11).
+    fn skip_stored(&mut self) -> bool {
+        let stored = self.parts.checkpoints.stored_slot();
+        let known = stored.min(self.core.commit_slot());
+        if self.core.applied_slot() < known {
+            self.note_applied(known);
+        }
+        self.core.applied_slot() >= stored
+    }
+
+    /// A commit or a snapshot. Markers and snapshots follow a commit of their slot (K12, K13).
+    fn next_storage_work(&mut self) -> Option<Work> {
+        let storage = self.parts.checkpoints.storage()?;
+        let slot = self.core.applied_slot();
+        if slot > storage.committed() && (storage.has_task() || self.parts.checkpoints.needs_view())
+        {
+            return self.commit_work();
+        }
+        let placeholder = Frozen::Snapshot(Err(ErrorKind::Unsupported.into()));
+        storage.is_snapshot_due().then_some(Work::Freeze(placeholder))
+    }
+
+    fn commit_work(&self) -> Option<Work> {
+        let state = self.parts.application.state()?;
+        let preamble = state.preamble(self.core.applied_slot(), self.record, Contents::Marker);
+        let position = StoredPosition { preamble, ballot: self.core.snapshot_ballot() };
+        Some(Work::Commit { position: Some(Box::new(position)), bytes: 0 })
+    }
+
+    /// Takes the state machine back after [`Task::run`], and replies to clients. Returns the result
+    /// of a task that took a view or a snapshot.
+    pub(crate) fn complete(&mut self, task: Task) -> Option<Frozen> {
+        let Parts { application, batcher, checkpoints, clients, env, metrics, .. } = self.parts;
+        let (work, started_at) = match application.finish(task, self.core, env.now()) {
+            Ok(finished) => finished,
+            Err(problem) => {
+                self.parts.fail_application(problem);
+                self.report_application();
+                return None;
+            }
+        };
+
+        let mut frozen = None;
+        match work {
+            Work::Freeze(taken) => frozen = Some(taken),
+            Work::Commit { bytes, .. } => {
+                if let Some(storage) = checkpoints.storage_mut() {
+                    storage.on_committed(self.core.applied_slot(), bytes);
+                }
+            }
+            Work::Resolve(slot) => {
+                // Simulated batches are too short to be split without this fault injection.
+                let is_split = env.buggify(Point::ShortBatch);
+                let growth_max = if is_split { 0 } else { env.shared.quota.command_bytes_max() };
+                batcher.on_resolved(application.take_resolved(), slot, growth_max);
+            }
+            Work::Read { .. } => {
+                env.shared.is_querying.store(false, Ordering::Relaxed);
+                metrics.counters.requests_failed +=
+                    clients.reads.end_task(application.reads(env), env.now());
+            }
+            Work::Apply(slot) => self.deliver_outcomes(slot, started_at),
+        }
+
+        // A client that has its reply must not hear next that this replica cannot serve.
+        if self.parts.monitor.is_outdated_by(self.parts.clients.sessions.local.answered_at()) {
+            self.parts.check_requests(Some(self.core));
+        }
+        self.parts.checkpoints.on_task_finished(&mut self.parts.application);
+        frozen
+    }
+
+    /// Publishes the results of the task that has applied `slot`.
+    #[inline]
+    fn deliver_outcomes(&mut self, slot: Slot, started_at: Nanos) {
+        // Must precede the replies, see `Handle::applied_slot`.
+        self.note_applied(slot);
+
+        let Parts { application, checkpoints, clients, divergence, env, metrics, time, .. } =
+            self.parts;
+        let now = env.now();
+        checkpoints.replay_time().end_slot(now.since(started_at), || env.precise_now());
+        divergence.digests.push(Sample { slot, digest: application.summary().digest }, now);
+        metrics.sample(&[Stage::Applied], self.core, env);
+
+        let at = Moment { now, stamp_ms: time.at(now) };
+        let leads = self.core.own_ballot();
+        let (outcomes, table) = application.take_outcomes();
+        for outcome in outcomes {
+            clients.sessions.deliver(outcome, table, leads, at, metrics);
+        }
+        clients.sessions.proxy.measure(now);
+
+        if let Some((view, format)) = application.take_compared() {
+            divergence.digests.states.on_begun(slot);
+            checkpoints.worker().submit(Job::Digest { slot, format, view });
+        }
+    }
+
+    /// Stages the next committed value, if this turn may still apply one.
+    fn next_committed(&mut self) -> Option<Work> {
+        let Parts { application, checkpoints, divergence, env, log, metrics, .. } = self.parts;
+        if application.is_outdated()
+            || divergence.agreement == Agreement::Rebuilding
+            || application.is_budget_spent(metrics.counters.commands_applied)
+        {
+            return None;
+        }
+
+        let slot = self.core.applied_slot().next();
+        if self.core.next_to_apply().is_none()
+            && let Err(error) =
+                application.read_committed(self.core, log, checkpoints.log_from(), env)
+        {
+            tracing::error!(%slot, %error, "a committed entry is unreadable");
+            self.fail_log(&error);
+            return None;
+        }
+        let work = match application.stage_committed(self.core, env) {
+            Ok(work) => work?,
+            Err(UnsupportedProtocol) => {
+                self.leave_quorum(&format!(
+                    "slot {slot} activates a protocol version that this replica does not support: \
+                     start a newer version"
+                ));
+                return None;
+            }
+        };
+
+        while let Some((_, proposed_at)) = metrics.proposed.pop_front_if(|it| it.0 <= slot) {
+            metrics.histograms.commit.record(env.now().since(proposed_at).0 / 1_000);
+        }
+        Some(work)
+    }
+
+    /// All values up to `slot` are applied.
+    pub(crate) fn note_applied(&mut self, slot: Slot) {
+        self.parts.env.shared.publish_applied(slot);
+        self.parts.env.shared.publish_limit(self.parts.application.summary().limit);
+        self.core.on_applied(slot);
+        self.parts.application.on_applied(slot);
+    }
+
+    fn has_reads(&self) -> bool {
+        !self.parts.clients.reads.are_idle() || self.core.has_ready_reads()
+    }
+
+    /// Makes the reads ready whose slot is applied.
+    fn release_reads(&mut self) {
+        let applied = self.core.applied_slot();
+        self.parts.metrics.counters.stale_reads +=
+            self.parts.clients.reads.release_bounded(applied);
+
+        while let Some(confirmed) = self.core.poll_read() {
+            self.parts.clients.reads.confirm(confirmed);
+        }
+        // Rule T5. A read barrier runs no query.
+        let outdated_at_ms = self.parts.application.summary().outdated_at_ms();
+        let is_current = |read: &Read| {
+            read.queries.reads() == 0
+                || outdated_at_ms.is_none_or(|at| self.parts.time.at(read.terms.arrived_at) < at)
+        };
+        self.parts.metrics.counters.reads +=
+            self.parts.clients.reads.release_linearizable(applied, is_current);
+    }
+}

@@ -1,0 +1,188 @@
+//! [`Task`]: one call of the state machine, which can run on any thread.
+
+use crate::checkpoint::StoredPosition;
+use crate::checkpoint::view::CheckpointView;
+use crate::client::outcome::Reason;
+use crate::clock;
+use crate::node::requests::reads::ReadTask;
+use crate::node::requests::sessions::Outcome;
+use crate::state::durable::{Durable, Snapshot};
+use crate::state::dynamic::DynStateMachine;
+use crate::state::replicated_state::ReplicatedState;
+use crate::state::state_machine::{self, Panic, catch};
+use quorate_consensus::batch::CommandLimit;
+use quorate_consensus::{Slot, Value};
+use std::io;
+use std::time::Instant;
+
+/// The replicated state with the buffers of its tasks.
+pub(super) struct Machine {
+    pub(super) state: ReplicatedState<dyn DynStateMachine>,
+    /// The value to apply. The window cannot lend it, since turns may continue during the task.
+    pub(super) value: Value,
+    pub(super) outcomes: Vec<Outcome>,
+    pub(super) reads: ReadTask,
+    /// See [`crate::client::request::Shared::clock_start`].
+    pub(super) clock_start: Option<Instant>,
+    /// The state after the applied value, if that starts a comparison (rule D4).
+    pub(super) compared: Option<CheckpointView>,
+    pub(super) is_durable: bool,
+}
+
+/// The part of the replicated state that turns use.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Summary {
+    /// The newest time stamp, in milliseconds since 1970.
+    pub(crate) time_ms: u64,
+    /// How far the time of the state machine is behind the time stamps (rule T6).
+    pub(crate) set_back_ms: u64,
+    /// See [`crate::Status::digest`].
+    pub(crate) digest: u64,
+    /// The last cluster that took over the state from another one.
+    pub(crate) entered: u64,
+    pub(crate) limit: CommandLimit,
+    /// Whether the last applied value was a part of a longer batch.
+    pub(crate) has_parts: bool,
+    /// The time stamp that reaches [`crate::Timers::next_deadline_ms`].
+    pub(crate) deadline_ms: Option<u64>,
+}
+
+/// How long after a deadline of the state machine a linearizable read may begin, and still see the
+/// state before it (rule T5).
+const DEADLINE_LAG_MS_MAX: u64 = 50;
+
+/// A deadline that the state has already passed is due this long after its time: only a later stamp
+/// calls [`crate::Timers::advance`] again. The pause leaves the thread to clients while a state
+/// machine works off many deadlines in steps.
+const OVERDUE_PAUSE_MS: u64 = 4;
+
+impl Summary {
+    /// The replicated time from which on this state is too old for a read: something should have
+    /// expired.
+    pub(crate) fn outdated_at_ms(&self) -> Option<u64> {
+        Some(self.deadline_ms?.saturating_add(DEADLINE_LAG_MS_MAX))
+    }
+
+    pub(crate) fn of(state: &ReplicatedState<dyn DynStateMachine>) -> Self {
+        let ReplicatedState { time_ms, set_back_ms, digest, entered, limit, .. } = *state;
+        let deadline_ms = state.machine.next_deadline_ms().map(|ms| {
+            let stamp_ms = ms.saturating_add(set_back_ms);
+            if stamp_ms > time_ms { stamp_ms } else { time_ms.saturating_add(OVERDUE_PAUSE_MS) }
+        });
+        let has_parts = !state.parts.is_empty();
+        Self { time_ms, set_back_ms, digest, entered, limit, has_parts, deadline_ms }
+    }
+}
+
+/// Work for the state machine. It may run on any thread; then [`crate::Node::complete`] takes it
+/// back.
+pub struct Task {
+    pub(super) machine: Box<Machine>,
+    pub(super) work: Work,
+    /// The summary of the state after the work, unless that failed.
+    pub(super) result: Result<Summary, Fault>,
+}
+
+/// Why a task has no result.
+pub(super) enum Fault {
+    /// The state machine panicked, with this message.
+    Panic(Panic),
+    /// A method of a durable state machine returned this error.
+    Storage(String),
+}
+
+/// What a task does.
+pub(super) enum Work {
+    /// Applies [`Machine::value`].
+    Apply(Slot),
+    /// Resolves [`Machine::value`] for this slot.
+    Resolve(Slot),
+    /// Answers [`Machine::reads`] at this slot and time.
+    Read { slot: Slot, time_ms: u64 },
+    /// Commits this position in a durable state machine, and then contains its length.
+    Commit { position: Option<Box<StoredPosition>>, bytes: usize },
+    /// Takes the view for a checkpoint, or a snapshot, and then contains it.
+    Freeze(Frozen),
+}
+
+/// The state at the applied slot, for the checkpoint worker.
+pub(crate) enum Frozen {
+    /// What [`crate::StateMachine::checkpoint`] returned.
+    View(Result<Option<CheckpointView>, Panic>),
+    /// What [`crate::DurableStateMachine::snapshot`] returned.
+    Snapshot(io::Result<Box<dyn Snapshot>>),
+}
+
+impl std::fmt::Debug for Task {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Task").finish_non_exhaustive()
+    }
+}
+
+impl Task {
+    /// The size of the value that this task applies; 0 for other work.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        if let Work::Apply(_) = self.work { self.machine.value.bytes.len() } else { 0 }
+    }
+
+    /// Runs the state machine. A panic of the state machine ends the task, not the thread.
+    pub fn run(&mut self) {
+        let Machine { state, value, outcomes, reads, clock_start, compared, is_durable } =
+            &mut *self.machine;
+        let storage_error = |state: &mut ReplicatedState<dyn DynStateMachine>| match is_durable {
+            true => state.machine.as_durable()?.error().map(ToString::to_string),
+            false => None,
+        };
+        let work = || {
+            match &mut self.work {
+                Work::Apply(slot) => {
+                    state.apply(*slot, value, outcomes);
+                    if state.is_compared {
+                        // A panic here costs only this comparison, as it would a checkpoint.
+                        *compared = catch(|| state.machine.checkpoint()).ok().flatten();
+                    }
+                }
+                Work::Resolve(slot) => *value = state.resolve(*slot, value),
+                Work::Read { slot, time_ms } => reads.run(
+                    || clock_start.map(clock::elapsed),
+                    state,
+                    |state, queries| state.query(*slot, *time_ms, queries),
+                    |state| state.view(*slot, *time_ms),
+                ),
+                Work::Commit { position, bytes } => {
+                    if let Some((durable, position)) =
+                        state.machine.as_durable().zip(position.take())
+                    {
+                        let position = position.encode();
+                        *bytes = position.len();
+                        durable.call(|machine| machine.commit(&position));
+                    }
+                }
+                // This method cannot change the state, which therefore survives its panic.
+                Work::Freeze(Frozen::View(view)) => *view = catch(|| state.machine.checkpoint()),
+                Work::Freeze(Frozen::Snapshot(snapshot)) => {
+                    if let Some(Durable { machine, .. }) = state.machine.as_durable() {
+                        *snapshot = machine.snapshot();
+                    }
+                }
+            }
+            match storage_error(state) {
+                None => Ok(Summary::of(state)),
+                Some(error) => Err(Fault::Storage(error)),
+            }
+        };
+        // After a panic the state machine is dropped, so its state does not matter.
+        self.result =
+            state_machine::enter(|| catch(work)).unwrap_or_else(|it| Err(Fault::Panic(it)));
+    }
+}
+
+impl Machine {
+    /// Drops a state machine that has failed, and rejects the reads that it has not answered.
+    pub(super) fn discard(mut self: Box<Self>) {
+        self.reads.fail_all(&Reason::StateMachineFailed);
+        // Its destructor may panic, too.
+        let _ = catch(|| drop(self));
+    }
+}

@@ -1,0 +1,757 @@
+//! [`Checkpoints`] decides when to take or restore a checkpoint, and how much log to keep.
+
+use super::RETRY_DELAY;
+use super::fetch::Fetch;
+use super::readers::Readers;
+use super::replay_time::ReplayTime;
+use super::space::{Space, Stage};
+use super::storage::{MembershipSnapshot, Storage, answer};
+use crate::checkpoint::view::CheckpointView;
+use crate::checkpoint::{CheckpointSteps, Contents, Head, Job, Preamble, READER_TIMEOUT, Source};
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::node::application::Application;
+use crate::node::log::ReplicaLog;
+use crate::options::CheckpointPolicy;
+use crate::status::{CheckpointStatus, CheckpointTaken};
+use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, Slot};
+use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Log};
+use std::sync::Arc;
+use std::{io, mem};
+
+/// A checkpoint that has not grown for this long is reported as stuck.
+const STALL_TIME: Nanos = Nanos::from_millis(60_000);
+
+/// How long a checkpoint waits for a full log. After that it replaces the log, which frees space.
+const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+
+/// The life cycle of a checkpoint. Every phase returns to `Idle` on failure. `cancel_view` leaves
+/// `AwaitingView` early, and `persist_position` goes straight to `Writing`.
+///
+/// ```text
+/// Idle -schedule-> AwaitingView -begin-> AwaitingLog -poll_log-> Writing -finish-> Idle
+/// ```
+#[derive(Default)]
+enum Phase {
+    #[default]
+    Idle,
+    /// The next task asks the state machine for a view.
+    AwaitingView,
+    /// The log must first be durable up to `barrier` (rule K9). A value can be applied before its
+    /// record is durable here. After a crash, the log could then hold an older record for a slot
+    /// that the checkpoint declares chosen, and peers would receive it as the chosen value.
+    AwaitingLog { attempt: Attempt, barrier: PersistNumber, id: CheckpointId, source: Box<Source> },
+    /// The worker is writing it.
+    Writing(Attempt),
+}
+
+/// A checkpoint in progress.
+#[derive(Default)]
+pub(super) struct Attempt {
+    /// The requests that arrived before its view was taken.
+    pub(super) requests: Vec<ReplySender<CheckpointTaken>>,
+    /// Set if it marks a durable state machine's position that is ahead of the log.
+    pub(super) membership: Option<MembershipSnapshot>,
+    /// Its size at the last check, and since when it has had that size.
+    progress: Option<(u64, Nanos)>,
+}
+
+/// The life cycle of a restore, which can overlap with the writing of an older checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restore {
+    Idle,
+    /// A task still has the state machine.
+    AwaitingMachine {
+        at_least: Slot,
+    },
+    /// The worker has the state machine, so no command or query runs. If restoring an in-memory
+    /// state machine fails, this state is final, because its contents are unknown.
+    Running,
+}
+
+/// The input of [`Checkpoints::schedule`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct Observation {
+    pub(super) cluster: u64,
+    pub(super) applied: Slot,
+    /// Bytes of log between the newest checkpoint and `applied`. This includes entries that were
+    /// replayed after a restart; otherwise a replica that crashes often would never checkpoint.
+    pub(super) log_bytes: u64,
+    /// The slot up to which the scrub has found the log corrupt, or 0.
+    pub(super) corrupt_slot: Slot,
+    /// Whether the state still has the members from before a quorum-loss recovery (rule N7).
+    pub(super) precedes_recovery: bool,
+}
+
+/// A replica's checkpoints, and the work in progress on them.
+pub(crate) struct Checkpoints {
+    worker: CheckpointSteps,
+    policy: CheckpointPolicy,
+    phase: Phase,
+    restore: Restore,
+    /// `Some` for a durable state machine. Its checkpoints are markers.
+    storage: Option<Box<Storage>>,
+    /// Whether the state machine returned a view when it was last asked for one.
+    supported: bool,
+    newest: Option<Checkpoint>,
+    /// Whether `newest` is a full copy of a durable state machine, which a marker should replace.
+    has_copy: bool,
+    /// The log's first usable slot.
+    log_from: Slot,
+    /// The head of the newest readable checkpoint at startup.
+    head: Option<Head>,
+    /// Requests for the next checkpoint.
+    requests: Vec<ReplySender<CheckpointTaken>>,
+    /// Whether a peer needs a newer checkpoint, or the scrub has found corruption.
+    is_wanted: bool,
+    /// When a peer last requested blocks.
+    requested_at: Option<Nanos>,
+    readers: Readers,
+    /// When the last checkpoint began.
+    started_at: Nanos,
+    /// Before this time, only an explicit request starts a checkpoint.
+    retry_at: Nanos,
+    replay_time: ReplayTime,
+    space: Space,
+    fetch: Fetch,
+    totals: Totals,
+    /// Why the last checkpoint failed, if it did.
+    error: Option<String>,
+}
+
+/// Checkpoints since startup.
+#[derive(Default)]
+struct Totals {
+    taken: u64,
+    failed: u64,
+    received: u64,
+}
+
+impl Checkpoints {
+    pub(crate) fn new(
+        worker: CheckpointSteps,
+        policy: CheckpointPolicy,
+        supported: bool,
+        log_from: Slot,
+        head: Option<Head>,
+        storage: Option<Storage>,
+    ) -> Self {
+        Self {
+            newest: worker.summary().installed.last().copied(),
+            has_copy: head.as_ref().is_some_and(|head| head.contents == Contents::Files),
+            worker,
+            policy,
+            phase: Phase::Idle,
+            restore: Restore::Idle,
+            storage: storage.map(Box::new),
+            supported,
+            log_from,
+            head,
+            requests: Vec::new(),
+            is_wanted: false,
+            requested_at: None,
+            readers: Readers::default(),
+            started_at: Nanos(0),
+            retry_at: Nanos(0),
+            replay_time: ReplayTime::default(),
+            space: Space::default(),
+            fetch: Fetch::default(),
+            totals: Totals::default(),
+            error: None,
+        }
+    }
+
+    pub(crate) fn worker(&self) -> &CheckpointSteps {
+        &self.worker
+    }
+
+    pub(crate) fn storage(&self) -> Option<&Storage> {
+        self.storage.as_deref()
+    }
+
+    pub(crate) fn storage_mut(&mut self) -> Option<&mut Storage> {
+        self.storage.as_deref_mut()
+    }
+
+    pub(crate) fn fetch(&self) -> &Fetch {
+        &self.fetch
+    }
+
+    pub(crate) fn fetch_mut(&mut self) -> &mut Fetch {
+        &mut self.fetch
+    }
+
+    pub(crate) fn replay_time(&mut self) -> &mut ReplayTime {
+        &mut self.replay_time
+    }
+
+    pub(crate) fn are_supported(&self) -> bool {
+        self.supported
+    }
+
+    pub(crate) fn log_from(&self) -> Slot {
+        self.log_from
+    }
+
+    pub(crate) fn head_at_start(&self) -> Option<&Head> {
+        self.head.as_ref()
+    }
+
+    pub(crate) fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.newest.is_none()
+    }
+
+    /// Slot of the newest checkpoint; 0 if there is none.
+    pub(crate) fn newest_slot(&self) -> Slot {
+        self.newest.map_or(Slot::ZERO, |newest| newest.id.slot)
+    }
+
+    fn newest_bytes(&self) -> u64 {
+        self.newest.map_or(0, |newest| newest.bytes)
+    }
+
+    /// Whether the next task is for a checkpoint, a commit or a snapshot.
+    #[inline]
+    pub(crate) fn has_task(&self) -> bool {
+        self.needs_view() || self.storage.as_ref().is_some_and(|storage| storage.has_task())
+    }
+
+    /// The slot that a durable state machine has committed; 0 for any other.
+    pub(crate) fn stored_slot(&self) -> Slot {
+        self.storage.as_ref().map_or(Slot::ZERO, |storage| storage.committed())
+    }
+
+    /// The slot of the snapshot of a durable state machine that is being served.
+    fn snapshot_slot(&self) -> Option<Slot> {
+        self.storage.as_ref()?.snapshot_slot()
+    }
+
+    /// Gives the worker a thread while it has work.
+    pub(crate) fn drive(&self, log: &Log, bytes_per_second: u64) {
+        // The limit protects a disk. In memory it would only keep a peer from catching up.
+        self.worker.drive(if self.policy.on_demand { 0 } else { bytes_per_second });
+        // The worker also maintains the log, and the log wakes the worker. Stopping the worker
+        // breaks this reference cycle.
+        let worker = self.worker.clone();
+        self.worker.set_maintenance(log.maintenance(Arc::new(move || worker.wake())));
+    }
+
+    /// Whether the worker has results, or a checkpoint waits for the log.
+    #[inline]
+    pub(crate) fn is_poll_due(&self) -> bool {
+        self.worker.has_results() || matches!(self.phase, Phase::AwaitingLog { .. })
+    }
+
+    pub(crate) fn is_idle(&self, applied: Slot) -> bool {
+        !self.is_busy()
+            && !self.fetch.is_active()
+            && self.requests.is_empty()
+            && self.storage.as_ref().is_none_or(|storage| storage.is_idle(applied))
+    }
+
+    pub(crate) fn status(&self, log_first: Slot, log_disk_bytes: u64) -> CheckpointStatus {
+        let summary = self.worker.summary();
+        CheckpointStatus {
+            supported: self.supported,
+            kept: summary.installed.len(),
+            bad: summary.bad,
+            newest_slot: self.newest_slot(),
+            newest_bytes: self.newest_bytes(),
+            oldest_slot: summary.installed.first().map_or(Slot::ZERO, |oldest| oldest.id.slot),
+            taking_bytes: self.is_taking().then_some(summary.taken_bytes),
+            restoring: self.is_restoring(),
+            receiving: self.fetch.progress(),
+            taken: self.totals.taken,
+            failed: self.totals.failed,
+            received: self.totals.received,
+            log_first,
+            log_disk_bytes,
+            error: self.error.clone().unwrap_or_default(),
+        }
+    }
+}
+
+/// Taking a checkpoint.
+impl Checkpoints {
+    pub(crate) fn needs_view(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingView)
+    }
+
+    fn is_taking(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingLog { .. } | Phase::Writing(_))
+    }
+
+    /// Whether a checkpoint is being taken or restored, so that no other one can start.
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_taking() || self.is_restoring()
+    }
+
+    /// Requests a checkpoint, or a snapshot if the state machine is durable.
+    pub(super) fn request(&mut self, reply: ReplySender<CheckpointTaken>) {
+        match &mut self.storage {
+            Some(storage) => storage.request_snapshot(reply),
+            None => self.requests.push(reply),
+        }
+    }
+
+    /// Rejects all requests for a checkpoint that has not begun.
+    pub(crate) fn fail_requests(&mut self, reason: Reason) {
+        let failure = Failure::Rejected(reason);
+        if let Some(storage) = &mut self.storage {
+            storage.fail_requests(&failure);
+        }
+        answer(&mut self.requests, &Err(failure));
+    }
+
+    /// The scrub has found a corrupt checkpoint, which a new one must replace.
+    pub(crate) fn on_corruption_found(&mut self) {
+        self.is_wanted = true;
+    }
+
+    /// Decides whether a checkpoint is due. If so, [`Self::needs_view`] becomes true.
+    pub(super) fn schedule(&mut self, now: Nanos, seen: Observation) {
+        let Observation { cluster, applied, log_bytes, .. } = seen;
+        if self.is_busy() {
+            return;
+        }
+        if seen.precedes_recovery {
+            let cause = "this replica has not yet applied the recovery of its cluster".into();
+            return answer(
+                &mut self.requests,
+                &Err(Failure::Rejected(Reason::CheckpointFailed(cause))),
+            );
+        }
+        self.is_wanted |= (self.newest_slot().next()..=applied).contains(&seen.corrupt_slot);
+
+        // A corrupt checkpoint is taken again at the same slot, because a peer may need it before
+        // the cluster can commit the next slot.
+        let current = self.newest.filter(|newest| newest.id.slot == applied);
+        let is_corrupt =
+            current.is_some_and(|it| it.id.cluster == cluster) && self.newest_is_useless(cluster);
+        if applied <= self.newest_slot() && !is_corrupt {
+            if let Some(Checkpoint { bytes, .. }) = current {
+                answer(&mut self.requests, &Ok(CheckpointTaken { slot: applied, bytes }));
+            }
+            return;
+        }
+
+        let is_due =
+            self.newest_is_useless(cluster) || self.is_due_by_policy(now, applied, log_bytes);
+        if !self.requests.is_empty() || is_due && now >= self.retry_at {
+            self.phase = Phase::AwaitingView;
+        }
+    }
+
+    /// Whether peers and backups cannot use the newest checkpoint: it precedes a recovery (rule
+    /// N7), or a read has found it damaged. The log may be trimmed up to it, so that a restart and
+    /// lagging peers need another one.
+    fn newest_is_useless(&self, cluster: u64) -> bool {
+        let Some(newest) = &self.newest else { return false };
+        let is_installed =
+            || self.worker.summary().installed.iter().any(|found| found.id == newest.id);
+        // A transfer from a peer removes it, too, and brings its own replacement.
+        let is_needed = self.is_wanted || !self.fetch.is_active();
+        newest.id.cluster != cluster || (is_needed && !is_installed())
+    }
+
+    fn is_due_by_policy(&self, now: Nanos, slot: Slot, bytes: u64) -> bool {
+        let CheckpointPolicy { slots, interval, .. } = self.policy;
+        let after = |limit: u64, count: u64| limit > 0 && count >= limit;
+        let elapsed = now.since(self.started_at);
+        // A durable state machine resumes at its last commit, whatever its checkpoints are.
+        let replay_time = if self.storage.is_some() { Nanos(0) } else { self.replay_time.get() };
+        let is_old = after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
+            || after(self.policy.replay_time_due(self.newest_bytes()).0, replay_time.0)
+            || after(interval.0, elapsed.0)
+            || self.space.needs_checkpoint();
+        // A volatile log is trimmed only while the state machine is known to return views.
+        let is_needed =
+            self.is_wanted || self.has_copy || is_old && !(self.policy.on_demand && self.supported);
+        !self.fetch.is_active() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
+    }
+
+    /// Gives up on the view, because the state is about to be replaced. Requests keep waiting.
+    pub(super) fn cancel_view(&mut self) {
+        if self.needs_view() {
+            self.phase = Phase::Idle;
+        }
+    }
+
+    /// The state machine has returned no view, so it does not support checkpoints at present.
+    pub(super) fn on_view_declined(&mut self, now: Nanos) {
+        self.cancel_view();
+        self.supported = false;
+        self.retry_at = now + RETRY_DELAY;
+        self.fail_requests(Reason::NoCheckpoints);
+    }
+
+    /// Begins a checkpoint of `view`, to be written once the log is durable up to `barrier`.
+    /// Returns whether a client had requested it.
+    pub(super) fn begin(
+        &mut self,
+        preamble: Preamble,
+        view: CheckpointView,
+        barrier: PersistNumber,
+        now: Nanos,
+    ) -> bool {
+        let id = preamble.head.id;
+        tracing::info!(slot = %id.slot, "taking a checkpoint");
+        self.started_at = now;
+        self.replay_time.on_checkpoint_begun();
+        self.supported = true;
+
+        let is_requested = !self.requests.is_empty();
+        let attempt = Attempt { requests: mem::take(&mut self.requests), ..Attempt::default() };
+        let source = Box::new(Source::new(preamble, view));
+        self.phase = Phase::AwaitingLog { attempt, barrier, id, source };
+        is_requested
+    }
+
+    /// Hands the checkpoint to the worker if it no longer has to wait for the log. The caller must
+    /// pass an error to [`Self::finish`].
+    pub(super) fn poll_log(
+        &mut self,
+        core: &Paxos,
+        log: &ReplicaLog,
+        now: Nanos,
+    ) -> Result<(), CheckpointError> {
+        let Phase::AwaitingLog { barrier, .. } = self.phase else { return Ok(()) };
+        let is_log_durable = barrier <= core.durable_through();
+        // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
+        let replaces_log = !is_log_durable
+            && log.is_full()
+            && now.since(self.started_at) >= FULL_LOG_TIMEOUT
+            && core.is_promise_durable();
+
+        if (is_log_durable || replaces_log)
+            && let Phase::AwaitingLog { attempt, id, source, .. } = mem::take(&mut self.phase)
+        {
+            self.phase = Phase::Writing(attempt);
+            self.worker.submit(Job::Take { id, source: *source, replaces_log, now });
+        } else if log.has_failed() {
+            return Err(CheckpointError::Failed { what: "the log failed".into() });
+        }
+        Ok(())
+    }
+
+    pub(super) fn may_persist_position(&self, now: Nanos) -> bool {
+        now >= self.retry_at && !self.will_restore()
+    }
+
+    /// Writes a durable state machine's position as a marker that replaces the log (rule K14).
+    pub(super) fn persist_position(
+        &mut self,
+        membership: MembershipSnapshot,
+        preamble: Preamble,
+        now: Nanos,
+    ) {
+        self.phase = Phase::Writing(Attempt { membership: Some(membership), ..Attempt::default() });
+        let id = preamble.head.id;
+        let source = Source::new(preamble, CheckpointView::EMPTY);
+        self.worker.submit(Job::Take { id, source, replaces_log: true, now });
+    }
+
+    /// Reports a checkpoint that is stuck in the state machine or on the disk. That causes no error
+    /// and delays no command, so the log would otherwise grow unnoticed.
+    pub(super) fn check_progress(&mut self, now: Nanos) {
+        let (Phase::AwaitingLog { attempt, .. } | Phase::Writing(attempt)) = &mut self.phase else {
+            return;
+        };
+        let bytes = self.worker.summary().taken_bytes;
+        attempt.progress.take_if(|(before, _)| *before != bytes);
+        let (_, since) = *attempt.progress.get_or_insert((bytes, now));
+        if now.since(since) >= STALL_TIME && self.error.is_none() {
+            let error = "the state machine or the disk has written nothing for a minute";
+            tracing::warn!("the checkpoint hangs: {error}");
+            self.error = Some(error.into());
+        }
+    }
+
+    /// Ends the checkpoint in progress. The caller replies to the returned attempt's requests.
+    pub(super) fn finish(
+        &mut self,
+        result: &Result<Checkpoint, CheckpointError>,
+        now: Nanos,
+    ) -> Attempt {
+        self.is_wanted = false;
+        match result {
+            Ok(checkpoint) => {
+                tracing::info!(slot = %checkpoint.id.slot, bytes = checkpoint.bytes, "checkpoint taken");
+                self.totals.taken += 1;
+                self.replay_time.on_checkpoint_taken();
+                self.has_copy = false;
+                self.install(*checkpoint);
+            }
+            Err(error) => {
+                tracing::error!(%error, "the checkpoint failed; earlier ones are unchanged");
+                self.totals.failed += 1;
+                self.error = Some(error.to_string());
+                self.space.on_checkpoint_ended(false);
+                self.retry_at = now + RETRY_DELAY;
+            }
+        }
+
+        match mem::take(&mut self.phase) {
+            Phase::AwaitingLog { attempt, .. } | Phase::Writing(attempt) => attempt,
+            // The state machine has panicked instead of returning a view.
+            Phase::AwaitingView => {
+                Attempt { requests: mem::take(&mut self.requests), ..Attempt::default() }
+            }
+            Phase::Idle => Attempt::default(),
+        }
+    }
+
+    fn install(&mut self, checkpoint: Checkpoint) {
+        self.error = None;
+        self.space.on_checkpoint_ended(true);
+        self.log_from = self.log_from.max(checkpoint.log_from);
+        if checkpoint.id.slot >= self.newest_slot() {
+            self.newest = Some(checkpoint);
+        }
+    }
+
+    /// A durable state machine's snapshot is ready, with this number of blocks, or has failed.
+    pub(super) fn on_snapshot_opened(
+        &mut self,
+        opened: io::Result<(CheckpointTaken, u64)>,
+        now: Nanos,
+    ) {
+        match &opened {
+            Ok((CheckpointTaken { slot, bytes }, _)) => {
+                tracing::info!(%slot, bytes, "snapshot taken")
+            }
+            Err(error) => {
+                tracing::error!(%error, "the snapshot failed");
+                self.totals.failed += 1;
+            }
+        }
+        self.error = opened.as_ref().err().map(ToString::to_string);
+        if let Some(storage) = &mut self.storage {
+            let reject =
+                |error: io::Error| Failure::Rejected(Reason::CheckpointFailed(error.to_string()));
+            storage.on_opened(now, opened.map_err(reject));
+        }
+    }
+}
+
+/// Restoring a checkpoint.
+impl Checkpoints {
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.restore == Restore::Running
+    }
+
+    /// Whether a restore is running or waiting to start.
+    pub(super) fn will_restore(&self) -> bool {
+        self.restore != Restore::Idle
+    }
+
+    /// Moves the state machine to the worker, which restores the newest valid checkpoint at or
+    /// above `at_least`. If a task is running, this happens when it finishes.
+    pub(crate) fn restore(&mut self, application: &mut Application, at_least: Slot) {
+        let Some(machine) = application.take_for_restore() else {
+            self.restore = Restore::AwaitingMachine { at_least };
+            return;
+        };
+        self.restore = Restore::Running;
+        self.cancel_view();
+        self.worker.submit(Job::Restore { machine, at_least });
+    }
+
+    #[inline]
+    pub(crate) fn on_task_finished(&mut self, application: &mut Application) {
+        if let Restore::AwaitingMachine { at_least } = self.restore {
+            self.restore(application, at_least);
+        }
+    }
+
+    /// Ends the restore. `slot` is the restored checkpoint's slot, if there was one.
+    pub(super) fn end_restore(&mut self, slot: Option<Slot>) {
+        self.restore = Restore::Idle;
+        if let Some((storage, slot)) = self.storage.as_mut().zip(slot) {
+            storage.on_restored(slot);
+        }
+    }
+}
+
+/// Transfers between replicas, and backups.
+impl Checkpoints {
+    /// A peer requests blocks. Returns the oldest slot at which a checkpoint is of use: the log,
+    /// which starts at `log_first`, may have been trimmed beyond one that was taken on demand.
+    pub(crate) fn on_peer_request(&mut self, log_first: Slot, now: Nanos) -> Slot {
+        self.requested_at = Some(now);
+        if self.policy.on_demand || self.storage.is_some() {
+            log_first.previous()
+        } else {
+            Slot::ZERO
+        }
+    }
+
+    /// `peer` has requested blocks, and no checkpoint is new enough.
+    pub(super) fn on_nothing_to_send(&mut self, peer: NodeId, now: Nanos) {
+        match &mut self.storage {
+            Some(storage) => storage.on_request_in_vain(now, peer),
+            None => self.is_wanted = true,
+        }
+    }
+
+    /// `peer` was sent the blocks below `end` of the checkpoint at `slot`.
+    pub(super) fn on_blocks_sent(&mut self, peer: NodeId, slot: Slot, end: u64, now: Nanos) {
+        if let Some(storage) = &mut self.storage {
+            storage.on_read(now, peer, slot, end);
+        }
+        self.readers.on_read(peer, slot);
+    }
+
+    /// Reads the checkpoint at `slot` for a backup, starting at block `first`.
+    pub(crate) fn export(&mut self, slot: Slot, first: u64, reply: ReplySender, now: Nanos) {
+        if let Some(storage) = &mut self.storage {
+            storage.on_export(now, slot, first);
+        }
+        self.worker.submit(Job::Export { slot, first, reply, now });
+    }
+
+    /// The worker has written fetched blocks up to block `next`. The result has the checkpoint if
+    /// it is now complete.
+    pub(super) fn on_written(
+        &mut self,
+        id: CheckpointId,
+        next: u64,
+        result: &Result<Option<Checkpoint>, CheckpointError>,
+        now: Nanos,
+    ) {
+        self.fetch.on_written(id, next, result.is_ok(), now);
+        match result {
+            Ok(None) => {}
+            Ok(Some(checkpoint)) => {
+                tracing::info!(slot = %id.slot, bytes = checkpoint.bytes, "checkpoint received");
+                self.fetch.end();
+                self.totals.received += 1;
+                self.has_copy = self.storage.is_some();
+                self.install(*checkpoint);
+            }
+            // The next source gets a request for the same block.
+            Err(error @ CheckpointError::Damaged { .. }) => {
+                tracing::warn!(%error, "invalid block of a checkpoint");
+            }
+            // The same source gets a request for the first block.
+            Err(error @ CheckpointError::OtherImage { .. }) => {
+                tracing::info!(%error, "the transfer starts again");
+                self.fetch.start_again();
+            }
+            Err(error) => {
+                tracing::error!(%error, "a fetched checkpoint could not be written");
+                self.error = Some(error.to_string());
+                self.fetch.fail(now);
+            }
+        }
+    }
+}
+
+/// How much log to keep.
+impl Checkpoints {
+    /// Whether the log is in memory, where it is trimmed without checkpoints (rule K8).
+    pub(super) fn is_log_volatile(&self) -> bool {
+        self.policy.on_demand
+    }
+
+    /// Measures the disk, and removes older checkpoints if space is low (rule K15). Returns whether
+    /// the log should be trimmed too.
+    pub(super) fn free_space(&mut self, log: &Log, now: Nanos) -> bool {
+        // The files of a checkpoint in progress are part of the reserve, and must not count twice.
+        if !self.is_taking() && !self.policy.on_demand {
+            self.space.measure(now, log, self.newest_slot(), self.newest_bytes());
+        }
+
+        let is_needed = self.space.is_low() && !self.will_restore();
+        if is_needed && self.worker.summary().installed.len() > 1 {
+            self.worker.submit(Job::RemoveOlder { now });
+        }
+        is_needed
+    }
+
+    /// Keeps the log out of the next checkpoint's disk space (rule K15). Call this after
+    /// [`Self::schedule`].
+    pub(crate) fn limit_log(&mut self, log: &mut ReplicaLog) {
+        let stage = match self.phase {
+            Phase::Idle => Stage::NotDue,
+            Phase::AwaitingLog { .. } => Stage::AwaitsLog,
+            Phase::AwaitingView | Phase::Writing(_) => Stage::Begun,
+        };
+        let allowance = self.space.allowance(stage, log.get().disk_bytes());
+        log.limit_growth(allowance, stage == Stage::AwaitsLog);
+
+        // The bandwidth limit exists to protect log writes, but now they are waiting for it.
+        if stage == Stage::Begun && allowance == 0 {
+            self.worker.hurry();
+        }
+    }
+
+    /// Maximum size of a volatile log.
+    pub(crate) fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
+        let usual = self.policy.usual_log_bytes();
+        match self.requested_at {
+            Some(at) if now.since(at) < READER_TIMEOUT => {
+                usual.max(self.newest_bytes()).max(self.worker.summary().taken_bytes)
+            }
+            _ => usual,
+        }
+    }
+
+    /// Bytes of the log that are kept although no checkpoint needs them. Markers are frequent, and
+    /// a peer that has missed more than this must fetch the whole state.
+    pub(crate) fn log_tail_bytes(&self) -> u64 {
+        match self.storage {
+            _ if self.space.is_low() => 0,
+            Some(_) => self.policy.usual_log_bytes(),
+            None => self.policy.log_tail_bytes,
+        }
+    }
+
+    /// The slot below which the log can be trimmed. Entries from `needed` on are kept for peers, as
+    /// long as there is space.
+    pub(super) fn trim_slot(&self, log: &Log, needed: Option<Slot>) -> Option<Slot> {
+        let installed = self.worker.summary().installed;
+        let oldest = installed.len().saturating_sub(self.policy.kept.max(1));
+        let below = installed.get(oldest)?.id.slot.next();
+        let has_space = log.disk_bytes() <= self.log_bytes_max(log) && !self.space.is_exhausted();
+        Some(needed.filter(|_| has_space).map_or(below, |needed| below.min(needed)))
+    }
+
+    /// The first slot that is needed by a peer catching up from a checkpoint.
+    pub(super) fn slot_needed_by_readers(
+        &mut self,
+        core: &Paxos,
+        peers: impl Iterator<Item = NodeId>,
+    ) -> Option<Slot> {
+        let needed = self.readers.first_needed(core, peers, self.newest_slot());
+        // While a backup reads the only snapshot, a peer cannot get a newer one.
+        needed.into_iter().chain(self.snapshot_slot().map(Slot::next)).min()
+    }
+
+    /// Stops keeping the log for peers. Returns whether any of it was kept.
+    pub(super) fn release_readers(&mut self) -> bool {
+        self.readers.clear() || self.snapshot_slot().is_some()
+    }
+
+    /// Maximum size of a log that is kept for peers.
+    fn log_bytes_max(&self, log: &Log) -> u64 {
+        let free_bytes = log.shared_medium().free_bytes().unwrap_or(0);
+        self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
+    }
+
+    /// How much may be written while a peer fetches a checkpoint: four times its size, since the
+    /// peer has to read that next. The limit is half the log's maximum, which leaves room for what
+    /// the log already holds.
+    pub(crate) fn log_bytes_for_peers(&self, log: &Log) -> u64 {
+        if self.policy.on_demand {
+            return self.policy.usual_log_bytes() / 2;
+        }
+        let half = self.log_bytes_max(log) / 2;
+        // A marker does not show the size of the state.
+        if self.storage.is_some() { half } else { half.min(4 * self.newest_bytes()) }
+    }
+}

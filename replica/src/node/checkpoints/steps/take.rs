@@ -1,0 +1,315 @@
+//! The step that takes checkpoints, and restores the state from them.
+
+use crate::checkpoint::view::CheckpointView;
+use crate::checkpoint::{Contents, Done, Job, Preamble};
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::client::request::Notification;
+use crate::node::checkpoints::state::{Attempt, Observation};
+use crate::node::checkpoints::storage::{MembershipSnapshot, answer};
+use crate::node::integrity::divergence::Agreement;
+use crate::node::parts::{Parts, Running};
+use crate::options::nanos;
+use crate::state::digests::Sample;
+use crate::state::durable::Snapshot;
+use crate::state::dynamic::DynStateMachine;
+use crate::state::state_machine::{Panic, catch};
+use crate::status::{CheckpointTaken, Problem};
+use quorate_consensus::{Message, Nanos, NodeId};
+use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
+use std::io;
+
+impl Running<'_> {
+    pub(crate) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
+        if self.parts.application.checkpoint_format().is_some() {
+            self.parts.divergence.digests.states.want();
+        }
+        self.parts.checkpoints.request(reply);
+        self.consider_checkpoint();
+    }
+
+    /// Takes a checkpoint if one is due.
+    pub(crate) fn consider_checkpoint(&mut self) {
+        self.consider_storage();
+        self.parts.checkpoints.check_progress(self.parts.env.now());
+        if self.parts.checkpoints.is_busy()
+            || self.parts.divergence.agreement == Agreement::Rebuilding
+        {
+            return;
+        }
+        self.restore_membership_history();
+        if self.consider_position() {
+            return;
+        }
+
+        let Parts { checkpoints, env, log, scrub, .. } = self.parts;
+        let applied = self.core.applied_slot();
+        let seen = Observation {
+            cluster: self.record.cluster,
+            applied,
+            log_bytes: log.get().bytes_between(checkpoints.newest_slot().min(applied), applied),
+            corrupt_slot: scrub.damaged_slot(),
+            precedes_recovery: self.record.recovered_from.is_some_and(|lost| applied <= lost.last),
+        };
+        checkpoints.schedule(env.now(), seen);
+    }
+
+    /// A durable state machine may be beyond a gap in the log, and then needs no snapshot of a
+    /// peer. Its state closes the gap in the membership history, too (rule C11).
+    fn restore_membership_history(&mut self) {
+        let is_at_applied_slot = self.core.applied_slot() >= self.parts.checkpoints.stored_slot();
+        if !self.core.is_membership_history_complete()
+            && is_at_applied_slot
+            && let Some(state) = self.parts.application.state()
+        {
+            self.core.on_applied_configurations(&state.configurations(self.record));
+        }
+    }
+
+    /// Decides whether a durable state machine commits, and takes or drops a snapshot.
+    fn consider_storage(&mut self) {
+        // The membership as of earlier slots is not known.
+        let is_behind = self.core.applied_slot() < self.parts.checkpoints.newest_slot();
+        let Some(storage) = self.parts.checkpoints.storage_mut() else { return };
+        let now = self.parts.env.now();
+        let slot = self.core.applied_slot();
+        if self.parts.application.has_failed() {
+            storage.abandon_tasks(slot);
+        } else if slot > storage.committed() {
+            storage.consider_commit(
+                now,
+                self.parts.log.get().bytes_between(storage.committed(), slot),
+            );
+        }
+        let within = Nanos(2 * nanos(self.parts.env.options.election_timeout_max).0);
+        let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
+        if !is_behind && storage.consider_snapshot(now, slot, is_reachable) {
+            self.parts.checkpoints.worker().submit(Job::CloseSnapshot);
+        }
+    }
+
+    /// Writes a position above the commit slot as a marker that replaces the log, if the cluster
+    /// may otherwise never commit that slot (rule K14). Returns whether it does.
+    fn consider_position(&mut self) -> bool {
+        let Parts { application, checkpoints, env, links, .. } = self.parts;
+        let Some((storage, state)) = checkpoints.storage_mut().zip(application.state()) else {
+            return false;
+        };
+        let now = env.now();
+        let patience = Nanos(4 * nanos(env.options.election_timeout_max).0);
+        let position = storage.position_to_persist(self.core, now, patience);
+        let Some((membership, ballot)) = position.filter(|_| checkpoints.may_persist_position(now))
+        else {
+            return false;
+        };
+
+        let is_promised = self.core.on_snapshot_ballot(now, ballot);
+        links.serve_fences(self.core, now);
+        if is_promised {
+            let (slot, commit_slot) = (membership.slot, self.core.commit_slot());
+            tracing::info!(%slot, %commit_slot, "the state machine's position replaces the log");
+            let preamble = state.preamble(slot, self.record, Contents::Marker);
+            checkpoints.persist_position(membership, preamble, now);
+        }
+        is_promised
+    }
+
+    /// A task has asked a durable state machine for a snapshot at the applied slot.
+    pub(crate) fn on_snapshot(&mut self, snapshot: io::Result<Box<dyn Snapshot>>) {
+        let preamble = self
+            .preamble(Contents::Files)
+            .ok_or_else(|| io::Error::other("the state machine is busy"));
+        let Parts { checkpoints, env, .. } = self.parts;
+        let Some(storage) = checkpoints.storage_mut() else { return };
+        storage.on_opening();
+        match (snapshot, preamble) {
+            (Ok(snapshot), Ok(preamble)) => {
+                checkpoints.worker().submit(Job::OpenSnapshot { preamble, snapshot });
+            }
+            (Err(error), _) | (_, Err(error)) => {
+                checkpoints.on_snapshot_opened(Err(error), env.now())
+            }
+        }
+    }
+
+    /// The replicated state at the applied slot, without the state machine.
+    fn preamble(&self, contents: Contents) -> Option<Preamble> {
+        let state = self.parts.application.state()?;
+        Some(state.preamble(self.core.applied_slot(), self.record, contents))
+    }
+
+    /// A task has asked the state machine for a view of its state at the applied slot.
+    pub(crate) fn on_view(&mut self, view: Result<Option<CheckpointView>, Panic>) {
+        let Parts { checkpoints, divergence, env, .. } = self.parts;
+        if divergence.agreement == Agreement::Rebuilding {
+            checkpoints.cancel_view();
+        }
+        match view {
+            _ if !checkpoints.needs_view() => {}
+            Ok(Some(view)) => self.take_checkpoint(view),
+            Ok(None) => checkpoints.on_view_declined(env.now()),
+            Err(panic) => {
+                let what = format!("the state machine panicked: {panic}").into();
+                self.on_taken(Err(CheckpointError::Failed { what }));
+            }
+        }
+    }
+
+    fn take_checkpoint(&mut self, view: CheckpointView) {
+        let is_durable = self.parts.checkpoints.storage().is_some();
+        let contents = if is_durable { Contents::Marker } else { Contents::View };
+        let Some(preamble) = self.preamble(contents) else { return };
+        let slot = preamble.head.id.slot;
+
+        let Parts { application, checkpoints, divergence, env, .. } = self.parts;
+        let is_requested =
+            checkpoints.begin(preamble, view, self.core.checkpoint_barrier(), env.now());
+        // Rule D4. A request has already asked for the comparison.
+        if application.checkpoint_format().is_some() && self.core.is_leader() && !is_requested {
+            divergence.digests.states.on_checkpoint(slot);
+        }
+        self.submit_waiting_checkpoint();
+    }
+
+    fn submit_waiting_checkpoint(&mut self) {
+        let Parts { checkpoints, env, log, .. } = self.parts;
+        if let Err(error) = checkpoints.poll_log(self.core, log, env.now()) {
+            self.on_taken(Err(error));
+        }
+    }
+
+    /// Processes the results of the worker. Returns whether there were any.
+    pub(crate) fn poll_checkpoints(&mut self) -> bool {
+        self.submit_waiting_checkpoint();
+        let mut busy = false;
+        while let Some(done) = self.parts.checkpoints.worker().poll() {
+            busy = true;
+            match done {
+                Done::Taken(taken) => self.on_taken(taken),
+                Done::Digested(sample) => {
+                    self.parts.divergence.digests.states.on_computed(sample, self.parts.env.now());
+                }
+                Done::Written { id, next, result } => self.on_written(id, next, result),
+                Done::ScrubbedLog(result) => self.on_log_scrubbed(result),
+                Done::ScrubbedCheckpoint { next, is_damaged } => {
+                    self.on_checkpoint_scrubbed(next, is_damaged);
+                }
+                Done::SnapshotOpened(opened) => {
+                    self.parts.checkpoints.on_snapshot_opened(opened, self.parts.env.now());
+                }
+                Done::SnapshotClosed => {
+                    if let Some(storage) = self.parts.checkpoints.storage_mut() {
+                        storage.on_closed();
+                    }
+                }
+                Done::Blocks { to, message } => self.send_blocks(to, message),
+                Done::Restored { machine, result } => self.on_restored(machine, result),
+            }
+        }
+        busy
+    }
+
+    /// Sends the worker's reply to a peer. If that has no blocks, the peer needs a checkpoint.
+    fn send_blocks(&mut self, to: NodeId, mut message: Message) {
+        let Message::SnapshotReply { slot, blocks, first, ballot, bytes, .. } = &mut message else {
+            return;
+        };
+        let Parts { checkpoints, env, links, .. } = self.parts;
+        if *blocks == 0 {
+            checkpoints.on_nothing_to_send(to, env.now());
+        } else {
+            let end = *first + bytes.len().div_ceil(BLOCK_BYTES) as u64;
+            checkpoints.on_blocks_sent(to, *slot, end, env.now());
+            *ballot = self.core.snapshot_ballot();
+        }
+        links.post(to, &message);
+    }
+
+    fn on_taken(&mut self, result: Result<Checkpoint, CheckpointError>) {
+        let Attempt { mut requests, membership, .. } =
+            self.parts.checkpoints.finish(&result, self.parts.env.now());
+        let outcome = match result {
+            Ok(Checkpoint { id, bytes, .. }) => {
+                self.record_log_start();
+                self.trim_log();
+                if let Some(membership) = membership {
+                    self.adopt_membership(membership);
+                }
+                self.parts.env.shared.notify(Notification::CheckpointTaken(id.slot));
+                Ok(CheckpointTaken { slot: id.slot, bytes })
+            }
+            Err(error) => {
+                self.parts.env.shared.notify(Notification::CheckpointFailed);
+                Err(Failure::Rejected(Reason::CheckpointFailed(error.to_string())))
+            }
+        };
+        answer(&mut requests, &outcome);
+    }
+
+    /// The state machine is back from the worker.
+    fn on_restored(
+        &mut self,
+        machine: Box<dyn DynStateMachine>,
+        result: io::Result<Option<Preamble>>,
+    ) {
+        if self.parts.checkpoints.storage().is_some()
+            && let Err(error) = result
+        {
+            // No method is called after an error, and the destructor may panic.
+            let _ = catch(|| drop(machine));
+            self.parts.checkpoints.end_restore(None);
+            return self
+                .parts
+                .fail_application(Problem::StorageFailed { cause: error.to_string() });
+        }
+
+        self.parts.application.change(|state| state.machine = machine);
+        match result {
+            Ok(Some(restored)) => self.adopt(restored),
+            // There is no valid checkpoint, and the state machine is unchanged. The log may reach
+            // back to the first slot, or a peer has a checkpoint.
+            Ok(None) => self.parts.checkpoints.end_restore(None),
+            // The state may be half restored. The restore never ends, so that no task can see it.
+            Err(error) => {
+                self.leave_quorum(&format!("the state machine could not be restored from {error}"));
+            }
+        }
+    }
+
+    fn adopt(&mut self, restored: Preamble) {
+        let head = restored.head.clone();
+        let slot = head.id.slot;
+        let sessions = restored.sessions.len();
+        tracing::info!(%slot, sessions, "state restored from a checkpoint");
+
+        self.parts.checkpoints.end_restore(Some(slot));
+        self.parts.application.change(|state| state.resume(restored));
+        self.parts.env.shared.publish_limit(head.limit);
+        self.parts.env.shared.publish_applied(slot);
+        // A backup names the members of another cluster.
+        let configurations =
+            self.parts.application.state().map(|it| it.configurations(self.record));
+        self.core.on_checkpoint(
+            self.parts.env.now(),
+            slot,
+            configurations.unwrap_or(head.configurations),
+        );
+        self.on_state_replaced(Sample { slot, digest: head.id.digest });
+        // The restored session table has the outcomes of commands that are still in flight here.
+        if let Some(state) = self.parts.application.state() {
+            self.parts.clients.sessions.on_restored(&state.sessions, self.parts.env.now());
+        }
+        self.trim_log();
+        self.parts.env.shared.notify(Notification::Restored(slot));
+    }
+
+    /// The membership at the position of a durable state machine is durable.
+    fn adopt_membership(&mut self, membership: MembershipSnapshot) {
+        let MembershipSnapshot { slot, configurations } = membership;
+        if slot > self.core.applied_slot() {
+            self.parts.application.change(|state| state.resume_configurations(&configurations));
+            self.core.on_checkpoint(self.parts.env.now(), slot, configurations);
+            self.parts.env.shared.publish_applied(slot);
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! The step that fetches the checkpoint of a peer, and serves those of this replica.
+
+use crate::checkpoint::Job;
+use crate::client::request::Notification;
+use crate::node::checkpoints::fetch::Need;
+use crate::node::integrity::divergence::Agreement;
+use crate::node::parts::{Parts, Running};
+use crate::options::nanos;
+use bytes::Bytes;
+use quorate_consensus::{Ballot, Nanos, NodeId, Slot};
+use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};
+
+/// Maximum size of a reply, whatever the peer requests.
+const REPLY_BYTES_MAX: usize = 64 * BLOCK_BYTES;
+
+impl Running<'_> {
+    /// The checkpoint that this replica needs from a peer, if it needs one.
+    fn snapshot_needed(&self) -> Option<Need> {
+        let at_least = if self.parts.divergence.agreement == Agreement::Rebuilding {
+            // A task that still runs moves the applied slot.
+            let is_ready = self.parts.application.is_idle() && !self.core.is_leader();
+            is_ready.then(|| self.core.applied_slot())?
+        } else if self.core.commit_slot() < self.parts.checkpoints.stored_slot() {
+            // Rule K14: the position comes first.
+            return None;
+        } else {
+            self.core.snapshot_needed()?
+        };
+        // Rule K13: a restart installs files only if they are newer than position and markers.
+        let checkpoints = &self.parts.checkpoints;
+        let at_least = match checkpoints.storage() {
+            Some(storage) => at_least.max(storage.committed()).max(checkpoints.newest_slot()),
+            None => at_least,
+        };
+        Some(Need { at_least, cluster: self.record.cluster })
+    }
+
+    /// Promises the ballot in a reply of `from`. Returns whether that promise is durable, so that
+    /// the blocks of the reply may be written (rule L7). If not, they are requested again.
+    pub(crate) fn promise_for_snapshot(&mut self, from: NodeId, ballot: Ballot) -> bool {
+        let now = self.parts.env.now();
+        if self.parts.checkpoints.fetch().source() != Some(from) {
+            return false;
+        }
+        let is_durable = self.core.on_snapshot_ballot(now, ballot);
+        self.parts.links.serve_fences(self.core, now);
+        if !is_durable {
+            self.parts.checkpoints.fetch_mut().on_useless_reply(now);
+        }
+        is_durable
+    }
+
+    /// Starts or ends the transfer of a checkpoint to this replica, or turns to another source.
+    pub(crate) fn fetch_snapshot(&mut self) {
+        let need = self.snapshot_needed();
+        let Parts { env, links, log, application, checkpoints, .. } = self.parts;
+        let cannot_restore = checkpoints.will_restore() || application.has_failed();
+        if checkpoints.fetch().is_writing() || cannot_restore || log.has_failed() {
+            return;
+        }
+        // The log of a peer suffices now, or the peers are gone.
+        let Some(need) = need else { return checkpoints.fetch_mut().end() };
+
+        let timeout_min = Nanos(2 * nanos(env.options.election_timeout_max).0);
+        let is_reachable = |source| self.core.is_peer_reachable(source, timeout_min);
+        let choose = |previous| self.core.snapshot_source(need.at_least, previous);
+        let Some(source) = checkpoints.fetch_mut().next_source(env.now(), is_reachable, choose)
+        else {
+            return;
+        };
+        if !checkpoints.fetch().is_active() {
+            let at_least = need.at_least;
+            tracing::info!(%source, %at_least, "no peer's log reaches back; fetching a checkpoint");
+        }
+        let on_disk = checkpoints.worker().summary().partial;
+        links.post(
+            source,
+            &checkpoints.fetch_mut().begin(source, need, on_disk, timeout_min, env.now()),
+        );
+    }
+
+    /// Requests further blocks, as many as the window has room for.
+    fn request_blocks(&mut self) {
+        let Some(need) = self.snapshot_needed() else { return };
+        let Parts { env, links, checkpoints, .. } = self.parts;
+        while let Some((source, request)) = checkpoints.fetch_mut().next_request(need, env.now()) {
+            links.post(source, &request);
+        }
+    }
+
+    /// A peer requests blocks of a checkpoint.
+    pub(crate) fn on_snapshot_request(
+        &mut self,
+        from: NodeId,
+        at_least: Slot,
+        (slot, digest): (Slot, u64),
+        first: u64,
+        bytes_max: u32,
+    ) {
+        let cluster = self.record.cluster;
+        let id = CheckpointId { slot, digest, cluster };
+        let log_first = self.core.log_first();
+        let at_least =
+            at_least.max(self.parts.checkpoints.on_peer_request(log_first, self.parts.env.now()));
+        // If the worker is busy it drops the request, and the peer repeats it.
+        self.parts.checkpoints.worker().submit(Job::Read {
+            to: from,
+            cluster,
+            at_least,
+            want: (slot > Slot::ZERO).then_some((id, first)),
+            bytes_max: (bytes_max as usize).clamp(BLOCK_BYTES, REPLY_BYTES_MAX),
+            now: self.parts.env.now(),
+        });
+    }
+
+    /// The source sent blocks, or nothing if it has no usable checkpoint.
+    pub(crate) fn on_snapshot_reply(
+        &mut self,
+        (slot, digest): (Slot, u64),
+        blocks: u64,
+        first: u64,
+        bytes: Bytes,
+    ) {
+        let now = self.parts.env.now();
+        let Some(need) = self.snapshot_needed() else { return };
+        let fetch = self.parts.checkpoints.fetch_mut();
+        if slot < need.at_least || bytes.is_empty() {
+            return fetch.on_useless_reply(now);
+        }
+
+        let id = CheckpointId { slot, digest, cluster: need.cluster };
+        let end = first.saturating_add(bytes.len().div_ceil(BLOCK_BYTES) as u64);
+        if !fetch.on_reply(id, first..end, blocks) {
+            return;
+        }
+        let replaces_own = self.parts.divergence.agreement == Agreement::Rebuilding;
+        self.parts.checkpoints.worker().submit(Job::Write {
+            id,
+            count: blocks,
+            blocks: bytes,
+            replaces_own,
+            now,
+        });
+    }
+
+    /// The worker wrote blocks, or failed. `next` is the next block.
+    pub(crate) fn on_written(
+        &mut self,
+        id: CheckpointId,
+        next: u64,
+        result: Result<Option<Checkpoint>, CheckpointError>,
+    ) {
+        self.parts.checkpoints.on_written(id, next, &result, self.parts.env.now());
+        let Ok(complete) = result else { return };
+        let Some(checkpoint) = complete else { return self.request_blocks() };
+
+        let slot = checkpoint.id.slot;
+        self.record_log_start();
+        self.trim_log();
+        self.parts.env.shared.notify(Notification::CheckpointReceived(slot));
+
+        // The log of a peer may have sufficed meanwhile.
+        let is_behind = self.core.applied_slot() < slot;
+        let is_replacement = self.parts.divergence.on_checkpoint_received();
+        if (is_behind || is_replacement) && !self.parts.checkpoints.will_restore() {
+            self.parts.checkpoints.restore(&mut self.parts.application, slot);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Log trimming: removes the entries that neither a restart nor a lagging peer needs.
+//!
+//! # Why a volatile log is trimmed without a checkpoint
+//!
+//! With the medium `memory`, periodic checkpoints would be three further copies of the state, and
+//! the log would grow without a limit while one is written. A volatile log is therefore trimmed
+//! behind the applied slot (rule K8), one segment at a time, so that each segment is reused at
+//! once. A checkpoint is taken only when a peer or a backup requests one. The previous one is
+//! removed first, unless it is still being read.
+//!
+//! This is safe because a checkpoint serves only a restart or a lagging peer. No restart reads a
+//! volatile log. For a peer, the state contains all trimmed slots, which are chosen, and yields a
+//! checkpoint at any time. A replica does not offer a checkpoint that its log no longer reaches,
+//! but takes a new one.
+//!
+//! The log is kept for peers that are in contact, up to `keep` × `log_bytes` and the tail. While a
+//! peer fetches a checkpoint, the limit is the size of the state if that is more. State, checkpoint
+//! and log therefore stay within three times the state plus the configured log.
+//!
+//! This has two costs. A replica whose state machine has panicked can give a peer only its log. And
+//! the leader slows its writes during a transfer, so that they fit that limit (`throttle.rs`).
+
+use crate::checkpoint::READER_TIMEOUT;
+use crate::node::parts::{Parts, Running};
+use quorate_consensus::Slot;
+
+impl Running<'_> {
+    /// Records in the log which entries checkpoints have replaced (rule K4).
+    pub(crate) fn record_log_start(&mut self) {
+        if let Err(error) = self.parts.log.supersede_below(self.parts.checkpoints.log_from()) {
+            self.fail_log(&error);
+        }
+    }
+
+    /// Frees the disk space that the next checkpoint may need (rule K15).
+    pub(crate) fn preserve_space(&mut self) {
+        if self.parts.checkpoints.free_space(self.parts.log.get(), self.parts.env.now()) {
+            self.trim_log();
+        }
+    }
+
+    /// The log has no space: removes the part that is kept for peers.
+    pub(crate) fn trim_for_space(&mut self) {
+        if self.parts.checkpoints.release_readers() {
+            self.trim_keeping_from(None);
+        }
+    }
+
+    /// Removes the part of the log that neither a checkpoint needs nor, within limits, a peer that
+    /// is fetching one.
+    pub(crate) fn trim_log(&mut self) {
+        let needed =
+            self.parts.checkpoints.slot_needed_by_readers(self.core, self.parts.links.peers());
+        self.trim_keeping_from(needed);
+    }
+
+    fn trim_keeping_from(&mut self, needed: Option<Slot>) {
+        let Parts { checkpoints, log, .. } = &*self.parts;
+        let Some(below) = checkpoints.trim_slot(log.get(), needed) else { return };
+        if !checkpoints.is_log_volatile() {
+            self.trim_below(below, checkpoints.log_tail_bytes());
+        }
+        self.report_log_start();
+    }
+
+    /// Removes the applied part of a volatile log, except for what lagging peers need, within a
+    /// limit (rule K8).
+    pub(crate) fn trim_volatile_log(&mut self) {
+        if !self.parts.checkpoints.is_log_volatile() || !self.parts.checkpoints.are_supported() {
+            // Without a checkpoint on demand, a peer could never replace the trimmed entries.
+            return;
+        }
+
+        let applied = self.core.applied_slot();
+        let rows = self.parts.links.peers().filter_map(|peer| self.core.peer_row(peer));
+        let in_contact = rows.filter(|(_, age)| *age < READER_TIMEOUT);
+        let everywhere = in_contact.map(|(row, _)| row.commit_slot).fold(applied, Slot::min);
+
+        let bytes_before = self.parts.log.get().disk_bytes();
+        self.trim_below(everywhere.next(), self.parts.checkpoints.log_tail_bytes());
+        self.trim_below(
+            applied.next(),
+            self.parts.checkpoints.volatile_log_bytes_max(self.parts.env.now()),
+        );
+        if self.parts.log.get().disk_bytes() < bytes_before {
+            self.report_log_start();
+        }
+    }
+
+    fn trim_below(&mut self, below: Slot, tail_bytes: u64) {
+        if let Err(error) = self.parts.log.trim(below, tail_bytes, &self.parts.env) {
+            self.fail_log(&error);
+        }
+    }
+
+    /// Reports the first usable slot of the log to the core.
+    fn report_log_start(&mut self) {
+        let first = self.parts.log.get().first_slot_through(self.core.commit_slot());
+        self.core.on_log_trimmed(first.max(self.parts.checkpoints.log_from()));
+    }
+}

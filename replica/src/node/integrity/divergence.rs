@@ -1,0 +1,154 @@
+//! What a replica does when its state differs from that of its peers, or its directory was rolled
+//! back (rules D1 to D3, and A11).
+
+use crate::client::outcome::Reason;
+use crate::state::digests::{Digests, Sample};
+use quorate_consensus::{Ballot, NodeId, Slot};
+
+/// Whether the replicated state can be trusted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Agreement {
+    /// No majority is known to have another state.
+    #[default]
+    Trusted,
+    /// A majority has another digest at this slot. The replica applies and votes, but serves
+    /// neither clients nor snapshots, and does not lead.
+    Diverged(Slot),
+    /// As `Diverged`, and nothing is applied until the checkpoint of a peer is restored.
+    Rebuilding,
+}
+
+/// Detects a data directory that is older than the votes that peers have received from it.
+#[derive(Default)]
+pub(crate) struct Rollback {
+    /// The promise and the highest slot that the directory contained at the start. The slot is the
+    /// maximum if the log has reported that its end is lost.
+    pub(crate) at_start: (Ballot, Slot),
+    /// Peers that may have received votes of this run.
+    checked: Vec<NodeId>,
+    /// The peer that has shown a rollback, and the vote that it had received.
+    found: Option<(NodeId, Slot)>,
+}
+
+impl Rollback {
+    /// `peer` has identified itself, and receives rows from now on.
+    pub(crate) fn on_identified(&mut self, peer: NodeId) {
+        if !self.checked.contains(&peer) {
+            self.checked.push(peer);
+        }
+    }
+
+    /// `peer` has received this durable vote from the directory of this replica. Returns whether
+    /// that shows a rollback.
+    ///
+    /// A log that had the vote contains its ballot as a promise, and its slot. If it does not, it
+    /// may also lack promises that no peer can show.
+    pub(crate) fn on_vote_seen(&mut self, peer: NodeId, vote: (Ballot, Slot)) -> bool {
+        let is_lost = !self.checked.contains(&peer) && vote > self.at_start;
+        if is_lost {
+            self.found = Some((peer, vote.1));
+        }
+        is_lost
+    }
+
+    /// The peer that has shown a rollback, and the slot of the vote that it had received.
+    pub(crate) fn found(&self) -> Option<(NodeId, Slot)> {
+        self.found
+    }
+}
+
+/// The evidence about the state and the directory of this replica.
+#[derive(Default)]
+pub(crate) struct Divergence {
+    pub(crate) digests: Digests,
+    pub(crate) agreement: Agreement,
+    /// Whether the checkpoint of a peer has arrived for the rebuild in progress.
+    has_replacement: bool,
+    pub(crate) rollback: Rollback,
+}
+
+impl Divergence {
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.agreement == Agreement::Trusted
+    }
+
+    /// Whether the entry of `slot` may be the cause of a divergence.
+    pub(crate) fn is_suspect(&self, slot: Slot) -> bool {
+        matches!(self.agreement, Agreement::Diverged(diverged_at) if slot <= diverged_at)
+    }
+
+    /// Follows the comparison of the digests. Returns the agreement if it has changed. A rebuild
+    /// ends only with its checkpoint, whatever the digests show meanwhile.
+    pub(crate) fn follow_digests(&mut self) -> Option<Agreement> {
+        self.agreement = match (self.agreement, self.digests.diverged_at()) {
+            (Agreement::Trusted, Some(slot)) => Agreement::Diverged(slot),
+            (Agreement::Diverged(_), None) => Agreement::Trusted,
+            _ => return None,
+        };
+        Some(self.agreement)
+    }
+
+    /// An operator asks for the state to be replaced by the checkpoint of a peer.
+    pub(crate) fn begin_rebuild(&mut self, has_checkpoints: bool) -> Result<(), Reason> {
+        if self.is_trusted() {
+            return Err(Reason::NotDiverged);
+        }
+        if !has_checkpoints {
+            return Err(Reason::NoCheckpoints);
+        }
+        self.agreement = Agreement::Rebuilding;
+        Ok(())
+    }
+
+    /// The checkpoint of a peer has arrived. Returns whether it is to replace the state.
+    pub(crate) fn on_checkpoint_received(&mut self) -> bool {
+        self.has_replacement = self.agreement == Agreement::Rebuilding;
+        self.has_replacement
+    }
+
+    /// The state was restored from a checkpoint with this digest. Returns whether that completes a
+    /// rebuild: one may be requested while a start still restores the own, wrong checkpoint.
+    pub(crate) fn on_state_replaced(&mut self, sample: Sample) -> bool {
+        let is_rebuilt = std::mem::take(&mut self.has_replacement);
+        self.digests.on_state_replaced(sample, is_rebuilt);
+        if is_rebuilt {
+            self.agreement = Agreement::Trusted;
+        }
+        is_rebuilt
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_checkpoint_of_a_peer_completes_a_rebuild() {
+        let sample = Sample { slot: Slot(9), digest: 1 };
+        let mut divergence = Divergence::default();
+        assert_eq!(divergence.begin_rebuild(true), Err(Reason::NotDiverged));
+        assert!(!divergence.on_checkpoint_received(), "it only catches up");
+
+        divergence.digests.suspect(Slot(9));
+        assert!(matches!(divergence.follow_digests(), Some(Agreement::Diverged(_))));
+        assert_eq!(divergence.begin_rebuild(false), Err(Reason::NoCheckpoints));
+        assert_eq!(divergence.begin_rebuild(true), Ok(()));
+        assert!(!divergence.on_state_replaced(sample), "that was its own checkpoint");
+        assert_eq!(divergence.follow_digests(), None);
+
+        assert!(divergence.on_checkpoint_received());
+        assert!(divergence.on_state_replaced(sample));
+        assert!(divergence.is_trusted());
+    }
+
+    #[test]
+    fn a_vote_shows_a_rollback_only_if_it_is_from_before_the_start() {
+        let ballot = Ballot { round: 3, node: NodeId(1) };
+        let mut rollback = Rollback { at_start: (ballot, Slot(10)), ..Rollback::default() };
+        assert!(!rollback.on_vote_seen(NodeId(2), (ballot, Slot(10))));
+        rollback.on_identified(NodeId(2));
+        assert!(!rollback.on_vote_seen(NodeId(2), (ballot, Slot(11))), "it may be of this run");
+        assert!(rollback.on_vote_seen(NodeId(3), (ballot, Slot(11))));
+        assert_eq!(rollback.found(), Some((NodeId(3), Slot(11))));
+    }
+}

@@ -1,0 +1,5 @@
+//! Detects silent corruption, by comparing the state with peers and by rereading the disk.
+
+pub(super) mod divergence;
+pub(super) mod scrub;
+mod steps;

@@ -1,0 +1,325 @@
+//! The step of a turn that admits requests, and passes each to the part that serves it. Operations
+//! on the membership, the leadership and the limit are carried out here.
+
+use crate::client::operations::{Initialized, Operation};
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::client::request::{Body, Consistency, Queries, Request, Terms};
+use crate::client::view::Reader;
+use crate::node::parts::{Parts, Running};
+use crate::node::requests::command_limit::LimitRequest;
+use crate::node::requests::inbox::Conditions;
+use crate::node::requests::members::{Barrier, DiskTest, MembersRequest, next_step, readmitted};
+use crate::node::requests::reads::Read;
+use crate::status::Availability;
+use bytes::Bytes;
+use quorate_consensus::{
+    Address, Change, Configuration, Member, MemberChange, Message, NodeId, ReconfigurationError,
+    Slot,
+};
+use tokio::sync::oneshot;
+
+impl Parts {
+    /// Why this replica executes no command or query; `None` if it does.
+    #[inline]
+    pub(crate) fn failure(&self) -> Option<Reason> {
+        if self.log.has_failed() {
+            Some(Reason::LogFailed)
+        } else if self.application.has_failed() {
+            Some(Reason::StateMachineFailed)
+        } else if !self.divergence.is_trusted() {
+            Some(Reason::Diverged)
+        } else {
+            None
+        }
+    }
+}
+
+impl Running<'_> {
+    /// Admits the waiting requests, as many as there is room for.
+    #[inline(never)]
+    pub(crate) fn admit_requests(&mut self) {
+        loop {
+            let failure = self.parts.failure();
+            let Parts { inbox, clients, env, log, application, monitor, .. } = self.parts;
+            let conditions = Conditions {
+                failure,
+                is_outage: monitor.availability() == Availability::Unavailable,
+                log_shortage: log.shortage(),
+                leads: self.core.own_ballot(),
+                is_privileged: application.privileged(),
+            };
+            let quota = &env.shared.quota;
+            if inbox.has_writes() {
+                // The quiescent leader may have failed.
+                self.core.wake_up(env.now());
+                inbox.admit_writes(&conditions, quota, &mut clients.sessions, env.now());
+            }
+            if !inbox.has_others() {
+                return;
+            }
+
+            let has_room = clients.reads.has_room();
+            match inbox.next_other(&conditions, quota, has_room, &mut clients.sessions.callers) {
+                Some(Request { terms, body: Body::Read { queries, consistency } }) => {
+                    self.read(consistency, Read { queries, terms });
+                }
+                Some(Request { terms, body: Body::Operation(operation) }) => {
+                    self.operate(*operation, terms);
+                }
+                _ => return,
+            }
+        }
+    }
+
+    #[cold]
+    fn operate(&mut self, operation: Operation, terms: Terms) {
+        let now = self.parts.env.now();
+        if !matches!(operation, Operation::ReadLog { .. } | Operation::Init(_)) {
+            self.core.wake_up(now);
+        }
+        match operation {
+            Operation::ReadLog { first, reply } => {
+                self.parts.clients.log_reads.push(first, reply, terms.deadline());
+            }
+            Operation::Checkpoint { reply } => self.request_checkpoint(reply),
+            Operation::Init(init) => {
+                init.reply(Ok(Initialized { cluster: self.record.cluster, is_new: false }));
+            }
+            Operation::Rebuild { reply } => self.rebuild(reply),
+            Operation::ResetTime { reply } => drop(reply.send(self.reset_time())),
+            Operation::Blocks { slot, first, reply } => {
+                self.parts.checkpoints.export(slot, first, reply, now);
+            }
+            Operation::Transfer { to, reply } => self.transfer_leadership(to, reply),
+            Operation::Members { goal, reply } => self.begin_members(goal, reply, terms),
+            Operation::Limit { .. } if self.parts.clients.limit.is_some() => {
+                operation.fail(Failure::Rejected(Reason::Busy));
+            }
+            Operation::Limit { bytes, reply } => {
+                let barrier = self.begin_barrier(terms);
+                self.parts.clients.limit =
+                    Some(LimitRequest::new(bytes, barrier, reply, terms.deadline()));
+            }
+            Operation::Change { change, reply } => {
+                let outcome = self.change_members(change).inspect_err(|error| {
+                    tracing::warn!(%error, "membership change rejected");
+                });
+                let _ =
+                    reply.send(outcome.map_err(|error| Failure::Rejected(Reason::Members(error))));
+            }
+        }
+    }
+
+    /// Whether the state machine is being restored, or its storage is out of the log's reach.
+    fn awaits_state(&self) -> bool {
+        let applied = self.core.applied_slot();
+        self.parts.checkpoints.is_restoring()
+            || applied < self.parts.checkpoints.stored_slot()
+            || self.parts.checkpoints.storage().is_some() && applied.next() < self.core.log_first()
+    }
+
+    fn read(&mut self, consistency: Consistency, read: Read) {
+        match consistency {
+            Consistency::Stale if self.awaits_state() => {
+                let body = Body::Read { queries: read.queries, consistency };
+                self.parts.clients.sessions.callers.reject(body, Reason::Restoring);
+            }
+            Consistency::Stale => self.parts.clients.reads.push_bounded(Slot::ZERO, read),
+            Consistency::AtLeast(slot) => self.parts.clients.reads.push_bounded(slot, read),
+            Consistency::Linearizable => {
+                let ticket = self.core.read_index(self.parts.env.now());
+                self.parts.clients.reads.push_linearizable(ticket, read);
+            }
+        }
+    }
+
+    /// Rule T6. The command is right only behind a time stamp of the replica that has computed it.
+    /// It therefore waits among the forwarded groups, which are dropped with the leadership.
+    fn reset_time(&mut self) -> Result<(), Failure> {
+        let reset = self.parts.time.reset().filter(|_| self.core.is_leader());
+        let group = reset.ok_or(Failure::Rejected(Reason::TimeNotReset))?.to_group();
+        if !self.send_control(group) {
+            return Err(Failure::Rejected(Reason::Busy));
+        }
+        tracing::warn!(ahead_ms = self.parts.time.skew_ms(), "resetting replicated time");
+        Ok(())
+    }
+
+    fn transfer_leadership(&mut self, to: Option<NodeId>, reply: ReplySender<NodeId>) {
+        match self.core.transfer(self.parts.env.now(), to) {
+            Ok(_) => self.parts.clients.transfer = Some(reply),
+            Err(error) => {
+                tracing::warn!(%error, "leadership transfer rejected");
+                let reason = Reason::NotTransferred(error.to_string());
+                let _ = reply.send(Err(Failure::Rejected(reason)));
+            }
+        }
+    }
+
+    fn change_members(&mut self, mut change: Change) -> Result<Slot, ReconfigurationError> {
+        // The configuration publishes the addresses of all members, not only of new ones.
+        let has = |addresses: &[Address], node| addresses.iter().any(|at| at.node == node);
+        let latest = self.core.configurations().latest();
+        for address in &self.parts.env.options.internal.addresses {
+            if !has(&change.addresses, address.node) && !has(&latest.addresses, address.node) {
+                change.addresses.push(address.clone());
+            }
+        }
+
+        let slot = self.core.propose_configuration(&change)?;
+        tracing::info!(%slot, ?change, "membership change proposed");
+        Ok(slot)
+    }
+
+    fn begin_members(
+        &mut self,
+        goal: MemberChange,
+        reply: ReplySender<Configuration>,
+        terms: Terms,
+    ) {
+        if let MemberChange::Remove(node) = goal {
+            let adds_it =
+                |it: &mut MembersRequest| it.goal.staying().is_some_and(|at| at.node == node);
+            if let Some(other) = self.parts.clients.members.take_if(adds_it) {
+                other.fail(Reason::NotMember(node));
+            }
+        }
+        if self.parts.clients.members.is_some() {
+            return drop(reply.send(Err(Failure::Rejected(Reason::Busy))));
+        }
+        let barrier = self.begin_barrier(terms);
+        self.parts.clients.members = Some(MembersRequest::new(goal, reply, barrier, terms.timeout));
+    }
+
+    fn begin_barrier(&mut self, terms: Terms) -> Barrier {
+        let (passed, barrier) = oneshot::channel();
+        let read = Read {
+            queries: Queries { count: 0, items: Bytes::new(), reply: Reader::Replies(passed) },
+            terms,
+        };
+        self.read(Consistency::Linearizable, read);
+        barrier
+    }
+
+    /// Completes the change of the limit that a caller waits for, or sends it to the leader.
+    pub(crate) fn pursue_limit(&mut self) {
+        let now = self.parts.env.now();
+        let applied = self.parts.application.summary().limit;
+        self.parts.clients.limit =
+            self.parts.clients.limit.take().and_then(|it| it.check(applied, now));
+
+        let due = self.parts.clients.limit.as_mut().and_then(|it| it.begin_repetition(now));
+        let Some(groups) = due.map(|command| command.to_group()) else { return };
+        self.core.wake_up(now);
+        self.send_control(groups);
+    }
+
+    /// Completes the membership change that a caller waits for, or asks for its next step.
+    pub(crate) fn pursue_members(&mut self) {
+        let now = self.parts.env.now();
+        let configurations = self.core.configurations();
+        let latest = configurations.latest();
+        // A removed member may receive nothing after its removal.
+        let is_removed = latest.members().all(|member| member.node != self.core.node());
+        let is_chosen = configurations.latest_slot() <= self.core.commit_slot();
+        let is_final = is_chosen && (latest.finalized || is_removed);
+        let request = self.parts.clients.members.take();
+        let is_connected = |member| self.is_connected(member);
+        self.parts.clients.members =
+            request.and_then(|it| it.check(latest, is_connected, is_final, now));
+
+        let Some(request) = &mut self.parts.clients.members else { return };
+        if !is_final || !request.begin_repetition(now) {
+            return;
+        }
+        let configuration = latest.id;
+        let goal = request.goal.clone();
+        if self.core.is_leader() {
+            if let Err(error) = self.propose_step(&goal)
+                && let Some(request) = &mut self.parts.clients.members
+            {
+                request.on_refusal(
+                    configuration,
+                    is_catching_up(&error),
+                    Reason::Members(error),
+                    now,
+                );
+            }
+        } else if let Some(leader) = self.core.leader() {
+            let request = Message::MembersRequest { configuration, change: Box::new(goal) };
+            self.parts.links.post(leader, &request);
+        }
+    }
+
+    /// A peer asks for the step after `configuration`.
+    pub(crate) fn on_members_request(
+        &mut self,
+        from: NodeId,
+        configuration: u64,
+        goal: &MemberChange,
+    ) {
+        if configuration == self.core.configurations().latest().id
+            && let Err(error) = self.propose_step(goal)
+        {
+            let is_catching_up = is_catching_up(&error);
+            let reason = error.to_string().into();
+            self.parts
+                .links
+                .post(from, &Message::MembersRefusal { configuration, is_catching_up, reason });
+        }
+    }
+
+    fn propose_step(&mut self, goal: &MemberChange) -> Result<Slot, ReconfigurationError> {
+        self.core.wake_up(self.parts.env.now());
+        // The first step would publish another address for a voter that works at the known one.
+        let mut voters = self.core.configurations().latest().voters.iter();
+        let is_readmitted = |voter: &&Member| Some(voter.node) == readmitted(goal);
+        if voters.find(is_readmitted).is_some_and(|voter| self.is_connected(*voter)) {
+            return Err(ReconfigurationError::Unchanged);
+        }
+        let change = next_step(goal, self.core.configurations().latest());
+        let next = self.core.check_configuration(&change)?;
+        if next.voters != self.core.configurations().latest().voters {
+            self.test_disks(&next)?;
+        }
+        self.change_members(change)
+    }
+
+    /// Fails until the disks that `next` depends on have taken a new slot. The request is repeated.
+    fn test_disks(&mut self, next: &Configuration) -> Result<(), ReconfigurationError> {
+        let Parts { clients, env, .. } = self.parts;
+        let latest = self.core.configurations().latest();
+        let slot = clients.disk_test.slot(latest.id, self.core.last_slot(), env.now());
+        if self.core.last_slot() < slot {
+            // Its probe is a write without effect.
+            clients.sessions.local.expect_answer(env.now());
+        }
+        let leads = self.core.own_ballot();
+        DiskTest::check(latest, next, |node| match self.core.peer_row(node) {
+            // It may have caught up to the slot, and not voted for it. But what it has accepted
+            // from an earlier leader is no new write.
+            Some((row, _)) => {
+                let is_new = Some(row.accepted_ballot) == leads || row.commit_slot >= slot;
+                is_new && row.accepted_slot >= slot
+            }
+            None => node == self.core.node() && self.core.durable_slot() >= slot,
+        })
+    }
+
+    /// Whether `member` is this replica or a connected peer, with the disk that it names.
+    fn is_connected(&self, member: Member) -> bool {
+        let row = match member.node == self.core.node() {
+            true => Some(self.core.row(member.node)),
+            false if self.core.row_is_current(member.node) => {
+                self.core.peer_row(member.node).map(|(row, _)| row)
+            }
+            false => None,
+        };
+        row.is_some_and(|row| row.incarnation == member.incarnation)
+    }
+}
+
+fn is_catching_up(error: &ReconfigurationError) -> bool {
+    matches!(error, ReconfigurationError::NotCaughtUp { .. })
+}

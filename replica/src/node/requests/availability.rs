@@ -1,0 +1,289 @@
+//! [`Monitor`] decides whether this replica can serve (rule S16).
+//!
+//! # Why by evidence
+//!
+//! A list of the reasons for which a replica cannot serve is never complete: a wrong MTU passes
+//! heartbeats and stops commands, and a leader whose followers' disks hang confirms reads. What all
+//! reasons have in common is that the commands of the replica do not come back. So that is what
+//! counts. A known reason only makes an idle replica send a probe, to find out.
+
+use crate::client::outcome::Reason;
+use crate::status::Availability;
+use quorate_consensus::Nanos;
+
+/// No election takes this long with the default timers, and stock clients expect to move on soon
+/// after it.
+const LEADERLESS_MIN: Nanos = Nanos::from_millis(3_000);
+/// With longer timers, the time without a leader is this many maximum election timeouts.
+const ELECTION_TIMEOUTS: u64 = 6;
+/// An answer is evidence for this long. It limits the probes of a replica that is under suspicion
+/// and works.
+const EVIDENCE_LIFETIME: Nanos = Nanos::from_millis(1_000);
+
+/// A replica that applies batches of this age is behind, and its replies would be.
+const BEHIND_MS: u64 = 1_000;
+
+/// What a replica observes in one of its periodic checks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Observation {
+    /// It has failed, or was removed: no evidence is needed.
+    pub(crate) is_hopeless: bool,
+    /// Something suggests that commands would not come back.
+    pub(crate) is_suspect: bool,
+    /// Its log has made nothing durable for seconds.
+    pub(crate) is_disk_stalled: bool,
+    pub(crate) has_cluster: bool,
+    pub(crate) has_leader: bool,
+    /// Since when its session has waited without an answer, and when it last had one.
+    pub(crate) silent_since: Option<Nanos>,
+    pub(crate) answered_at: Option<Nanos>,
+    /// Replicated time, and the newest time stamp that it has applied.
+    pub(crate) stamp_ms: u64,
+    pub(crate) applied_ms: u64,
+}
+
+/// Measures the time in which a long command keeps all others waiting (rule S17).
+#[derive(Debug, Default)]
+pub(crate) struct Occupation {
+    /// When it began, and the last check during it.
+    current: Option<(Nanos, Nanos)>,
+}
+
+impl Occupation {
+    /// The time since the last check that does not count for timeouts. Only the first `grace` of
+    /// an occupation is such time: a state machine that hangs must not keep its callers for ever.
+    pub(crate) fn pause(&mut self, is_occupied: bool, now: Nanos, grace: Nanos) -> Nanos {
+        let (since, checked_at) = self.current.unwrap_or((now, now));
+        self.current = is_occupied.then_some((since, now));
+        if is_occupied { now.min(since + grace).since(checked_at) } else { Nanos(0) }
+    }
+}
+
+/// The availability of this replica.
+#[derive(Debug)]
+pub(crate) struct Monitor {
+    availability: Availability,
+    /// How long nothing may come back without a leader, and with one.
+    leaderless_max: Nanos,
+    silent_max: Nanos,
+    leaderless_since: Option<Nanos>,
+    had_cluster: bool,
+    is_hopeless: bool,
+    /// [`Observation::applied_ms`] of the last check.
+    applied_ms: u64,
+    /// The last check that found the replica unable to serve. Only a later answer is evidence.
+    failed_at: Option<Nanos>,
+}
+
+impl Monitor {
+    pub(crate) fn new(request_timeout: Nanos, election_timeout_max: Nanos) -> Self {
+        let elections = Nanos(election_timeout_max.0.saturating_mul(ELECTION_TIMEOUTS));
+        let leaderless_max = LEADERLESS_MIN.max(elections);
+        Self {
+            availability: Availability::Starting,
+            leaderless_max,
+            silent_max: request_timeout.max(leaderless_max),
+            leaderless_since: None,
+            had_cluster: false,
+            is_hopeless: false,
+            applied_ms: 0,
+            failed_at: None,
+        }
+    }
+
+    pub(crate) fn availability(&self) -> Availability {
+        self.availability
+    }
+
+    /// [`Observation::is_hopeless`] of the last check. A replica must not fall asleep while that is
+    /// outdated, or it would deny service after it was added again.
+    pub(crate) fn is_hopeless(&self) -> bool {
+        self.is_hopeless
+    }
+
+    /// Whether an answer at this time shows that the replica serves, which it does not say yet.
+    #[inline]
+    pub(crate) fn is_outdated_by(&self, answered_at: Option<Nanos>) -> bool {
+        self.availability != Availability::Serving && answered_at > self.failed_at
+    }
+
+    /// What a request lacks that ends now without a reply.
+    pub(crate) fn reason(&self) -> Reason {
+        if !self.had_cluster {
+            Reason::NoCluster
+        } else if self.leaderless_since.is_some() && !self.is_hopeless {
+            // A removed replica hears no leader either, but its client must not wait for one.
+            Reason::NoLeader
+        } else if self.availability == Availability::Unavailable {
+            Reason::Unavailable
+        } else {
+            Reason::TimedOut
+        }
+    }
+
+    /// Updates the availability. Returns whether the session should find out if commands come back.
+    pub(crate) fn update(&mut self, now: Nanos, seen: &Observation) -> bool {
+        if seen.has_cluster && !std::mem::replace(&mut self.had_cluster, true) {
+            // The first election gets its time, however long the replica has waited for a cluster.
+            self.availability = Availability::Starting;
+            self.leaderless_since = None;
+        }
+        self.is_hopeless = seen.is_hopeless;
+        self.leaderless_since = (!seen.has_leader).then(|| self.leaderless_since.unwrap_or(now));
+
+        let age = |since: Option<Nanos>| now.since(since.unwrap_or(now));
+        let leaderless = age(self.leaderless_since);
+        let silent = age(seen.silent_since);
+        // A replica without a leader may still be served through a peer (rule R14). It begins to
+        // probe halfway, so that an ordinary election costs no probe.
+        let halfway = Nanos(self.leaderless_max.0 / 2);
+        let unserved = seen.answered_at.map_or(leaderless, |at| leaderless.min(now.since(at)));
+        // Having no answer proves nothing until a probe or a command has had time to come back.
+        let is_cut_off = unserved >= self.leaderless_max && silent >= Nanos(halfway.0 / 2);
+        let has_waited_too_long = if seen.has_cluster {
+            is_cut_off || silent >= self.silent_max
+        } else {
+            leaderless >= self.silent_max
+        };
+
+        // A follower whose disk hangs may still apply a few slots now and then. If such an answer
+        // ended the outage, it would take clients back, only to hold them for another timeout.
+        let is_still_out = seen.is_disk_stalled && self.availability == Availability::Unavailable;
+        if seen.is_hopeless || has_waited_too_long || is_still_out {
+            self.availability = Availability::Unavailable;
+            self.failed_at = Some(now);
+        } else if seen.answered_at > self.failed_at {
+            self.availability = Availability::Serving;
+        }
+
+        let is_proved = seen.answered_at.is_some_and(|at| now.since(at) < EVIDENCE_LIFETIME);
+        let has_applied =
+            seen.applied_ms > std::mem::replace(&mut self.applied_ms, seen.applied_ms);
+        let is_behind = has_applied && seen.stamp_ms.saturating_sub(seen.applied_ms) >= BEHIND_MS;
+        let is_suspect = (seen.is_suspect || is_behind || leaderless >= halfway) && !is_proved;
+        seen.has_cluster
+            && !seen.is_hopeless
+            && (is_suspect || self.availability == Availability::Unavailable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Availability::{Serving, Starting, Unavailable};
+
+    const MS: fn(u64) -> Nanos = Nanos::from_millis;
+
+    /// A monitor with the default timers, and a replica whose session was opened at time 0.
+    fn serving() -> (Monitor, Observation) {
+        let mut monitor = Monitor::new(MS(5_000), MS(400));
+        let mut seen = Observation { has_cluster: true, has_leader: true, ..Default::default() };
+        assert_eq!(run(&mut monitor, &mut seen, 0..1), Starting);
+        seen.answered_at = Some(MS(0));
+        assert_eq!(run(&mut monitor, &mut seen, 0..1), Serving);
+        (monitor, seen)
+    }
+
+    // Rule S17.
+    #[test]
+    fn each_occupation_stops_the_timeouts_for_its_grace_at_most() {
+        let mut occupation = Occupation::default();
+        let checks = [(0, true), (60, true), (120, true), (180, true), (200, false), (220, true)];
+        let checks = checks.into_iter().chain([(240, true)]);
+        let pauses = checks.map(|(ms, is_occupied)| occupation.pause(is_occupied, MS(ms), MS(100)));
+        assert!(pauses.eq([0, 60, 40, 0, 0, 0, 20].map(MS)));
+    }
+
+    #[test]
+    fn a_removed_replica_does_not_blame_the_leader() {
+        let (mut monitor, seen) = serving();
+        monitor.update(MS(20), &Observation { is_hopeless: true, has_leader: false, ..seen });
+        assert_eq!(monitor.reason(), Reason::Unavailable);
+    }
+
+    /// Runs the checks of this time, in which nothing comes back.
+    fn run(
+        monitor: &mut Monitor,
+        seen: &mut Observation,
+        ms: std::ops::Range<u64>,
+    ) -> Availability {
+        for now in ms.step_by(20).map(MS) {
+            if monitor.update(now, seen) {
+                seen.silent_since.get_or_insert(now);
+            }
+        }
+        monitor.availability()
+    }
+
+    // Rule S16.
+    #[test]
+    fn neither_idleness_nor_an_election_is_an_outage_or_costs_a_probe() {
+        let (mut monitor, mut seen) = serving();
+        assert_eq!(run(&mut monitor, &mut seen, 0..60_000), Serving);
+        seen.has_leader = false;
+        assert_eq!(run(&mut monitor, &mut seen, 60_000..61_400), Serving);
+        assert_eq!(seen.silent_since, None);
+    }
+
+    // Rule S16.
+    #[test]
+    fn an_outage_ends_with_an_answer_and_not_with_a_leader() {
+        let (mut monitor, mut seen) = serving();
+        seen.has_leader = false;
+        assert_eq!(run(&mut monitor, &mut seen, 0..3_000), Serving);
+        assert_eq!(run(&mut monitor, &mut seen, 3_000..3_020), Unavailable);
+        assert_eq!(monitor.reason(), Reason::NoLeader);
+
+        seen.has_leader = true;
+        assert_eq!(run(&mut monitor, &mut seen, 3_020..4_000), Unavailable);
+        assert_eq!(monitor.reason(), Reason::Unavailable);
+        (seen.silent_since, seen.answered_at) = (None, Some(MS(4_000)));
+        assert_eq!(run(&mut monitor, &mut seen, 4_000..4_020), Serving);
+    }
+
+    // Rule S16.
+    #[test]
+    fn an_answer_ends_no_outage_while_the_disk_hangs() {
+        let (mut monitor, mut seen) = serving();
+        (seen.is_suspect, seen.is_disk_stalled) = (true, true);
+        assert_eq!(run(&mut monitor, &mut seen, 0..6_020), Unavailable);
+        (seen.silent_since, seen.answered_at) = (None, Some(MS(6_020)));
+        assert_eq!(run(&mut monitor, &mut seen, 6_020..6_040), Unavailable);
+
+        (seen.is_disk_stalled, seen.silent_since) = (false, None);
+        seen.answered_at = Some(MS(6_040));
+        assert_eq!(run(&mut monitor, &mut seen, 6_040..6_060), Serving);
+    }
+
+    // Rule S16.
+    #[test]
+    fn a_replica_that_is_served_through_a_peer_may_be_slow() {
+        let (mut monitor, mut seen) = serving();
+        seen.has_leader = false;
+        run(&mut monitor, &mut seen, 0..2_000);
+        (seen.silent_since, seen.answered_at) = (None, Some(MS(2_000)));
+        assert_eq!(run(&mut monitor, &mut seen, 2_000..5_000), Serving);
+        assert_eq!(run(&mut monitor, &mut seen, 5_000..5_020), Unavailable);
+    }
+
+    // Rule S16.
+    #[test]
+    fn an_idle_replica_probes_when_it_applies_old_batches() {
+        let (mut monitor, mut seen) = serving();
+        (seen.stamp_ms, seen.applied_ms) = (5_000, 4_900);
+        assert!(!monitor.update(MS(5_000), &seen));
+        seen.stamp_ms = 9_000;
+        assert!(!monitor.update(MS(9_000), &seen), "the cluster may be idle");
+        seen.applied_ms = 5_000;
+        assert!(monitor.update(MS(9_020), &seen));
+    }
+
+    // Rule S16.
+    #[test]
+    fn a_suspicion_is_settled_by_a_probe() {
+        let (mut monitor, mut seen) = serving();
+        seen.is_suspect = true;
+        assert_eq!(run(&mut monitor, &mut seen, 0..6_000), Serving);
+        assert_eq!(run(&mut monitor, &mut seen, 6_000..6_020), Unavailable);
+    }
+}

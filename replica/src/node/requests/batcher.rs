@@ -1,0 +1,412 @@
+//! [`Batcher`] builds the values that a leader proposes.
+//!
+//! It reads no other part of the replica. The turn states what may be proposed, and proposes what
+//! it gets (`proposals.rs`).
+
+use crate::arena;
+use crate::node::requests::sessions::{Moment, Sessions};
+use crate::options::COMMAND_BYTES_LIMIT;
+use crate::state::resolution::count_unresolved;
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, Part, take_group};
+use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
+use std::collections::VecDeque;
+
+/// Maximum size of all forwarded commands: the windows of several followers. Further ones are
+/// dropped; their follower detects the gap and sends them again.
+const FORWARDED_BYTES_MAX: usize = 96 << 20;
+/// Maximum length of a part of a resolved batch. Nothing else is committed until the last one, so
+/// longer ones would gain little.
+const PART_BYTES_MAX: usize = 1 << 20;
+
+/// The commands that wait at a leader, and its batch under construction.
+#[derive(Default)]
+pub(crate) struct Batcher {
+    /// Groups that followers have forwarded, and their size.
+    forwarded: VecDeque<Bytes>,
+    forwarded_bytes: usize,
+    buffer: BytesMut,
+    /// Newest time stamp that this replica assigned as leader, in milliseconds since 1970.
+    stamp_ms: u64,
+    /// Recognizes commands that the leader resolves before it proposes them (rule S13).
+    is_unresolved: Option<fn(&[u8]) -> bool>,
+    /// The next batch, if it has such a command. No other may overtake it.
+    held: Option<Held>,
+    /// Whether the last batch was held.
+    was_held: bool,
+    /// Whether the newest batch was the turn of the `Leadership`, whose session is in `epochs`.
+    was_of_epoch: bool,
+    /// Number of batches in a row in which the followers came first.
+    turns_of_followers: usize,
+    /// Whether remote clients come before the local session.
+    is_proxy_first: bool,
+}
+
+/// What the next batch may contain.
+pub(crate) struct Allowance<'a> {
+    pub(crate) at: Moment,
+    /// The ballot under which this replica leads.
+    pub(crate) leads: Option<Ballot>,
+    /// The batch is about this long at most. With 0 it has only its time stamp.
+    pub(crate) bytes_max: usize,
+    /// Number of other replicas, which may all forward commands.
+    pub(crate) followers: usize,
+    /// Groups that precede all others.
+    pub(crate) prefix: &'a [u8],
+}
+
+/// A batch that was built.
+pub(crate) struct Batch {
+    /// `None` if it is held.
+    pub(crate) value: Option<Value>,
+    pub(crate) commands: u64,
+}
+
+/// Where commands wait for a batch.
+#[derive(Clone, Copy)]
+enum Source {
+    Local,
+    Followers,
+    Proxy,
+}
+
+/// A batch that is not proposed yet. It is lost with the leadership, as a proposed one may be.
+enum Held {
+    /// It waits until all earlier slots are applied.
+    Waiting(Value),
+    /// A task has a copy of it.
+    Resolving(Value),
+    /// `resolved` may be proposed for `slot`, and for no other one.
+    Resolved { original: Value, resolved: Value, slot: Slot },
+    /// The same for a batch that spans entries (`state/parts.rs`). `sent` bytes of it are proposed,
+    /// and `slot` is that of the next part, or of the original behind the last one.
+    Spanning { original: Value, resolved: Value, slot: Slot, sent: usize },
+}
+
+impl Batcher {
+    pub(crate) fn new(is_unresolved: Option<fn(&[u8]) -> bool>) -> Self {
+        Self { is_unresolved, ..Self::default() }
+    }
+
+    /// Takes whole groups of another sender. Returns false if there is no room for them.
+    pub(crate) fn take_forwarded(&mut self, groups: Bytes) -> bool {
+        let has_room = self.forwarded_bytes + groups.len() <= FORWARDED_BYTES_MAX;
+        if has_room {
+            self.forwarded_bytes += groups.len();
+            self.forwarded.push_back(groups);
+        }
+        has_room
+    }
+
+    #[inline]
+    pub(crate) fn has_forwarded(&self) -> bool {
+        !self.forwarded.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn stamp_ms(&self) -> u64 {
+        self.stamp_ms
+    }
+
+    /// Drops what belongs to a leadership: forwarded commands are their senders' to send again. A
+    /// time stamp above `applied_ms` may be lost, and must not count as covering a deadline.
+    pub(crate) fn on_leader_change(&mut self, applied_ms: u64) {
+        self.forwarded.clear();
+        self.forwarded_bytes = 0;
+        self.held = None;
+        self.stamp_ms = self.stamp_ms.min(applied_ms);
+    }
+
+    /// Builds a batch. Its commands count as sent from now on.
+    #[inline]
+    pub(crate) fn next(&mut self, sessions: &mut Sessions, allowed: &Allowance<'_>) -> Batch {
+        // Rule T1.
+        self.stamp_ms = self.stamp_ms.max(allowed.at.stamp_ms);
+        let at = Moment { stamp_ms: self.stamp_ms, ..allowed.at };
+        // The commands of a `Leadership` have batches of their own, and take turns with the others.
+        // That keeps a source which few applications have out of `gather`, which every commit runs.
+        let has_others =
+            || sessions.local.is_due() || sessions.proxy.is_due() || self.has_forwarded();
+        self.was_of_epoch = sessions.epochs.is_due() && !(self.was_of_epoch && has_others());
+
+        let (mut bytes, commands) = if allowed.bytes_max == 0 {
+            (self.finish(), 0)
+        } else if self.was_of_epoch
+            && let Some(session) = sessions.epochs.leading(allowed.leads)
+        {
+            self.put(&[]);
+            let taken = session.take_due(&mut self.buffer, allowed.bytes_max, at);
+            session.on_sent(taken, at);
+            (self.finish(), taken.commands.into())
+        } else {
+            self.gather(sessions, allowed, at)
+        };
+        if !allowed.prefix.is_empty() {
+            let (stamp, groups) = bytes.split_at(BATCH_HEADER_BYTES);
+            bytes = [stamp, allowed.prefix, groups].concat().into();
+        }
+
+        let value = Value::new(ValueKind::Commands, bytes);
+        self.was_held = self.is_unresolved.is_some_and(|it| count_unresolved(&value, it) > 0);
+        if self.was_held {
+            self.held = Some(Held::Waiting(value));
+            return Batch { value: None, commands };
+        }
+        Batch { value: Some(value), commands }
+    }
+
+    /// The order for the next batch. Often only the first source fits, so they take turns. All
+    /// followers share one queue, which therefore gets a turn for each of them.
+    fn next_order(&mut self, followers: usize) -> [Source; 3] {
+        let [first, second] = match self.is_proxy_first {
+            true => [Source::Proxy, Source::Local],
+            false => [Source::Local, Source::Proxy],
+        };
+        if self.has_forwarded() && self.turns_of_followers < followers {
+            self.turns_of_followers += 1;
+            return [Source::Followers, first, second];
+        }
+        self.turns_of_followers = 0;
+        self.is_proxy_first = !self.is_proxy_first;
+        [first, second, Source::Followers]
+    }
+
+    /// Collects groups of the local session, of followers and of remote clients. Returns the batch
+    /// and its number of commands.
+    #[inline]
+    fn gather(
+        &mut self,
+        sessions: &mut Sessions,
+        allowed: &Allowance<'_>,
+        at: Moment,
+    ) -> (Payload, u64) {
+        let Sessions { local, proxy, .. } = sessions;
+        let bytes_max = allowed.bytes_max;
+        let order =
+            (self.has_forwarded() || proxy.is_due()).then(|| self.next_order(allowed.followers));
+        let sources = order.as_ref().map_or(&[Source::Local][..], |order| order);
+
+        let mut commands = 0;
+        for source in sources {
+            match source {
+                Source::Local if !local.is_due() => {}
+                Source::Local => {
+                    // A large submission becomes a batch in its own buffer, without a copy. It
+                    // cannot be split, and the other sources come first in later batches.
+                    if self.buffer.is_empty()
+                        && let Some((bytes, taken)) = local.take_in_place(at)
+                    {
+                        local.on_sent(taken, at);
+                        return (bytes.into(), taken.commands.into());
+                    }
+                    if self.has_room(local.due_bytes(), bytes_max) {
+                        let room = bytes_max.saturating_sub(self.buffer.len());
+                        self.put(&[]);
+                        let taken = local.take_due(&mut self.buffer, room, at);
+                        local.on_sent(taken, at);
+                        commands += u64::from(taken.commands);
+                    }
+                }
+                Source::Followers => {
+                    while self
+                        .forwarded
+                        .front()
+                        .is_some_and(|it| self.has_room(it.len(), bytes_max))
+                        && let Some(groups) = self.forwarded.pop_front()
+                    {
+                        self.forwarded_bytes -= groups.len();
+                        self.put(&groups);
+                        let mut rest = &groups[..];
+                        while let Some(group) = take_group(&mut rest) {
+                            commands += u64::from(group.header.count);
+                        }
+                    }
+                }
+                Source::Proxy => {
+                    while let Some((group, count)) = proxy.next_due()
+                        && self.has_room(group.len(), bytes_max)
+                    {
+                        self.put(&group);
+                        proxy.on_sent();
+                        commands += u64::from(count);
+                    }
+                }
+            }
+        }
+        (self.finish(), commands)
+    }
+
+    /// Appends groups to the batch, behind its time stamp. Without groups it only begins the batch,
+    /// for a session that then writes into the buffer itself.
+    #[inline(always)]
+    fn put(&mut self, groups: &[u8]) {
+        let is_first = self.buffer.is_empty();
+        arena::reserve(&mut self.buffer, usize::from(is_first) * BATCH_HEADER_BYTES + groups.len());
+        if is_first {
+            self.buffer.extend_from_slice(&self.stamp_ms.to_le_bytes());
+        }
+        self.buffer.extend_from_slice(groups);
+    }
+
+    #[inline]
+    fn finish(&mut self) -> Payload {
+        if self.buffer.is_empty() {
+            self.put(&[]);
+        }
+        arena::take_payload(&mut self.buffer)
+    }
+
+    /// Whether `length` more bytes fit the batch. An empty batch accepts any length.
+    fn has_room(&self, length: usize, bytes_max: usize) -> bool {
+        self.buffer.len() <= BATCH_HEADER_BYTES || self.buffer.len() + length <= bytes_max
+    }
+}
+
+/// Rule S13. `is_caught_up` states whether this replica has applied all slots that it has proposed.
+impl Batcher {
+    #[inline]
+    pub(crate) fn is_holding(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Whether a batch may be built. One held batch is usually followed by another, which cannot
+    /// be resolved before the earlier slots are applied. Built only then, it takes more commands.
+    #[inline]
+    pub(crate) fn can_build(&self, is_caught_up: bool) -> bool {
+        self.held.is_none() && (!self.was_held || is_caught_up)
+    }
+
+    /// Whether the state machine can resolve the held batch now.
+    #[inline]
+    pub(crate) fn is_resolution_due(&self, is_caught_up: bool) -> bool {
+        matches!(self.held, Some(Held::Waiting(_))) && is_caught_up
+    }
+
+    /// A copy of the held batch for the state machine, if its resolution is due.
+    pub(crate) fn begin_resolution(&mut self, is_caught_up: bool) -> Option<Value> {
+        let is_due = self.is_resolution_due(is_caught_up);
+        let Held::Waiting(batch) = self.held.take_if(|_| is_due)? else { return None };
+        self.held = Some(Held::Resolving(batch.clone()));
+        Some(batch)
+    }
+
+    /// The state machine has resolved the batch for `slot`. If that has grown by more than
+    /// `growth_max`, it spans entries. That is the cluster's limit for one command, so a short
+    /// command with large effects adds no more to an entry than the longest command could.
+    pub(crate) fn on_resolved(&mut self, resolved: Value, slot: Slot, growth_max: usize) {
+        // A change of the leader has dropped it otherwise.
+        let Some(Held::Resolving(original)) = &self.held else { return };
+        let original = original.clone();
+        let fits =
+            resolved.bytes.len() <= COMMAND_BYTES_LIMIT.min(original.bytes.len() + growth_max);
+        self.held = Some(match fits {
+            true => Held::Resolved { original, resolved, slot },
+            false => Held::Spanning { original, resolved, slot, sent: 0 },
+        });
+    }
+
+    #[inline]
+    pub(crate) fn has_resolved(&self) -> bool {
+        matches!(self.held, Some(Held::Resolved { .. } | Held::Spanning { .. }))
+    }
+
+    /// The resolved batch or its next part, if that is meant for `next_slot`.
+    #[cold]
+    pub(crate) fn take_resolved(&mut self, next_slot: Slot) -> Option<Value> {
+        let (value, held) = match self.held.take()? {
+            // A configuration has taken the slot. Until that is chosen, a later leader could put
+            // something else before the batch.
+            Held::Resolved { original, slot, .. } | Held::Spanning { original, slot, .. }
+                if slot != next_slot =>
+            {
+                (None, Some(Held::Waiting(original)))
+            }
+            Held::Resolved { resolved, .. } => (Some(resolved), None),
+            // The original comes last, and marks the slot at which the joined parts are applied in
+            // its place. Parts that anything else follows are dropped (`state/parts.rs`).
+            Held::Spanning { original, resolved, sent, .. } if sent == resolved.bytes.len() => {
+                (Some(original), None)
+            }
+            Held::Spanning { original, resolved, slot, sent } => {
+                // There are at least two parts, so that short batches test what long ones do.
+                let total = resolved.bytes.len();
+                let end = total.min(sent + PART_BYTES_MAX.min(total.div_ceil(2)));
+                let bytes = &resolved.bytes[sent..end];
+                let bytes = Part { total: total as u32, offset: sent as u32, bytes }.to_batch();
+                let part = Value::new(ValueKind::Commands, bytes);
+                (
+                    Some(part),
+                    Some(Held::Spanning { original, resolved, slot: slot.next(), sent: end }),
+                )
+            }
+            held => (None, Some(held)),
+        };
+        self.held = held;
+        value
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use crate::node::requests::sessions::fixtures::{self, at, items};
+    use quorate_consensus::Nanos;
+    use quorate_consensus::batch::GroupHeader;
+
+    /// A group of 42 bytes with one command.
+    fn group(command: &str) -> Bytes {
+        let mut group = BytesMut::new();
+        GroupHeader::new(7, 1, 1, 2).encode(&mut group);
+        group.extend_from_slice(&items(&[command]));
+        group.freeze()
+    }
+
+    fn next(batcher: &mut Batcher, ms: u64, bytes_max: usize) -> Option<Value> {
+        let mut sessions = fixtures::sessions();
+        sessions.local.on_opened(Nanos(0));
+        let allowed = Allowance { at: at(ms), leads: None, bytes_max, followers: 2, prefix: &[] };
+        batcher.next(&mut sessions, &allowed).value
+    }
+
+    #[test]
+    fn each_follower_gets_as_many_turns_as_the_leader() {
+        let mut batcher = Batcher::default();
+        batcher.take_forwarded(group("a"));
+        let mut turns = [0; 3];
+        for _ in 0..100 {
+            turns[batcher.next_order(4)[0] as usize] += 1;
+        }
+        let sources = [Source::Local, Source::Proxy, Source::Followers];
+        assert_eq!(sources.map(|source| turns[source as usize]), [10, 10, 80]);
+    }
+
+    // Rule T1.
+    #[test]
+    fn batches_have_increasing_time_stamps_and_respect_the_size_limit() {
+        let mut batcher = Batcher::default();
+        assert!(["a", "b", "c"].map(group).into_iter().all(|it| batcher.take_forwarded(it)));
+
+        let batches = [(700, 100), (700, 0), (600, 1)];
+        let batches = batches.map(|(ms, bytes)| next(&mut batcher, ms, bytes).unwrap().bytes);
+        assert_eq!(batches.each_ref().map(|batch| batch.len()), [8 + 84, 8, 8 + 42]);
+        assert!(batches.iter().all(|batch| batch[..8] == 700u64.to_le_bytes()));
+        assert!(!batcher.has_forwarded());
+    }
+
+    // Rule S13.
+    #[test]
+    fn a_batch_is_resolved_again_if_its_slot_was_taken() {
+        let mut batcher = Batcher::new(Some(|command| command == b"s"));
+        batcher.take_forwarded(group("s"));
+        assert!(next(&mut batcher, 1, 100).is_none() && !batcher.can_build(true));
+        assert!(batcher.begin_resolution(false).is_none());
+
+        for (slot, is_proposed) in [(5, false), (6, true)] {
+            let batch = batcher.begin_resolution(true).unwrap();
+            batcher.on_resolved(batch, Slot(slot), 0);
+            assert_eq!(batcher.take_resolved(Slot(6)).is_some(), is_proposed);
+        }
+        assert!(batcher.can_build(true));
+    }
+}

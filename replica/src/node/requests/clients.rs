@@ -1,0 +1,63 @@
+//! Commands and requests of clients that wait for an outcome.
+
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::node::requests::command_limit::LimitRequest;
+use crate::node::requests::log_reads::LogReads;
+use crate::node::requests::members::{DiskTest, MembersRequest};
+use crate::node::requests::reads::Reads;
+use crate::node::requests::sessions::Sessions;
+use quorate_consensus::NodeId;
+
+/// The parts that hold the requests which the inbox has admitted.
+pub(crate) struct Clients {
+    pub(crate) sessions: Sessions,
+    pub(crate) reads: Reads,
+    pub(crate) log_reads: LogReads,
+    /// The membership change that a caller waits for.
+    pub(crate) members: Option<MembersRequest>,
+    /// At a leader, the evidence for such a change, whichever replica has the request.
+    pub(crate) disk_test: DiskTest,
+    /// The change of the limit on commands that a caller waits for.
+    pub(crate) limit: Option<LimitRequest>,
+    /// Reply to the leadership transfer in progress.
+    pub(crate) transfer: Option<ReplySender<NodeId>>,
+}
+
+impl Clients {
+    pub(crate) fn new(sessions: Sessions) -> Self {
+        Self {
+            sessions,
+            reads: Reads::default(),
+            log_reads: LogReads::default(),
+            members: None,
+            disk_test: DiskTest::default(),
+            limit: None,
+            transfer: None,
+        }
+    }
+
+    /// Whether no command and no read is in flight.
+    pub(crate) fn are_idle(&self) -> bool {
+        self.sessions.are_idle()
+            && self.reads.are_idle()
+            && self.log_reads.is_empty()
+            && self.members.is_none()
+            && self.limit.is_none()
+    }
+
+    /// Fails all commands and reads in flight: this replica will apply nothing further.
+    pub(crate) fn fail_all(&mut self, reason: &Reason) {
+        self.sessions.fail_all(reason);
+        self.reads.fail_all(reason);
+        self.log_reads.fail_all(reason);
+    }
+
+    /// Replies to the leadership transfer in progress, if there is one.
+    pub(crate) fn end_transfer(&mut self, outcome: Result<NodeId, &str>) {
+        let Some(reply) = self.transfer.take() else { return };
+        let _ = reply.send(
+            outcome.map_err(|reason| Failure::Rejected(Reason::NotTransferred(reason.into()))),
+        );
+    }
+}

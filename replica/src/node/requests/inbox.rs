@@ -1,0 +1,339 @@
+//! [`Inbox`] holds each request from its arrival until a part of the replica has room for it.
+//!
+//! This is the only admission. `Handle`, `Leadership` and `LocalClient` are different ways to build
+//! a request, and the Redis front end and the port for remote clients are users of a `Handle`. A
+//! request that fails here has had no effect, so it is always *rejected*.
+
+use crate::client::local_client::Callers;
+use crate::client::operations::{Init, Operation};
+use crate::client::outcome::Reason;
+use crate::client::request::{Body, Quota, Request};
+use crate::node::requests::sessions::{Expiry, Sessions, parse_group};
+use quorate_consensus::batch::{CONTROL_SESSION, take_item};
+use quorate_consensus::{Ballot, Nanos};
+use std::collections::VecDeque;
+
+/// Requests that the replica has received and not admitted. Each is counted in the [`Quota`].
+#[derive(Default)]
+pub(crate) struct Inbox {
+    /// Commands, in the order of their arrival. The oldest one holds back the others.
+    writes: VecDeque<Request>,
+    /// Queries and operations. They do not wait behind commands, which may wait for a leader.
+    others: VecDeque<Request>,
+    /// Number of writes, from the back, whose time of arrival is not set yet.
+    undated: usize,
+}
+
+/// The state of a replica, as far as it decides about admission.
+pub(crate) struct Conditions<'a> {
+    /// Why it executes no command or query.
+    pub(crate) failure: Option<Reason>,
+    /// Whether it cannot serve (rule S16).
+    pub(crate) is_outage: bool,
+    /// Why its log cannot grow.
+    pub(crate) log_shortage: Option<&'a str>,
+    /// The ballot under which it leads.
+    pub(crate) leads: Option<Ballot>,
+    /// Recognizes commands that remote clients may not send.
+    pub(crate) is_privileged: fn(&[u8]) -> bool,
+}
+
+impl Conditions<'_> {
+    /// Why commands are rejected. A full log rejects them before they get a sequence number.
+    #[inline]
+    fn refusal_of_write(&self, body: &Body) -> Option<Reason> {
+        match body {
+            Body::Proposal(proposal) => {
+                if proposal.count == 0 || !has_items(&proposal.commands, proposal.count) {
+                    return Some(Reason::Malformed);
+                }
+                if proposal.fence.is_some() && proposal.fence != self.leads {
+                    return Some(Reason::EpochEnded);
+                }
+            }
+            Body::Group { bytes, .. } => {
+                let Some(group) = parse_group(bytes) else { return Some(Reason::Malformed) };
+                let mut rest = group.commands;
+                let mut commands = std::iter::from_fn(|| take_item(&mut rest));
+                if group.header.session != CONTROL_SESSION && commands.any(self.is_privileged) {
+                    return Some(Reason::Privileged);
+                }
+            }
+            Body::Read { .. } | Body::Operation(_) => {}
+        }
+        if self.failure.is_some() {
+            return self.failure.clone();
+        }
+        self.log_shortage.map(|cause| Reason::LogFull(cause.to_owned()))
+    }
+
+    /// Why another request is rejected.
+    ///
+    /// A replica whose state machine has failed or diverged answers nothing from its state. It
+    /// still takes the operations that only need the protocol, so that an operator can move the
+    /// leadership away from it or remove it.
+    fn refusal_of_other(&self, body: &Body) -> Option<Reason> {
+        if let Body::Read { queries, .. } = body
+            && !has_items(&queries.items, queries.count)
+        {
+            return Some(Reason::Malformed);
+        }
+        let failure = self.failure.as_ref()?;
+        let Body::Operation(operation) = body else { return Some(failure.clone()) };
+        let is_permitted = match **operation {
+            Operation::Init(_) => true,
+            Operation::Transfer { .. } | Operation::Change { .. } => *failure != Reason::LogFailed,
+            Operation::Rebuild { .. } => *failure == Reason::Diverged,
+            _ => false,
+        };
+        (!is_permitted).then(|| failure.clone())
+    }
+}
+
+/// Whether `items` consists of exactly `count` items.
+#[inline]
+fn has_items(mut items: &[u8], count: u32) -> bool {
+    (0..count).all(|_| take_item(&mut items).is_some()) && items.is_empty()
+}
+
+impl Inbox {
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.writes.len() + self.others.len()
+    }
+
+    /// Takes a request that has arrived in this turn.
+    pub(crate) fn push(&mut self, mut request: Request, now: Nanos) {
+        request.terms.arrived_at = now;
+        match request.body {
+            Body::Proposal(_) | Body::Group { .. } => self.writes.push_back(request),
+            Body::Read { .. } | Body::Operation(_) => self.others.push_back(request),
+        }
+    }
+
+    /// Takes commands between two turns, where the replica does not know the time.
+    #[inline]
+    pub(crate) fn push_undated(&mut self, request: Request) {
+        self.writes.push_back(request);
+        self.undated += 1;
+    }
+
+    /// A turn begins: it is the arrival of the commands that came since the last one.
+    #[inline]
+    pub(crate) fn date(&mut self, now: Nanos) {
+        for request in self.writes.iter_mut().rev().take(std::mem::take(&mut self.undated)) {
+            request.terms.arrived_at = now;
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_writes(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
+    /// Passes commands to their sessions, for as long as those have room, or rejects them.
+    #[inline]
+    pub(crate) fn admit_writes(
+        &mut self,
+        conditions: &Conditions<'_>,
+        quota: &Quota,
+        sessions: &mut Sessions,
+        now: Nanos,
+    ) {
+        // In an outage a relayed command stays here until it is rejected, and so never ends as
+        // unknown. After a failure nothing makes room any more.
+        while let Some(request) = self.writes.pop_front_if(|next| {
+            let is_held = conditions.is_outage && next.terms.is_relayed;
+            sessions.has_room(&next.body) && !is_held || conditions.failure.is_some()
+        }) {
+            quota.release(&request.body);
+            match conditions.refusal_of_write(&request.body) {
+                None => sessions.submit(request, now),
+                Some(reason) => sessions.callers.reject(request.body, reason),
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_others(&self) -> bool {
+        !self.others.is_empty()
+    }
+
+    /// The next query or operation that is admitted. Rejects those before it.
+    pub(crate) fn next_other(
+        &mut self,
+        conditions: &Conditions<'_>,
+        quota: &Quota,
+        has_room_for_reads: bool,
+        callers: &mut Callers,
+    ) -> Option<Request> {
+        let has_room =
+            |next: &mut Request| has_room_for_reads || matches!(next.body, Body::Operation(_));
+        loop {
+            let request = self.others.pop_front_if(has_room)?;
+            quota.release(&request.body);
+            match conditions.refusal_of_other(&request.body) {
+                None => return Some(request),
+                Some(reason) => callers.reject(request.body, reason),
+            }
+        }
+    }
+
+    /// Removes a request to create a cluster. It overtakes the others, which wait for that cluster.
+    pub(crate) fn take_init(&mut self, quota: &Quota) -> Option<Init> {
+        let is_init = |request: &Request| matches!(&request.body, Body::Operation(it) if matches!(**it, Operation::Init(_)));
+        let request = self.others.remove(self.others.iter().position(is_init)?)?;
+        quota.release(&request.body);
+        let Body::Operation(operation) = request.body else { return None };
+        let Operation::Init(init) = *operation else { return None };
+        Some(init)
+    }
+
+    /// This time does not count for the timeouts of the requests (rule S17).
+    pub(crate) fn pause(&mut self, time: Nanos) {
+        self.writes.iter_mut().chain(&mut self.others).for_each(|it| it.terms.pause(time));
+    }
+
+    /// Rejects the requests that have expired.
+    ///
+    /// While the sessions are congested, half of its timeout ends a request. One that is admitted
+    /// later would only be sent to time out, and under an overload that would be every request.
+    pub(crate) fn expire(
+        &mut self,
+        expiry: &Expiry,
+        is_congested: bool,
+        quota: &Quota,
+        callers: &mut Callers,
+    ) {
+        let verdict = |Request { terms, body }: &Request| {
+            let waited = expiry.now.since(terms.arrived_at + terms.paused);
+            let is_late = is_congested && waited.0 >= terms.timeout.0 / 2;
+            expiry.of(terms, || body.is_abandoned()).or(is_late.then_some(Reason::Busy))
+        };
+        self.reject_where(verdict, quota, callers);
+    }
+
+    /// Rejects the requests for which `verdict` returns a reason.
+    pub(crate) fn reject_where(
+        &mut self,
+        verdict: impl Fn(&Request) -> Option<Reason>,
+        quota: &Quota,
+        callers: &mut Callers,
+    ) {
+        for queue in [&mut self.writes, &mut self.others] {
+            // Usually the expired ones are the oldest, and the others need not move.
+            let is_rejected = |request: &Request| verdict(request).is_some();
+            let end = queue.iter().rposition(is_rejected).map_or(0, |last| last + 1);
+            let mut kept = Vec::new();
+            for request in queue.drain(..end) {
+                let Some(reason) = verdict(&request) else {
+                    kept.push(request);
+                    continue;
+                };
+                quota.release(&request.body);
+                callers.reject(request.body, reason);
+            }
+            for request in kept.into_iter().rev() {
+                queue.push_front(request);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use crate::client::outcome::Failure;
+    use crate::client::request::{Consistency, Queries, Terms};
+    use crate::node::requests::sessions::fixtures::{self, Outcome, expiry};
+
+    const HEALTHY: Conditions = Conditions {
+        failure: None,
+        is_outage: false,
+        log_shortage: None,
+        leads: None,
+        is_privileged: |_| false,
+    };
+
+    struct Replica {
+        inbox: Inbox,
+        quota: Quota,
+        sessions: Sessions,
+    }
+
+    impl Replica {
+        fn new() -> Self {
+            let quota = Quota::new(3, 100);
+            Self { inbox: Inbox::default(), quota, sessions: fixtures::sessions() }
+        }
+
+        fn push(&mut self, body: Body, terms: Terms) -> Result<(), Reason> {
+            self.quota.reserve(&body)?;
+            self.inbox.push(Request { terms, body }, Nanos(0));
+            Ok(())
+        }
+
+        fn propose(&mut self, timeout_ms: u64, is_relayed: bool) -> Result<Outcome, Reason> {
+            let (proposal, outcome) = fixtures::proposal(&["a"]);
+            let terms = Terms { is_relayed, ..Terms::new(Nanos::from_millis(timeout_ms)) };
+            self.push(Body::Proposal(proposal), terms).map(|()| outcome)
+        }
+
+        fn admit(&mut self, conditions: &Conditions<'_>) {
+            self.inbox.admit_writes(conditions, &self.quota, &mut self.sessions, Nanos(0));
+        }
+
+        fn expire(&mut self, expiry: &Expiry) -> usize {
+            self.inbox.expire(expiry, false, &self.quota, &mut self.sessions.callers);
+            self.inbox.len()
+        }
+    }
+
+    #[test]
+    fn commands_wait_for_their_session_within_the_quota_and_delay_no_query() {
+        let mut replica = Replica::new();
+        let _waiting = [(); 2].map(|()| replica.propose(100, false).unwrap());
+        let reply = tokio::sync::oneshot::channel().0;
+        let queries = Queries {
+            count: 0,
+            items: bytes::Bytes::new(),
+            reply: crate::client::view::Reader::Replies(reply),
+        };
+        let read = Body::Read { queries, consistency: Consistency::Stale };
+        replica.push(read, Terms::new(Nanos(0))).unwrap();
+        assert_eq!(replica.propose(100, false).err(), Some(Reason::Busy));
+
+        replica.admit(&HEALTHY);
+        let Replica { inbox, quota, sessions } = &mut replica;
+        assert!(inbox.next_other(&HEALTHY, quota, true, &mut sessions.callers).is_some());
+        assert_eq!(inbox.len(), 2);
+
+        sessions.local.on_opened(Nanos(0));
+        replica.admit(&HEALTHY);
+        assert_eq!((replica.inbox.len(), replica.sessions.local.in_flight()), (0, 2));
+    }
+
+    #[test]
+    fn a_replica_that_has_failed_rejects_at_once() {
+        let mut replica = Replica::new();
+        let mut outcome = replica.propose(100, false).unwrap();
+        replica.admit(&Conditions { failure: Some(Reason::Diverged), ..HEALTHY });
+        assert_eq!(outcome.try_recv().unwrap(), Err(Failure::Rejected(Reason::Diverged)));
+    }
+
+    // Rule S16.
+    #[test]
+    fn each_request_ends_by_its_own_terms() {
+        let mut replica = Replica::new();
+        let _patient = replica.propose(1_000, false).unwrap();
+        let mut relayed = replica.propose(1_000, true).unwrap();
+        let _short = replica.propose(50, false).unwrap();
+        assert_eq!([49, 50, 500].map(|ms| replica.expire(&expiry(ms))), [3, 2, 2]);
+
+        drop(replica.propose(1_000, true));
+        assert_eq!(replica.expire(&expiry(500)), 2, "its caller has gone");
+        assert_eq!(replica.expire(&Expiry { is_outage: true, ..expiry(500) }), 1);
+        assert_eq!(relayed.try_recv().unwrap(), Err(Failure::Rejected(Reason::NoLeader)));
+    }
+}

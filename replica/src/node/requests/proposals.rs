@@ -1,0 +1,234 @@
+//! The step of a turn that sends commands: a leader proposes them, any other replica forwards them.
+//!
+//! The sessions and the batcher hold the commands. This file only connects them to the core and the
+//! links.
+
+use crate::node::parts::{Parts, Running};
+use crate::node::requests::batcher::Allowance;
+use crate::node::requests::sessions::{Moment, Route};
+use bytes::Bytes;
+use quorate_consensus::batch::{CommandLimit, CompareStates, NewCluster, groups_are_whole};
+use quorate_consensus::buggify::Point;
+use quorate_consensus::{Message, Nanos, NodeId, Value};
+use std::sync::atomic::Ordering;
+
+impl Running<'_> {
+    /// Adjusts replicated time by the newest applied time stamp and the wall clocks of all voters.
+    #[cold]
+    #[inline(never)]
+    pub(crate) fn adjust_time(&mut self) {
+        let Parts { links, env, application, time, .. } = self.parts;
+        links.compare_clocks(env.now());
+        let offset = |node| {
+            let is_own = node == env.options.internal.node;
+            if is_own { Some(env.clock.offset()) } else { links.clock_offset(node) }
+        };
+        let voters = self.core.configurations().latest().voters.iter();
+        let clocks = voters.map(|member| offset(member.node));
+        time.follow_reset(application.summary().set_back_ms);
+        time.adjust(env.now(), application.summary().time_ms, clocks);
+
+        let stamp_ms = time.at(env.now());
+        env.shared.stamp_ms.store(stamp_ms, Ordering::Relaxed);
+        let earlier_ms = application.summary().set_back_ms + env.now().0 / 1_000_000;
+        env.shared.time_at_start_ms.store(stamp_ms.saturating_sub(earlier_ms), Ordering::Relaxed);
+    }
+
+    /// Proposes waiting commands, or forwards them to the leader.
+    #[inline(never)]
+    pub(crate) fn send_commands(&mut self) {
+        let route = Route { leader: self.core.leader_ballot(), target: self.core.request_target() };
+        if route != self.parts.clients.sessions.route() {
+            self.parts.on_new_route(route);
+        }
+
+        if self.core.is_leader() {
+            self.propose_batches();
+        } else if let Some(target) = route.target {
+            self.parts.forward(target);
+        }
+    }
+
+    /// Sends a command of the control session on its way to the log, once. Returns whether it left.
+    pub(crate) fn send_control(&mut self, groups: Bytes) -> bool {
+        if self.core.is_leader() {
+            return self.parts.batcher.take_forwarded(groups);
+        }
+        let message = Message::Forward { groups };
+        self.core.request_target().is_some_and(|to| self.parts.links.send(to, &message).is_ok())
+    }
+
+    /// Sends the command that makes all replicas compare their states, if it is due (rule D4).
+    pub(crate) fn request_comparison(&mut self) {
+        let now = self.parts.env.now();
+        if self.parts.divergence.digests.states.is_request_due(now)
+            && self.send_control(CompareStates.to_group())
+        {
+            self.parts.divergence.digests.states.on_requested(now);
+        }
+    }
+
+    /// A follower forwarded commands. Its probe reveals those that are dropped here.
+    pub(crate) fn on_forward(&mut self, from: NodeId, groups: Bytes) {
+        let Parts { links, batcher, has_late_arrivals, .. } = self.parts;
+        if !groups_are_whole(&groups) {
+            links.transport.reset(from, "it forwarded an incomplete command group");
+        } else if !self.core.is_leader() {
+            // Rule R14. Ballots grow along the way, so that no command runs in a circle.
+            if let Some(leader) = self.core.other_leader().filter(|leader| *leader != from) {
+                links.post(leader, &Message::Forward { groups });
+            }
+        } else if batcher.take_forwarded(groups) {
+            *has_late_arrivals = true;
+            self.core.on_forwarded(from);
+        }
+    }
+
+    fn propose_batches(&mut self) {
+        let Parts { application, env, divergence, .. } = &*self.parts;
+        if application.is_backlogged(self.core, env, divergence) {
+            return;
+        }
+        let mut room = self.parts.log.room();
+        while self.parts.batcher.has_resolved()
+            && room > 0
+            && self.core.can_propose()
+            && let Some(resolved) = self.parts.batcher.take_resolved(self.core.last_slot().next())
+        {
+            let now = self.parts.env.now();
+            room = room.saturating_sub(resolved.bytes.len());
+            self.propose(resolved, now, now);
+        }
+
+        while room > 0 && self.is_batch_due() {
+            let prefix = self.prefix();
+            let Parts { env, time, throttle, clients, batcher, metrics, .. } = self.parts;
+            let bytes_max = if !throttle.is_open() {
+                0
+            } else if env.buggify(Point::ShortBatch) {
+                1
+            } else {
+                env.options.batch_bytes_max.max(1)
+            };
+            // The turn may have begun long before these commands arrived.
+            let now = if self.parts.has_late_arrivals { env.precise_now() } else { env.now() };
+            let at = Moment { now: env.now(), stamp_ms: time.at(now) };
+            let allowed = Allowance {
+                at,
+                leads: self.core.own_ballot(),
+                bytes_max,
+                followers: self.core.peer_nodes().count(),
+                prefix: &prefix,
+            };
+
+            let received_at = clients.sessions.local.due_since().unwrap_or(env.now());
+            let batch = batcher.next(&mut clients.sessions, &allowed);
+            metrics.counters.batches_proposed += 1;
+            metrics.counters.commands_proposed += batch.commands;
+            metrics.histograms.batch.record(batch.commands);
+            let Some(value) = batch.value else { return };
+            room = room.saturating_sub(value.bytes.len());
+            self.propose(value, received_at, now);
+        }
+    }
+
+    /// A batch that the core does not take is lost, as one that it takes may be.
+    #[inline(always)]
+    fn propose(&mut self, batch: Value, received_at: Nanos, now: Nanos) {
+        let Parts { throttle, metrics, env, .. } = self.parts;
+        throttle.on_proposed(batch.bytes.len());
+        let Some(slot) = self.core.propose(batch) else { return };
+        metrics.stages.on_proposed(slot, received_at, now);
+        if metrics.proposed.len() < env.options.window_slots_max as usize {
+            metrics.proposed.push_back((slot, env.now()));
+        }
+    }
+
+    /// The groups with which every batch begins until one is applied: any of them may be lost.
+    #[inline]
+    fn prefix(&self) -> Vec<u8> {
+        let mut prefix = Vec::new();
+        if let Some(command) = self.new_cluster_command() {
+            prefix.extend_from_slice(&command.to_group());
+        }
+        if self.parts.application.summary().limit.number == 0 {
+            let limit = CommandLimit::initial(self.parts.env.options.command_bytes_max as u32);
+            prefix.extend_from_slice(&limit.to_group());
+        }
+        prefix
+    }
+
+    /// The command that must precede all others, if this cluster took over the state of another one
+    /// (rule N9).
+    fn new_cluster_command(&self) -> Option<NewCluster> {
+        let record = self.record;
+        let has_taken_over = record.origin.is_some() || record.recovered_from.is_some();
+        let is_due = has_taken_over && self.parts.application.summary().entered != record.cluster;
+        is_due.then_some(NewCluster { cluster: record.cluster })
+    }
+
+    /// Whether there is something to propose, and the window has room. The core takes nothing
+    /// before the barrier is chosen, and the votes for that have brought the clocks of a majority
+    /// (rule T4).
+    fn is_batch_due(&self) -> bool {
+        (self.parts.has_commands() && self.parts.throttle.is_open() || self.tick_is_due())
+            && self.core.can_propose()
+            && self.parts.batcher.can_build(self.core.has_applied_all())
+            && self.has_quorum_the_backup()
+            && !self.parts.env.buggify(Point::SmallWindow)
+    }
+
+    /// Whether a quorum has the state from which a restored cluster began (rule N8). Until then the
+    /// loss of one disk could lose it, and with it every acknowledged command.
+    fn has_quorum_the_backup(&self) -> bool {
+        let Some(origin) = self.record.origin else {
+            return true;
+        };
+        if self.new_cluster_command().is_none() {
+            return true;
+        }
+        self.core.configurations().latest().is_quorum(|member| {
+            let applied = match member.node == self.core.node() {
+                true => Some(self.core.applied_slot()),
+                false => self.core.peer_row(member.node).map(|(row, _)| row.applied_slot),
+            };
+            applied >= Some(origin.slot)
+        })
+    }
+
+    /// Whether a deadline of the state machine has passed that no time stamp covers.
+    fn tick_is_due(&self) -> bool {
+        let deadline = self.parts.application.summary().deadline_ms;
+        deadline.is_some_and(|due| {
+            self.parts.batcher.stamp_ms() < due && due <= self.parts.time.at(self.parts.env.now())
+        })
+    }
+}
+
+impl Parts {
+    #[cold]
+    fn on_new_route(&mut self, route: Route) {
+        let before = self.clients.sessions.route();
+        self.clients.sessions.on_new_route(route, self.env.now());
+        if route.leader == before.leader {
+            return;
+        }
+        let leader = route.leader.map_or(0, |ballot| ballot.node.0);
+        self.env.shared.leader.store(leader, Ordering::Relaxed);
+        self.batcher.on_leader_change(self.application.summary().time_ms);
+        self.metrics.counters.leader_changes += 1;
+        self.metrics.proposed.clear();
+        self.metrics.stages.abandon();
+    }
+
+    /// Forwards waiting commands to `target`. What cannot be sent now remains due.
+    #[inline(never)]
+    fn forward(&mut self, target: NodeId) {
+        let Self { links, clients, env, time, .. } = self;
+        if links.is_control_up(target) {
+            let at = Moment { now: env.now(), stamp_ms: time.at(env.now()) };
+            let send = |groups| links.send(target, &Message::Forward { groups }).is_ok();
+            clients.sessions.forward(env.options.batch_bytes_max, at, send);
+        }
+    }
+}

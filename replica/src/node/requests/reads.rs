@@ -1,0 +1,423 @@
+//! Reads that wait for a confirmation of the leader or for a slot, and their turn at the state
+//! machine (rule R15).
+//!
+//! Queries run on the thread that applies commands, and their cost is known only afterwards. So
+//! both take turns by time: a [`ReadTask`] ends after a short slice, or with the query that exceeds
+//! it, and commands then go first for as long as it took. Each side gets about half of the thread
+//! if both want all of it, and a side that has nothing to do delays nothing.
+
+use crate::client::outcome::{Failure, Reason};
+use crate::client::request::{Queries, Terms};
+use crate::client::view::{Reader, View};
+use crate::node::requests::sessions::Expiry;
+use crate::state::extensions::AnyView;
+use bytes::Bytes;
+use quorate_consensus::{Nanos, ReadReady, Slot};
+use std::collections::{BTreeMap, VecDeque};
+use tokio::sync::oneshot;
+
+/// Maximum number of waiting reads; further ones wait in the request queue.
+const READS_MAX: usize = 65_536;
+/// The same for the size of their queries.
+const QUERY_BYTES_MAX: usize = 64 << 20;
+
+/// Time after which a task starts no further read.
+const SLICE: Nanos = Nanos::from_millis(2);
+/// Maximum number of reads that a task takes. Those that it leaves are moved back.
+const TASK_READS_MAX: usize = 256;
+/// Bytes of replies per turn. Between two turns their callers can take them.
+const REPLY_BYTES_PER_TURN: usize = 16 << 20;
+
+/// Queries of one client request.
+pub(crate) struct Read {
+    pub(crate) queries: Queries,
+    pub(crate) terms: Terms,
+}
+
+/// The waiting reads.
+#[derive(Default)]
+pub(crate) struct Reads {
+    /// Linearizable reads with the tickets of the core, in order.
+    linearizable: VecDeque<(u64, Read)>,
+    /// Confirmed tickets, each with the slot that must be applied before.
+    confirmed: VecDeque<ReadReady>,
+    /// The newest confirmed ticket whose slot is applied.
+    ready_through: Option<u64>,
+    /// Reads that wait only for a slot, in the order of slot and arrival.
+    bounded: BTreeMap<(Slot, u64), Read>,
+    /// Reads that wait only for the state machine, in the order in which they became ready.
+    ready: VecDeque<Read>,
+    /// Until when commands go first, in return for the time of the last task.
+    commands_first_until: Nanos,
+    /// When the commit for the views of the next task began. Its time counts as that task's.
+    commit_began: Option<Nanos>,
+    /// Bytes of replies in this turn.
+    reply_bytes: usize,
+    /// Number of bounded reads so far.
+    bounded_arrivals: u64,
+    /// Size of the queries in `linearizable`, `bounded` and `ready`.
+    bytes: usize,
+    /// What [`Reads::pause`] owes the reads that the current task has taken.
+    paused: Nanos,
+}
+
+/// Reads that the state machine answers in one task.
+#[derive(Default)]
+pub(crate) struct ReadTask {
+    reads: VecDeque<Read>,
+    began: Nanos,
+    /// When the last read ended.
+    now: Nanos,
+    reply_bytes: usize,
+    failed: u64,
+}
+
+impl ReadTask {
+    /// Answers reads from `state`, until the slice or the bytes of this turn are spent. `clock`
+    /// returns the current time, or `None` in a simulation.
+    pub(crate) fn run<S>(
+        &mut self,
+        clock: impl Fn() -> Option<Nanos>,
+        state: &mut S,
+        mut query: impl FnMut(&mut S, &[u8]) -> Result<Bytes, Reason>,
+        view: impl Fn(&S) -> Result<View<AnyView>, Reason>,
+    ) {
+        while self.has_budget()
+            && let Some(read) = self.reads.pop_front()
+        {
+            // Callers that give up and retry would otherwise multiply the work.
+            if read.queries.reply.is_closed() {
+                continue;
+            }
+            let mut fail = |reason| {
+                self.failed += 1;
+                Failure::Rejected(reason)
+            };
+            match read.queries.reply {
+                reader if self.now >= read.terms.deadline() => reader.fail(fail(Reason::TimedOut)),
+                Reader::Replies(sender) => {
+                    let outcome = query(state, &read.queries.items);
+                    self.reply_bytes += outcome.as_ref().map_or(0, Bytes::len);
+                    let _ = sender.send(outcome.map_err(fail));
+                }
+                Reader::View(sender) => sender.deliver(view(state).map_err(fail)),
+            }
+            self.now = clock().unwrap_or(self.now);
+        }
+    }
+
+    fn has_budget(&self) -> bool {
+        self.now.since(self.began) < SLICE && self.reply_bytes < REPLY_BYTES_PER_TURN
+    }
+
+    /// Fails the reads that are not answered.
+    pub(crate) fn fail_all(&mut self, reason: &Reason) {
+        for read in self.reads.drain(..) {
+            read.queries.reply.fail(Failure::Rejected(reason.clone()));
+        }
+    }
+}
+
+impl Reads {
+    pub(crate) fn len(&self) -> usize {
+        self.linearizable.len() + self.bounded.len() + self.ready.len()
+    }
+
+    pub(crate) fn has_room(&self) -> bool {
+        self.len() < READS_MAX && self.bytes < QUERY_BYTES_MAX
+    }
+
+    pub(crate) fn are_idle(&self) -> bool {
+        self.len() == 0 && self.confirmed.is_empty()
+    }
+
+    /// Adds a linearizable read that the core will confirm by `ticket`.
+    pub(crate) fn push_linearizable(&mut self, ticket: u64, read: Read) {
+        self.bytes += read.queries.items.len();
+        self.linearizable.push_back((ticket, read));
+    }
+
+    /// Adds a read that waits for `slot`.
+    pub(crate) fn push_bounded(&mut self, slot: Slot, read: Read) {
+        self.bytes += read.queries.items.len();
+        self.bounded_arrivals += 1;
+        self.bounded.insert((slot, self.bounded_arrivals), read);
+    }
+
+    pub(crate) fn confirm(&mut self, ready: ReadReady) {
+        self.confirmed.push_back(ready);
+    }
+
+    /// Makes the confirmed reads ready whose slot is applied, as long as the state `is_current` for
+    /// them: it is not while an expiry in it is overdue, and waits for its time stamp (rule T5).
+    /// Returns the number of their queries.
+    pub(crate) fn release_linearizable(
+        &mut self,
+        applied: Slot,
+        is_current: impl Fn(&Read) -> bool,
+    ) -> u64 {
+        while let Some(ready) = self.confirmed.pop_front_if(|ready| ready.slot <= applied) {
+            self.ready_through = self.ready_through.max(Some(ready.through));
+        }
+        let Some(through) = self.ready_through else { return 0 };
+
+        let mut queries = 0;
+        let is_ready = |(ticket, read): &mut (u64, Read)| *ticket <= through && is_current(read);
+        while let Some((_, read)) = self.linearizable.pop_front_if(is_ready) {
+            queries += read.queries.reads();
+            self.ready.push_back(read);
+        }
+        queries
+    }
+
+    /// Makes the bounded reads ready whose slot is applied. Returns the number of their queries.
+    pub(crate) fn release_bounded(&mut self, applied: Slot) -> u64 {
+        let mut queries = 0;
+        while let Some(first) = self.bounded.first_entry().filter(|it| it.key().0 <= applied) {
+            queries += first.get().queries.reads();
+            self.ready.push_back(first.remove());
+        }
+        queries
+    }
+
+    /// A turn of the replica begins, that is, an iteration of its loop (`turn.rs`).
+    pub(crate) fn renew_budget(&mut self) {
+        self.reply_bytes = 0;
+    }
+
+    /// Whether reads are ready, and this turn may still answer some.
+    pub(crate) fn has_task(&self) -> bool {
+        !self.ready.is_empty() && self.reply_bytes < REPLY_BYTES_PER_TURN
+    }
+
+    /// Whether reads have to wait for the commands that can be applied at `now`.
+    pub(crate) fn do_commands_go_first(&self, now: Nanos) -> bool {
+        now < self.commands_first_until
+    }
+
+    /// Whether the next task would take a view.
+    pub(crate) fn has_view(&self) -> bool {
+        self.ready.iter().take(TASK_READS_MAX).any(|read| read.queries.reply.is_view())
+    }
+
+    /// A durable state machine commits, so that a view can follow.
+    pub(crate) fn on_commit(&mut self, now: Nanos) {
+        self.commit_began = Some(now);
+    }
+
+    /// Moves the oldest ready reads into `task`, which is empty. Those that have timed out
+    /// will fail there.
+    pub(crate) fn begin_task(&mut self, task: &mut ReadTask, now: Nanos) {
+        let mut reads = std::mem::take(&mut task.reads);
+        reads.extend(self.ready.drain(..self.ready.len().min(TASK_READS_MAX)));
+        self.bytes -= query_bytes(&reads);
+        self.paused = Nanos(0);
+        let reply_bytes = self.reply_bytes;
+        *task = ReadTask { reads, began: now, now, reply_bytes, failed: 0 };
+    }
+
+    /// Takes back the reads that `task` has left, and gives commands as much time as it took.
+    /// `turn` is the beginning of the current turn. Returns the number of reads that have failed.
+    pub(crate) fn end_task(&mut self, task: &mut ReadTask, turn: Nanos) -> u64 {
+        // A simulation has no clock within a task, but runs turns during a long one.
+        let ended = task.now.max(turn);
+        self.commands_first_until =
+            ended + ended.since(self.commit_began.take().unwrap_or(task.began));
+        self.reply_bytes = task.reply_bytes;
+
+        self.bytes += query_bytes(&task.reads);
+        task.reads.iter_mut().for_each(|read| read.terms.pause(self.paused));
+        task.reads.drain(..).rev().for_each(|read| self.ready.push_front(read));
+        task.failed
+    }
+
+    /// The arrival of the oldest read that waits for the leader.
+    pub(crate) fn unconfirmed_since(&self) -> Option<Nanos> {
+        self.linearizable.front().map(|(_, read)| read.terms.arrived_at)
+    }
+
+    /// This time does not count for the timeouts of the reads (rule S17).
+    pub(crate) fn pause(&mut self, time: Nanos) {
+        self.paused = self.paused + time;
+        let linearizable = self.linearizable.iter_mut().map(|(_, read)| read);
+        for read in linearizable.chain(self.bounded.values_mut()).chain(&mut self.ready) {
+            read.terms.pause(time);
+        }
+    }
+
+    /// Fails the reads that have expired. Returns their number.
+    pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
+        let before = self.len();
+        // A read that is abandoned is skipped when its turn comes.
+        let mut is_kept = |read: &mut Read, awaited: Slot| {
+            let Some(reason) = expiry.of(&read.terms, || false) else { return true };
+            // A stale read waits for slot 0, and so only for a state machine that was busy.
+            let reason = if awaited == Slot::ZERO { reason } else { Reason::NotApplied(awaited) };
+            self.bytes -= read.queries.items.len();
+            let reply =
+                std::mem::replace(&mut read.queries.reply, Reader::Replies(oneshot::channel().0));
+            reply.fail(Failure::Rejected(reason));
+            false
+        };
+        self.linearizable.retain_mut(|(_, read)| is_kept(read, Slot::ZERO));
+        self.ready.retain_mut(|read| is_kept(read, Slot::ZERO));
+        self.bounded.retain(|(slot, _), read| is_kept(read, *slot));
+        // No task follows that commit, and a later one must not pay for the time since.
+        self.commit_began.take_if(|_| self.ready.is_empty());
+        (before - self.len()) as u64
+    }
+
+    /// Fails all reads: this replica will never answer them.
+    pub(crate) fn fail_all(&mut self, reason: &Reason) {
+        let linearizable = self.linearizable.drain(..).map(|(_, read)| read);
+        let bounded = std::mem::take(&mut self.bounded).into_values();
+        for read in linearizable.chain(bounded).chain(self.ready.drain(..)) {
+            read.queries.reply.fail(Failure::Rejected(reason.clone()));
+        }
+        self.bytes = 0;
+    }
+}
+
+fn query_bytes(reads: &VecDeque<Read>) -> usize {
+    reads.iter().map(|read| read.queries.items.len()).sum()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use crate::node::requests::sessions::fixtures::expiry;
+    use std::cell::Cell;
+
+    type Caller = oneshot::Receiver<Result<Bytes, Failure>>;
+
+    const TIMEOUT: Nanos = Nanos::from_millis(100);
+
+    fn read(count: u32) -> Read {
+        request(count, Bytes::new()).0
+    }
+
+    fn request(count: u32, items: Bytes) -> (Read, Caller) {
+        let (reply, caller) = oneshot::channel();
+        (
+            Read {
+                queries: Queries { count, items, reply: Reader::Replies(reply) },
+                terms: Terms::new(TIMEOUT),
+            },
+            caller,
+        )
+    }
+
+    /// A ready read for each element. Its query takes this many milliseconds; 0 fails.
+    fn ready(millis: &[u8]) -> (Reads, Vec<Caller>) {
+        let mut reads = Reads::default();
+        let push = |millis: &u8| {
+            let (read, caller) = request(1, vec![*millis].into());
+            reads.push_bounded(Slot::ZERO, read);
+            caller
+        };
+        let callers = millis.iter().map(push).collect();
+        reads.release_bounded(Slot::ZERO);
+        (reads, callers)
+    }
+
+    /// Runs one task at `start_ms`. Returns the queries that it has run.
+    fn run_task(reads: &mut Reads, start_ms: u64) -> Vec<u8> {
+        let start = Nanos::from_millis(start_ms);
+        let now = Cell::new(start);
+        let mut ran = Vec::new();
+        let query = |(): &mut (), query: &[u8]| {
+            ran.push(query[0]);
+            now.set(now.get() + Nanos::from_millis(query[0].into()));
+            if query[0] == 0 { Err(Reason::QueryFailed("0".into())) } else { Ok(Bytes::new()) }
+        };
+
+        let mut task = ReadTask::default();
+        reads.begin_task(&mut task, start);
+        task.run(|| Some(now.get()), &mut (), query, |()| unreachable!());
+        reads.end_task(&mut task, start);
+        ran
+    }
+
+    // Rule R6.
+    #[test]
+    fn a_linearizable_read_waits_for_its_confirmation_and_its_slot() {
+        let mut reads = Reads::default();
+        for (ticket, count) in [(1, 1), (2, 10), (3, 100)] {
+            reads.push_linearizable(ticket, read(count));
+        }
+        assert_eq!(reads.release_linearizable(Slot(9), |_| true), 0, "not confirmed");
+
+        reads.confirm(ReadReady { through: 2, slot: Slot(5) });
+        assert_eq!(reads.release_linearizable(Slot(4), |_| true), 0, "not applied");
+        assert_eq!(reads.release_linearizable(Slot(5), |_| true), 11, "ticket 3 is not confirmed");
+    }
+
+    #[test]
+    fn long_queries_take_room_until_they_are_answered_or_fail() {
+        let queries = Bytes::from(vec![0; QUERY_BYTES_MAX / 2]);
+        let long = || request(1, queries.clone()).0;
+        let mut reads = Reads::default();
+        reads.push_linearizable(1, long());
+        reads.push_bounded(Slot(1), long());
+        reads.release_bounded(Slot(1));
+        assert!(!reads.has_room());
+
+        let mut task = ReadTask::default();
+        reads.begin_task(&mut task, Nanos(0));
+        assert!(reads.has_room());
+        reads.end_task(&mut task, Nanos(0));
+        assert!(!reads.has_room());
+        assert_eq!((reads.expire(&expiry(100)), reads.bytes), (2, 0));
+    }
+
+    // Rule T5.
+    #[test]
+    fn a_confirmed_read_waits_for_a_deadline_that_is_overdue() {
+        let mut reads = Reads::default();
+        reads.push_linearizable(1, read(1));
+        reads.confirm(ReadReady { through: 1, slot: Slot(5) });
+        assert_eq!(reads.release_linearizable(Slot(5), |_| false), 0);
+        assert_eq!(reads.release_linearizable(Slot(6), |_| true), 1);
+    }
+
+    // Rule R12.
+    #[test]
+    fn a_bounded_read_waits_for_its_own_slot_only() {
+        let mut reads = Reads::default();
+        reads.push_bounded(Slot(7), read(7));
+        reads.push_bounded(Slot(5), read(5));
+        assert_eq!([4, 6, 6, 7].map(|slot| reads.release_bounded(Slot(slot))), [0, 5, 0, 7]);
+    }
+
+    // Rule R15.
+    #[test]
+    fn a_task_ends_after_its_slice_and_commands_get_as_much_time() {
+        let (mut reads, _callers) = ready(&[1, 15, 3, 1]);
+        assert_eq!(run_task(&mut reads, 0), [1, 15]);
+        assert!(reads.do_commands_go_first(Nanos::from_millis(31)));
+        assert!(!reads.do_commands_go_first(Nanos::from_millis(32)));
+
+        assert_eq!(run_task(&mut reads, 32), [3]);
+        assert_eq!(run_task(&mut reads, 35), [1]);
+        assert!(reads.are_idle() && reads.bytes == 0);
+    }
+
+    // Rule R15.
+    #[test]
+    fn a_query_is_not_run_for_a_caller_that_has_gone_or_after_its_timeout() {
+        let (mut reads, mut callers) = ready(&[9, 1, 8]);
+        callers.remove(0);
+        assert_eq!(run_task(&mut reads, 99), [1]);
+        assert_eq!(callers[1].try_recv().unwrap(), Err(Failure::Rejected(Reason::TimedOut)));
+    }
+
+    // Rule R15.
+    #[test]
+    fn a_query_fails_alone() {
+        let (mut reads, callers) = ready(&[1, 0, 1]);
+        run_task(&mut reads, 0);
+        let answered = callers.into_iter().map(|mut caller| caller.try_recv().unwrap().is_ok());
+        assert_eq!(answered.collect::<Vec<_>>(), [true, false, true]);
+    }
+}

@@ -1,0 +1,94 @@
+//! Leaderships: commands that take effect under one leadership, or never (rule S11).
+//!
+//! # Why a leadership is a session
+//!
+//! It is not enough that a former leader does not forward such a command. The command may be on its
+//! disk, and a later leader may adopt it, even after a leader in between has executed others
+//! (rule P3). So the replicated state must refuse it. The commands of a leadership belong to a
+//! session that the next barrier closes. No later leader proposes a command before its barrier is
+//! chosen (rule P6), so the log has a barrier before each of their commands. When the command that
+//! opens the session is applied, everything earlier is, too.
+
+use super::local::LocalSession;
+use crate::client::local_client::Callers;
+use crate::client::outcome::Reason;
+use crate::client::request::EpochState;
+use quorate_consensus::{Ballot, Nanos, prng};
+use tokio::sync::watch;
+
+/// The leadership of this replica, while it leads and its application asks for a `Leadership`.
+pub(crate) struct Epochs {
+    current: Option<Box<Epoch>>,
+    /// Source of session IDs.
+    seed: u64,
+    request_timeout: Nanos,
+    published: watch::Sender<EpochState>,
+}
+
+struct Epoch {
+    ballot: Ballot,
+    session: LocalSession,
+}
+
+impl Epochs {
+    pub(crate) fn new(
+        seed: u64,
+        request_timeout: Nanos,
+        published: watch::Sender<EpochState>,
+    ) -> Self {
+        Self { current: None, seed, request_timeout, published }
+    }
+
+    /// The ballot of the current leadership.
+    pub(crate) fn ballot(&self) -> Option<Ballot> {
+        self.current.as_ref().map(|epoch| epoch.ballot)
+    }
+
+    /// Begins the leadership under `ballot`.
+    pub(crate) fn begin(&mut self, ballot: Ballot) {
+        self.seed = prng::mix(self.seed.wrapping_add(prng::INCREMENT));
+        let session = LocalSession::of_epoch(self.seed | 1, self.request_timeout);
+        self.current = Some(Box::new(Epoch { ballot, session }));
+    }
+
+    /// Ends the leadership, and fails its commands in flight.
+    pub(crate) fn end(&mut self, reason: &Reason, callers: &mut Callers) {
+        if let Some(mut epoch) = self.current.take() {
+            self.published.send_replace(EpochState::None);
+            epoch.session.abandon(reason, callers);
+        }
+    }
+
+    /// The session of the current leadership.
+    pub(crate) fn session(&self) -> Option<&LocalSession> {
+        self.current.as_ref().map(|epoch| &epoch.session)
+    }
+
+    /// The same, whether or not this replica still leads.
+    pub(crate) fn session_mut(&mut self) -> Option<&mut LocalSession> {
+        self.current.as_mut().map(|epoch| &mut epoch.session)
+    }
+
+    /// The session of the leadership, if this replica still `leads` under its ballot.
+    pub(crate) fn leading(&mut self, leads: Option<Ballot>) -> Option<&mut LocalSession> {
+        let Epoch { ballot, session } = &mut **self.current.as_mut()?;
+        (leads == Some(*ballot)).then_some(session)
+    }
+
+    /// The session `id` was opened. If it is that of the leadership, the application may use it
+    /// now.
+    pub(crate) fn on_opened(&mut self, id: u64, leads: Option<Ballot>, now: Nanos) {
+        if let Some(ballot) = leads
+            && let Some(session) = self.leading(leads)
+            && session.id() == id
+        {
+            session.on_opened(now);
+            self.published.send_replace(EpochState::Leading(ballot));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        self.session().is_some_and(LocalSession::is_due)
+    }
+}

@@ -1,0 +1,735 @@
+//! The session of this replica's own clients.
+//!
+//! It numbers their commands, sends them to the current leader, resends what was lost, and replies
+//! when this replica applies them.
+//!
+//! # Why a doubt is settled by a probe
+//!
+//! A command without a reply is usually waiting, not lost. To send it again would add work exactly
+//! when there is too much. The session therefore sends a *probe* behind its commands: a group of
+//! 40 bytes without any. If they were only slow, they are applied before it. If one was lost, the
+//! session table rejects the probe as a gap, and only then are they sent again.
+//!
+//! # Why a command ends with its caller
+//!
+//! A command that has timed out leaves the session (rule S4). If it was never sent, it is rejected.
+//! Otherwise copies of it may be anywhere: in a socket, at a paused leader, in a log. Each of them
+//! carries a deadline (rule S15), and the next group of the session skips its number. Until
+//! something has come back again, only probes are sent, so that an outage leaves in doubt no more
+//! than what was on its way when the outage began.
+//!
+//! # Why the replica that received a command replies
+//!
+//! A follower forwards commands to the leader and keeps them, and the protocol has no reply
+//! message. Every replica computes every reply anyway, so the leader needs no table of waiting
+//! clients. A change of the leader loses no replies: either the new leader commits the command, or
+//! the follower sends it again. Clients also read their own writes at their replica.
+//!
+//! The reply of a follower takes one message delay longer than that of the leader, because the
+//! follower must first receive the commit slot. In the server, `client.on_follower = "redirect"`
+//! sends clients to the leader instead.
+
+use super::expiry::{Expiry, Moment};
+use crate::arena;
+use crate::client::commands::Commands;
+use crate::client::local_client::Callers;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::request::Caller;
+use crate::client::request::{Proposal, Terms};
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::batch::{
+    GROUP_HEADER_BYTES, GroupHeader, SessionCommand, padding, take_item,
+};
+use quorate_consensus::flow::{FlowWindow, RetryTimeout};
+use quorate_consensus::session::{EPOCH_IDLE_MS, SessionTable};
+use quorate_consensus::{Nanos, ReplyPayload};
+use std::collections::VecDeque;
+
+/// Maximum size of the commands in flight.
+const BYTES_MAX: usize = 32 << 20;
+/// What a command counts for besides its length: a short one may take as long as a long one.
+const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
+/// Time without progress before the first probe.
+const PROBE_AFTER: Nanos = Nanos::from_millis(250);
+/// A longer time between two checks means that the process was paused.
+const PROCESS_PAUSE_MIN: Nanos = Nanos::from_millis(2_000);
+/// After such a pause, a relay gets this long to notice that its client has gone.
+const RESEND_DELAY: Nanos = Nanos::from_millis(200);
+/// More than a jumbo frame.
+const PROBE_BYTES_MAX: usize = 10 << 10;
+/// Single commands share a group, and with it the earliest deadline, if theirs are this close.
+const SHARED_DEADLINE: Nanos = Nanos::from_millis(16);
+
+/// A window for the commands of clients. What it admits has its reply within a fifth of the request
+/// timeout, so that an overloaded cluster does not work for callers that have given up.
+pub(crate) fn command_window(request_timeout: Nanos) -> FlowWindow {
+    let bytes = 16 * COMMAND_OVERHEAD_BYTES..=BYTES_MAX;
+    FlowWindow::new(64 * COMMAND_OVERHEAD_BYTES, bytes, Nanos(request_timeout.0 / 5))
+}
+
+/// What `count` commands of `length` bytes in total count for in such a window.
+pub(crate) fn window_bytes(count: u32, length: usize) -> usize {
+    length + count as usize * COMMAND_OVERHEAD_BYTES
+}
+
+/// Whether the commands that were sent are on their way.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Delivery {
+    Trusted,
+    /// One may be lost. Further commands wait: behind a gap they would enter the log in vain.
+    ProbeDue,
+    ProbeSent,
+}
+
+/// Commands of one client request.
+#[derive(Debug)]
+struct Submission {
+    /// Sequence number of the first command.
+    first: u64,
+    count: u32,
+    commands: Commands,
+    caller: Caller,
+    terms: Terms,
+}
+
+impl Submission {
+    /// Sequence number after the last command.
+    fn end(&self) -> u64 {
+        self.first + u64::from(self.count)
+    }
+
+    fn window_bytes(&self) -> usize {
+        window_bytes(self.count, self.commands.len())
+    }
+
+    /// Whether this may be in a group that begins with `first`, as its command `index`.
+    fn joins(&self, first: &Self, index: usize) -> bool {
+        let deadlines = first.terms.deadline()..=first.terms.deadline() + SHARED_DEADLINE;
+        self.count == 1
+            && self.first == first.first + index as u64
+            && deadlines.contains(&self.terms.deadline())
+    }
+}
+
+/// Commands taken for one message or batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Taken {
+    pub(crate) submissions: usize,
+    pub(crate) commands: u32,
+}
+
+/// A session and its commands in flight.
+#[derive(Debug)]
+pub(crate) struct LocalSession {
+    /// Session ID; never 0.
+    id: u64,
+    /// Replica ID of the owner.
+    owner: u16,
+    /// See [`SessionCommand::Open`].
+    idle_ms: u64,
+    open: bool,
+    /// Whether the command that opens the session was sent to the current leader.
+    open_sent: bool,
+    next_sequence: u64,
+    submissions: VecDeque<Submission>,
+    /// The sum of [`Submission::window_bytes`].
+    bytes: usize,
+    window: FlowWindow,
+    /// Number of submissions, from the front, that were sent and are not known to be lost.
+    sent: usize,
+    /// Limit of `sent`. It restarts low when commands were deferred, and grows with each reply.
+    sent_max: usize,
+    /// Sequence number after the last command that was ever sent. The numbers from here on are
+    /// provisional: they change when a command before them is rejected.
+    sent_below: u64,
+    delivery: Delivery,
+    /// The earliest deadline of the probes that were sent behind the last commands; `u64::MAX` if
+    /// none was. A deadline shows when its probe was sent, so one with an earlier deadline precedes
+    /// those commands. An old probe passes if it has the same millisecond, or if time was set back
+    /// since. That only costs a resend.
+    probes_from_ms: u64,
+    /// The deadline of the newest probe, by which it is recognized.
+    newest_probe_ms: u64,
+    /// The deadline of the padded probe that may still be on its way. A short probe of the same
+    /// millisecond passes for it, which at worst ends an outage too early.
+    padded_probe_ms: Option<u64>,
+    /// Whether commands wait for a probe to come back, even if none was sent before them.
+    is_doubted: bool,
+    /// The length of the commands that were sent and given up since the last answer.
+    lost_bytes: usize,
+    /// Since when the session has waited, without an answer (rule S16).
+    silent_since: Option<Nanos>,
+    /// The time of the last answer.
+    answered_at: Option<Nanos>,
+    /// The last reply, probe or resend.
+    progressed_at: Nanos,
+    checked_at: Nanos,
+    /// Lost commands are not sent again before this time.
+    resend_from: Nanos,
+    probe_timeout: RetryTimeout,
+    request_timeout: Nanos,
+}
+
+impl LocalSession {
+    pub(crate) fn new(id: u64, owner: u16, request_timeout: Nanos) -> Self {
+        Self {
+            id,
+            owner,
+            idle_ms: 0,
+            open: false,
+            open_sent: false,
+            next_sequence: 1,
+            submissions: VecDeque::new(),
+            bytes: 0,
+            window: command_window(request_timeout),
+            sent: 0,
+            sent_max: usize::MAX,
+            sent_below: 1,
+            delivery: Delivery::Trusted,
+            probes_from_ms: u64::MAX,
+            newest_probe_ms: 0,
+            padded_probe_ms: None,
+            is_doubted: false,
+            lost_bytes: 0,
+            silent_since: None,
+            answered_at: None,
+            progressed_at: Nanos(0),
+            checked_at: Nanos(0),
+            resend_from: Nanos(0),
+            probe_timeout: RetryTimeout::new(PROBE_AFTER),
+            request_timeout,
+        }
+    }
+
+    /// A session that the next barrier closes (rule S11).
+    pub(crate) fn of_epoch(id: u64, request_timeout: Nanos) -> Self {
+        Self { idle_ms: EPOCH_IDLE_MS, ..Self::new(id, 0, request_timeout) }
+    }
+
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(crate) fn silent_since(&self) -> Option<Nanos> {
+        self.silent_since
+    }
+
+    pub(crate) fn answered_at(&self) -> Option<Nanos> {
+        self.answered_at
+    }
+
+    /// Whether the session waits for nothing.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.silent_since.is_none() && !self.is_due()
+    }
+
+    /// Whether another submission fits.
+    pub(crate) fn has_room(&self) -> bool {
+        self.open && self.bytes < self.window.limit()
+    }
+
+    /// What the commands in flight count for in the window.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Number of commands in flight.
+    pub(crate) fn in_flight(&self) -> u64 {
+        self.submissions.front().map_or(0, |oldest| self.next_sequence - oldest.first)
+    }
+
+    /// Assigns sequence numbers to commands.
+    #[inline]
+    pub(crate) fn submit(&mut self, proposal: Proposal, terms: Terms, now: Nanos) {
+        if self.submissions.is_empty() {
+            // A probe that is under way keeps its timer, or impatient callers would postpone the
+            // next one for ever.
+            if self.delivery == Delivery::Trusted {
+                self.progressed_at = now;
+            }
+            self.window.begin(now);
+            self.silent_since.get_or_insert(now);
+        }
+        let Proposal { count, commands, caller, .. } = proposal;
+        let first = self.next_sequence;
+        self.next_sequence += u64::from(count);
+        self.bytes += window_bytes(count, commands.len());
+        self.submissions.push_back(Submission { first, count, commands, caller, terms });
+    }
+
+    /// Whether commands wait to be sent to the leader.
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        if !self.open {
+            // Nothing but the command that opens the session may be sent.
+            return !self.open_sent;
+        }
+        match self.delivery {
+            Delivery::Trusted => self.sent < self.sendable(),
+            Delivery::ProbeDue => true,
+            Delivery::ProbeSent => false,
+        }
+    }
+
+    /// Number of submissions, from the front, that may be on their way at once.
+    fn sendable(&self) -> usize {
+        self.submissions.len().min(self.sent_max)
+    }
+
+    /// Sequence number after the commands that were sent.
+    fn sent_end(&self) -> u64 {
+        self.submissions.get(self.sent).map_or(self.next_sequence, |next| next.first)
+    }
+
+    /// Length of the next submission to send.
+    pub(crate) fn due_bytes(&self) -> usize {
+        self.submissions.get(self.sent).map_or(0, |submission| submission.commands.len())
+    }
+
+    /// Arrival of the oldest commands that wait to be sent.
+    pub(crate) fn due_since(&self) -> Option<Nanos> {
+        self.submissions.get(self.sent).map(|submission| submission.terms.arrived_at)
+    }
+
+    /// Appends the groups that are [due](LocalSession::is_due) to `out`, of about `bytes_max` at
+    /// most. [`LocalSession::on_sent`] must follow once they were sent.
+    #[inline]
+    pub(crate) fn take_due(&self, out: &mut BytesMut, bytes_max: usize, at: Moment) -> Taken {
+        if !self.open {
+            self.put_open_command(out);
+            return Taken { submissions: 0, commands: 1 };
+        }
+        if self.delivery == Delivery::ProbeDue {
+            self.put_probe(self.probe_deadline_ms(at), out);
+            return Taken::default();
+        }
+
+        if self.sent + 1 == self.sendable() {
+            let next = &self.submissions[self.sent];
+            arena::reserve(out, GROUP_HEADER_BYTES + next.commands.len());
+            self.header_of(next, at).encode(out);
+            out.extend_from_slice(&next.commands);
+            return Taken { submissions: 1, commands: next.count };
+        }
+
+        let mut end = self.sent;
+        let mut length = 0;
+        for submission in self.submissions.range(self.sent..self.sendable()) {
+            length += submission.commands.len();
+            if end > self.sent && length > bytes_max {
+                break;
+            }
+            end += 1;
+        }
+
+        let mut taken = Taken::default();
+        while self.sent + taken.submissions < end {
+            let group = self.put_group(self.sent + taken.submissions, end, out, at);
+            taken.submissions += group.submissions;
+            taken.commands += group.commands;
+        }
+        taken
+    }
+
+    /// Appends a group that begins with submission `start`, and ends before `end` at the latest.
+    /// Single commands share a group. Several commands of one caller need a group of their own,
+    /// which marks them as one request.
+    fn put_group(&self, start: usize, end: usize, out: &mut BytesMut, at: Moment) -> Taken {
+        let first = &self.submissions[start];
+        let candidates = self.submissions.range(start..end).enumerate();
+        let singles = candidates.take_while(|(index, next)| next.joins(first, *index)).count();
+        let submissions = singles.max(1);
+        let members = self.submissions.range(start..start + submissions);
+        let count = members.clone().map(|member| member.count).sum();
+        let length: usize = members.clone().map(|member| member.commands.len()).sum();
+
+        arena::reserve(out, GROUP_HEADER_BYTES + length);
+        GroupHeader { count, length: length as u32, ..self.header_of(first, at) }.encode(out);
+        for member in members {
+            out.extend_from_slice(&member.commands);
+        }
+        Taken { submissions, commands: count }
+    }
+
+    /// The next submission as a whole batch with the time stamp of `at`, if that needs no copy.
+    /// [`LocalSession::on_sent`] must follow once it was sent.
+    #[inline]
+    pub(crate) fn take_in_place(&mut self, at: Moment) -> Option<(Bytes, Taken)> {
+        let next = self.submissions.get(self.sent).filter(|next| next.commands.is_large())?;
+        if self.delivery != Delivery::Trusted || !self.is_due() {
+            return None;
+        }
+
+        let header = self.header_of(next, at);
+        let batch = self.submissions[self.sent].commands.prepend_headers(|| {
+            let mut headers = BytesMut::from(&at.stamp_ms.to_le_bytes()[..]);
+            header.encode(&mut headers);
+            headers
+        })?;
+        Some((batch, Taken { submissions: 1, commands: header.count }))
+    }
+
+    /// The header of a group without commands.
+    #[inline]
+    fn header(&self, first_sequence: u64, deadline_ms: u64) -> GroupHeader {
+        let acknowledged_below = self.submissions.front().map_or(first_sequence, |it| it.first);
+        GroupHeader {
+            acknowledged_below,
+            deadline_ms,
+            ..GroupHeader::new(self.id, first_sequence, 0, 0)
+        }
+    }
+
+    #[inline]
+    fn header_of(&self, submission: &Submission, at: Moment) -> GroupHeader {
+        GroupHeader {
+            count: submission.count,
+            length: submission.commands.len() as u32,
+            is_one_request: submission.count > 1,
+            ..self.header(submission.first, at.deadline_ms(submission.terms.deadline()))
+        }
+    }
+
+    /// The deadline of a probe shows later whether it has come back in time, and when it was sent.
+    fn probe_deadline_ms(&self, at: Moment) -> u64 {
+        at.deadline_ms(at.now + self.request_timeout)
+    }
+
+    /// Whether the next probe is as long as the commands that did not come back. A short one would
+    /// pass a network with a wrong MTU, and prove nothing.
+    ///
+    /// Only one padded probe is on its way at a time. Congestion causes probes in several ways, by
+    /// timeouts and by changes of the route, and if each had 10 KiB, they alone could keep a slow
+    /// link congested. The short ones behind it only find out whether it was lost.
+    fn pads_next_probe(&self) -> bool {
+        self.lost_bytes > 0 && self.padded_probe_ms.is_none()
+    }
+
+    #[cold]
+    fn put_probe(&self, deadline_ms: u64, out: &mut BytesMut) {
+        if self.pads_next_probe() {
+            out.extend_from_slice(&padding(self.lost_bytes.min(PROBE_BYTES_MAX)));
+        }
+        self.header(self.sent_end(), deadline_ms).encode(out);
+    }
+
+    fn put_open_command(&self, out: &mut BytesMut) {
+        let Self { id: session, owner, idle_ms, .. } = *self;
+        out.extend_from_slice(&SessionCommand::Open { session, owner, idle_ms }.to_group());
+    }
+
+    /// The groups that [`LocalSession::take_due`] has built for `at` were sent.
+    pub(crate) fn on_sent(&mut self, taken: Taken, at: Moment) {
+        if !self.open {
+            self.open_sent = true;
+            self.progressed_at = at.now;
+        } else if self.delivery == Delivery::ProbeDue {
+            self.delivery = Delivery::ProbeSent;
+            self.newest_probe_ms = self.probe_deadline_ms(at);
+            if self.pads_next_probe() {
+                self.padded_probe_ms = Some(self.newest_probe_ms);
+            }
+            // Replicated time can be set back, so the first probe may not have the earliest one.
+            self.probes_from_ms = self.probes_from_ms.min(self.newest_probe_ms);
+        } else {
+            self.probes_from_ms = u64::MAX;
+        }
+        self.sent += taken.submissions;
+        self.sent_below = self.sent_below.max(self.sent_end());
+    }
+
+    /// The way to the leader has changed: commands that were sent may be lost.
+    pub(crate) fn on_new_route(&mut self, now: Nanos) {
+        self.probe_timeout = RetryTimeout::new(PROBE_AFTER);
+        self.probe(now);
+    }
+
+    /// Makes the session find out whether commands would come back, unless it waits for some
+    /// anyway.
+    pub(crate) fn expect_answer(&mut self, now: Nanos) {
+        if self.silent_since.is_none() {
+            self.silent_since = Some(now);
+            self.on_new_route(now);
+        }
+    }
+
+    fn probe(&mut self, now: Nanos) {
+        self.open_sent = false;
+        self.progressed_at = now;
+        // Without commands, only a probe can end the silence.
+        self.is_doubted |= self.silent_since.is_some() && self.submissions.is_empty();
+        let is_needed = self.sent > 0 || self.is_doubted;
+        self.delivery = if is_needed { Delivery::ProbeDue } else { Delivery::Trusted };
+    }
+
+    /// A command, or a probe that is long enough, has come back in time.
+    #[inline]
+    fn on_answer(&mut self, now: Nanos) {
+        self.answered_at = Some(now);
+        self.lost_bytes = 0;
+        self.padded_probe_ms = None;
+        self.silent_since = if self.submissions.is_empty() { None } else { Some(now) };
+        self.end_doubt();
+    }
+
+    #[inline]
+    fn end_doubt(&mut self) {
+        self.is_doubted = false;
+        // While commands that were sent lack their replies, a gap may still follow for them.
+        if self.sent == 0 {
+            self.delivery = Delivery::Trusted;
+        }
+    }
+
+    /// A probe has come back. A late one lets commands through, since their callers may be more
+    /// patient. But it does not end the silence: a replica that is far behind gets them all.
+    pub(crate) fn on_probe(&mut self, probe: &GroupHeader, at: Moment) {
+        let is_in_time = at.stamp_ms <= probe.deadline_ms;
+        let is_newest = probe.deadline_ms == self.newest_probe_ms;
+        let is_long_enough =
+            self.lost_bytes == 0 || self.padded_probe_ms == Some(probe.deadline_ms);
+        // What was sent before this probe has arrived or is lost. The newest probe has an earlier
+        // deadline than the padded one if replicated time was set back between them.
+        self.padded_probe_ms.take_if(|padded_ms| *padded_ms <= probe.deadline_ms || is_newest);
+
+        if is_in_time && is_long_enough {
+            self.on_answer(at.now);
+        } else if is_in_time {
+            // Short groups pass again. Commands wait for a padded probe to show that long ones do,
+            // which takes only one more round trip on a way that is this quick.
+            if self.pads_next_probe() {
+                self.probe(at.now);
+            }
+        } else if !self.submissions.is_empty() {
+            self.end_doubt();
+        } else if is_newest {
+            // The way to the leader works and is empty, so the next probe need not wait for the
+            // back-off. If each late probe had a successor, their number would only grow: the
+            // timer adds more, and they make each other late.
+            self.probe(at.now);
+        }
+    }
+
+    /// Sends all commands in flight again. The session table skips those that were applied.
+    pub(crate) fn resend(&mut self, now: Nanos) {
+        self.sent = 0;
+        self.probe(now);
+    }
+
+    pub(crate) fn on_opened(&mut self, now: Nanos) {
+        if !std::mem::replace(&mut self.open, true) {
+            self.on_answer(now);
+        }
+    }
+
+    /// A group of this session was rejected, since an earlier one is missing. That may be old news:
+    /// only a probe that was sent after all commands comes behind them. A slow log holds several
+    /// probes for one loss, and the commands must be sent again only for the first.
+    pub(crate) fn on_gap(&mut self, group: &GroupHeader, now: Nanos) {
+        let is_probe = group.count == 0
+            && group.first_sequence == self.sent_end()
+            && group.deadline_ms >= self.probes_from_ms
+            && now >= self.resend_from;
+        self.is_doubted &= !is_probe;
+        match self.delivery {
+            Delivery::Trusted => self.probe(now),
+            Delivery::ProbeDue | Delivery::ProbeSent if is_probe => self.resend(now),
+            Delivery::ProbeDue | Delivery::ProbeSent => {}
+        }
+    }
+
+    /// Commands of this session were deferred, because the replies before them were long, or
+    /// because they came too late. If all were sent again, most would be deferred again.
+    pub(crate) fn on_deferred(&mut self, now: Nanos) {
+        self.sent_max = 1;
+        if self.delivery == Delivery::Trusted {
+            self.probe(now);
+        }
+    }
+
+    /// The session table no longer has this session. Fails its commands, and opens a new one.
+    pub(crate) fn on_closed(&mut self, callers: &mut Callers) {
+        tracing::warn!("the session of this replica was closed; opening another");
+        self.abandon(&Reason::SessionClosed, callers);
+        let next = Self::new(next_id(self.id), self.owner, self.request_timeout);
+        *self = Self { idle_ms: self.idle_ms, answered_at: self.answered_at, ..next };
+    }
+
+    /// Fails all commands, and waits for nothing any more.
+    pub(crate) fn abandon(&mut self, reason: &Reason, callers: &mut Callers) {
+        self.give_up(|_, _| Some(reason.clone()), callers);
+        self.silent_since = None;
+        self.end_doubt();
+    }
+
+    /// Removes the submissions for which `verdict` returns a reason, and fails their callers (rule
+    /// S4). Its second argument states whether one has ever been sent. Returns whether any had.
+    fn give_up(
+        &mut self,
+        verdict: impl Fn(&Submission, bool) -> Option<Reason>,
+        callers: &mut Callers,
+    ) -> bool {
+        let sent_below = self.sent_below;
+        let sent_end = self.sent_end();
+        let verdict = |submission: &Submission| verdict(submission, submission.first < sent_below);
+        if self.submissions.iter().all(|submission| verdict(submission).is_none()) {
+            return false;
+        }
+
+        let mut has_doubt = false;
+        self.next_sequence = sent_below;
+        for mut submission in std::mem::take(&mut self.submissions) {
+            let was_sent = submission.first < sent_below;
+            let Some(reason) = verdict(&submission) else {
+                if !was_sent {
+                    submission.first = self.next_sequence;
+                    self.next_sequence = submission.end();
+                }
+                self.submissions.push_back(submission);
+                continue;
+            };
+            has_doubt |= was_sent;
+            self.lost_bytes += if was_sent { submission.commands.len() } else { 0 };
+            self.sent -= usize::from(submission.first < sent_end);
+            self.bytes -= submission.window_bytes();
+            let Submission { caller, terms, .. } = submission;
+            if !was_sent {
+                callers.fail(caller, Failure::Rejected(reason));
+            } else if terms.is_relayed && reason != Reason::TimedOut {
+                // A relay's client does not know the deadline, so it cannot wait for it. It must
+                // not get the error while a copy can still overtake its next write.
+                callers.fail_at(terms.deadline(), caller, Failure::Unknown(reason));
+            } else {
+                callers.fail(caller, Failure::Unknown(reason));
+            }
+        }
+        has_doubt
+    }
+
+    /// The `count` commands from sequence number `first` were applied, with these replies. Calls
+    /// `record` with the latency of each submission in microseconds.
+    pub(crate) fn on_applied(
+        &mut self,
+        first: u64,
+        count: u32,
+        replies: &ReplyPayload,
+        now: Nanos,
+        callers: &mut Callers,
+        mut record: impl FnMut(u64),
+    ) {
+        let end = first + u64::from(count);
+        let mut rest = &replies[..];
+        let mut sequence = first;
+
+        while self.submissions.front().is_some_and(|oldest| oldest.end() <= end) {
+            let Some(submission) = self.submissions.pop_front() else { break };
+            debug_assert!(submission.first >= sequence, "groups contain whole submissions");
+
+            // Replies to submissions that were answered or given up.
+            while sequence < submission.first && take_item(&mut rest).is_some() {
+                sequence += 1;
+            }
+            let start = rest;
+            let mut taken = 0;
+            while taken < submission.count && take_item(&mut rest).is_some() {
+                taken += 1;
+            }
+            sequence += u64::from(taken);
+
+            self.on_completed(&submission, now);
+            record(now.since(submission.terms.arrived_at).0 / 1_000);
+            callers.reply(submission.caller, replies, &start[..start.len() - rest.len()]);
+        }
+    }
+
+    /// `submission` has left the front of the queue.
+    #[inline]
+    fn on_completed(&mut self, submission: &Submission, now: Nanos) {
+        self.sent = self.sent.saturating_sub(1);
+        self.sent_max = self.sent_max.saturating_add(1);
+        self.on_answer(now);
+        self.bytes -= submission.window_bytes();
+        self.window.on_completed(submission.window_bytes(), now);
+        self.probe_timeout.on_reply(now.since(submission.terms.arrived_at));
+        self.progressed_at = now;
+    }
+
+    /// The session table was restored from a checkpoint: replies to commands that it covers.
+    pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos, callers: &mut Callers) {
+        let Some(next) = table.next_sequence(self.id) else {
+            if self.open {
+                self.on_closed(callers);
+            }
+            return;
+        };
+        self.open = true;
+
+        while self.submissions.front().is_some_and(|oldest| oldest.end() <= next) {
+            let Some(submission) = self.submissions.pop_front() else { break };
+            self.on_completed(&submission, now);
+            let replies = table.outcomes(self.id, submission.first, submission.count);
+            match replies.map(ReplyPayload::from) {
+                Some(replies) => callers.reply(submission.caller, &replies, &replies),
+                None => callers.fail(submission.caller, Failure::Unknown(Reason::ReplyDropped)),
+            }
+        }
+        // The checkpoint may cover the answer to a probe, too.
+        self.probe(now);
+    }
+
+    /// This time counts neither for the timeouts of the commands nor as silence (rule S17).
+    pub(crate) fn pause(&mut self, time: Nanos, now: Nanos) {
+        self.submissions.iter_mut().for_each(|it| it.terms.pause(time));
+        self.silent_since = self.silent_since.map(|since| now.min(since + time));
+    }
+
+    /// Precedes each periodic check. If the process was paused since the last one, that time does
+    /// not count for relayed commands in flight (rule S17). Their clients may still be waiting, and
+    /// would take an unknown outcome for a failure, although the real one is moments away.
+    pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
+        let time = now.since(std::mem::replace(&mut self.checked_at, now));
+        if time < PROCESS_PAUSE_MIN {
+            return;
+        }
+        let in_flight = self.submissions.range_mut(..self.sent);
+        for Submission { terms, .. } in in_flight.filter(|it| it.terms.is_relayed) {
+            terms.pause(time.min(now.since(terms.arrived_at)));
+            self.silent_since = Some(now);
+            self.resend_from = now + RESEND_DELAY;
+        }
+    }
+
+    /// Gives up the commands that have expired, and probes for those that seem lost.
+    pub(crate) fn on_time(&mut self, expiry: &Expiry, callers: &mut Callers) {
+        let now = expiry.now;
+        if !self.open {
+            self.silent_since.get_or_insert(now);
+        }
+
+        let verdict = |Submission { terms, caller, .. }: &Submission, was_sent| {
+            if was_sent {
+                expiry.of_sent(terms, || caller.is_gone())
+            } else {
+                expiry.of(terms, || caller.is_gone())
+            }
+        };
+        if self.give_up(verdict, callers) {
+            self.is_doubted = true;
+            self.probe(now);
+        }
+
+        if self.silent_since.is_some() && now.since(self.progressed_at) >= self.probe_timeout.get()
+        {
+            self.probe_timeout.back_off();
+            self.probe(now);
+        }
+    }
+}
+
+/// The session ID after `id`; never 0.
+fn next_id(id: u64) -> u64 {
+    id.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(0x9e37_79b9) | 1
+}
+
+#[cfg(test)]
+mod tests;

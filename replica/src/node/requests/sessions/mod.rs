@@ -1,0 +1,298 @@
+//! [`Sessions`] holds each command from its admission until its outcome.
+//!
+//! | session | commands of | numbered by | sent to |
+//! | --- | --- | --- | --- |
+//! | `local.rs` | `Handle`, `LocalClient` | this replica | any leader |
+//! | `epoch.rs` | `Leadership` | this replica | its own log, under one ballot |
+//! | `proxy.rs` | remote `Client`s | each client | any leader |
+//!
+//! It knows neither the core, nor the log, nor the transport. The turn states who leads, takes the
+//! groups that are due, and passes on what the replicated state has made of them.
+
+mod epoch;
+mod expiry;
+#[cfg(test)]
+pub(crate) mod fixtures;
+mod local;
+mod outcome;
+mod proxy;
+
+pub(crate) use expiry::{Expiry, Moment};
+pub(crate) use outcome::Outcome;
+pub use proxy::GROUPS_MAX;
+pub(crate) use proxy::parse as parse_group;
+
+use crate::arena;
+use crate::client::local_client::Callers;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::request::EpochState;
+use crate::client::request::{Body, Proposal, Request};
+use crate::node::status::report::Metrics;
+use bytes::{Bytes, BytesMut};
+use epoch::Epochs;
+use local::LocalSession;
+use proxy::SessionProxy;
+use quorate_consensus::batch::SessionCommand;
+use quorate_consensus::session::SessionTable;
+use quorate_consensus::{Ballot, Nanos, NodeId};
+use tokio::sync::watch;
+
+/// However small the window of the log is, this many bytes of commands may be in flight.
+const IN_FLIGHT_BYTES_MIN: usize = 4 << 20;
+
+/// The way of commands to the leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Route {
+    /// The known leader.
+    pub(crate) leader: Option<Ballot>,
+    /// The replica that receives the commands: that leader, or a peer that passes them on (R14).
+    pub(crate) target: Option<NodeId>,
+}
+
+/// The sessions through which the clients of this replica propose commands.
+pub(crate) struct Sessions {
+    pub(crate) local: LocalSession,
+    pub(crate) epochs: Epochs,
+    pub(crate) proxy: SessionProxy,
+    pub(crate) callers: Callers,
+    /// The local session admits no command while it has this many bytes in flight.
+    bytes_max: usize,
+    route: Route,
+    /// The last route that led anywhere. What is in flight has taken it.
+    used_route: Route,
+    /// For the groups that are forwarded.
+    buffer: BytesMut,
+}
+
+impl Sessions {
+    /// `id` is that of the first local session. The application learns of leaderships by `epoch`.
+    pub(crate) fn new(
+        id: u64,
+        owner: u16,
+        (request_timeout, window_bytes_max): (Nanos, usize),
+        epoch: watch::Sender<EpochState>,
+    ) -> Self {
+        Self {
+            local: LocalSession::new(id, owner, request_timeout),
+            epochs: Epochs::new(id, request_timeout, epoch),
+            proxy: SessionProxy::new(request_timeout),
+            callers: Callers::default(),
+            // What two followers forward then fits the window of the leader's log. So that
+            // option also bounds the memory of the commands that wait there.
+            bytes_max: (window_bytes_max / 2).max(IN_FLIGHT_BYTES_MIN),
+            route: Route::default(),
+            used_route: Route::default(),
+            buffer: BytesMut::new(),
+        }
+    }
+
+    /// Whether the session of a command can take it now.
+    #[inline]
+    pub(crate) fn has_room(&self, body: &Body) -> bool {
+        match body {
+            Body::Proposal(Proposal { fence: None, .. }) => {
+                self.local.has_room() && self.local.bytes() < self.bytes_max
+            }
+            Body::Proposal(_) => self.epochs.session().is_none_or(LocalSession::has_room),
+            _ => self.proxy.has_room(),
+        }
+    }
+
+    /// Takes commands that the inbox has admitted.
+    #[inline]
+    pub(crate) fn submit(&mut self, Request { terms, body }: Request, now: Nanos) {
+        match body {
+            Body::Proposal(proposal) if proposal.fence.is_none() => {
+                self.local.submit(proposal, terms, now);
+            }
+            Body::Proposal(proposal) => match self.epochs.leading(proposal.fence) {
+                Some(session) => session.submit(proposal, terms, now),
+                None => self.callers.reject(Body::Proposal(proposal), Reason::EpochEnded),
+            },
+            Body::Group { bytes, reply } => match parse_group(&bytes) {
+                Some(group) => self.proxy.submit(&group, bytes.clone(), reply, terms, now),
+                None => drop(reply.send(Err(Failure::Rejected(Reason::Malformed)))),
+            },
+            body => self.callers.reject(body, Reason::Malformed),
+        }
+    }
+
+    /// Whether groups wait to be sent.
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        self.local.is_due() || self.proxy.is_due() || self.epochs.is_due()
+    }
+
+    /// Whether nothing is awaited.
+    pub(crate) fn are_idle(&self) -> bool {
+        self.local.is_idle()
+            && self.callers.is_idle()
+            && self.proxy.is_empty()
+            && self.epochs.session().is_none_or(LocalSession::is_idle)
+    }
+
+    /// Whether further commands wait because earlier ones fill a window.
+    pub(crate) fn is_congested(&self) -> bool {
+        let has_commands = |session: &LocalSession| session.in_flight() > 0;
+        has_commands(&self.local)
+            || self.epochs.session().is_some_and(has_commands)
+            || !self.proxy.has_room()
+    }
+
+    pub(crate) fn route(&self) -> Route {
+        self.route
+    }
+
+    /// The leader has changed, or the replica that receives the commands.
+    ///
+    /// On a congested link a follower loses its leader and finds it again several times a second.
+    /// No command is lost by that, and to send something each time would congest the link further.
+    pub(crate) fn on_new_route(&mut self, route: Route, now: Nanos) {
+        self.route = route;
+        if route != Route::default() && route != self.used_route {
+            self.used_route = route;
+            self.on_possible_loss(now);
+        }
+    }
+
+    /// There is a new connection to `peer`. What was forwarded over the previous one may be lost.
+    pub(crate) fn on_new_connection(&mut self, peer: NodeId, now: Nanos) {
+        if self.used_route.target == Some(peer) {
+            self.on_possible_loss(now);
+        }
+    }
+
+    fn on_possible_loss(&mut self, now: Nanos) {
+        self.local.on_new_route(now);
+        self.proxy.resend();
+    }
+
+    /// Passes the groups that are due to `send`, which returns whether they have left. The others
+    /// remain due. Those of a `Leadership` are never forwarded (rule S11).
+    pub(crate) fn forward(
+        &mut self,
+        bytes_max: usize,
+        at: Moment,
+        mut send: impl FnMut(Bytes) -> bool,
+    ) {
+        while self.local.is_due() {
+            let taken = self.local.take_due(&mut self.buffer, bytes_max, at);
+            if !send(arena::take(&mut self.buffer)) {
+                return;
+            }
+            self.local.on_sent(taken, at);
+        }
+        while self.proxy.next_due().is_some_and(|(group, _)| send(group)) {
+            self.proxy.on_sent();
+        }
+    }
+
+    /// This time does not count for the commands of this process (rule S17).
+    pub(crate) fn pause(&mut self, time: Nanos, now: Nanos) {
+        self.local.pause(time, now);
+        if let Some(session) = self.epochs.session_mut() {
+            session.pause(time, now);
+        }
+    }
+
+    /// Gives up what has expired, and probes for commands that seem lost.
+    pub(crate) fn on_time(&mut self, expiry: &Expiry) {
+        self.callers.on_time(expiry.now);
+        self.local.on_time(expiry, &mut self.callers);
+        if let Some(session) = self.epochs.session_mut() {
+            session.on_time(expiry, &mut self.callers);
+        }
+        self.callers.failed += self.proxy.expire(expiry);
+    }
+
+    /// Ends the `Leadership`, if there is one, and fails its commands.
+    pub(crate) fn end_epoch(&mut self, reason: &Reason) {
+        self.epochs.end(reason, &mut self.callers);
+    }
+
+    /// Fails all commands: this replica will not apply them.
+    pub(crate) fn fail_all(&mut self, reason: &Reason) {
+        self.local.abandon(reason, &mut self.callers);
+        self.proxy.fail_all(reason);
+        self.end_epoch(reason);
+    }
+
+    /// Replies to the commands that a restored checkpoint covers, from its session table.
+    pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos) {
+        self.local.on_restored(table, now, &mut self.callers);
+        self.proxy.on_restored(table);
+        // The checkpoint may cover commands of the `Leadership`. The next check begins another
+        // session.
+        self.end_epoch(&Reason::Restoring);
+    }
+
+    /// The session with this ID, if this replica numbers its commands, and the way to its callers.
+    #[inline]
+    fn own(&mut self, id: u64) -> Option<(&mut LocalSession, &mut Callers)> {
+        if self.local.id() == id {
+            return Some((&mut self.local, &mut self.callers));
+        }
+        let session = self.epochs.session_mut().filter(|session| session.id() == id)?;
+        Some((session, &mut self.callers))
+    }
+
+    /// Acts on what the replicated state has made of one group. `table` is the one after its slot,
+    /// and `leads` the ballot under which this replica leads.
+    #[inline]
+    pub(crate) fn deliver(
+        &mut self,
+        outcome: Outcome,
+        table: &SessionTable,
+        leads: Option<Ballot>,
+        at: Moment,
+        metrics: &mut Metrics,
+    ) {
+        let Metrics { counters, histograms, .. } = metrics;
+        match outcome {
+            Outcome::Applied { session, first, count, duplicates, replies } => {
+                counters.commands_applied += u64::from(count);
+                counters.commands_deduplicated += u64::from(duplicates);
+                if let Some((session, callers)) = self.own(session) {
+                    let record = |micros| histograms.request.record(micros);
+                    session.on_applied(first, count, &replies, at.now, callers, record);
+                }
+            }
+            Outcome::Duplicate(group) => {
+                counters.commands_deduplicated += u64::from(group.count);
+                if let Some((session, _)) = self.own(group.session).filter(|_| group.count == 0) {
+                    session.on_probe(&group, at);
+                }
+            }
+            Outcome::Recorded(session, kept) => {
+                if !self.proxy.is_empty() {
+                    self.proxy.on_applied(session, kept.as_deref().unwrap_or(table));
+                }
+            }
+            Outcome::Gap(group, expected) => {
+                counters.session_gaps += 1;
+                match self.own(group.session) {
+                    Some((session, _)) => session.on_gap(&group, at.now),
+                    None => self.proxy.on_gap(&group, expected),
+                }
+            }
+            Outcome::Deferred(group, expected, kept) => match self.own(group.session) {
+                Some((session, _)) => session.on_deferred(at.now),
+                None => self.proxy.on_deferred(&group, expected, kept.as_deref().unwrap_or(table)),
+            },
+            Outcome::NoSession(id) => match self.own(id) {
+                Some((session, callers)) => session.on_closed(callers),
+                None => self.proxy.on_no_session(id),
+            },
+            Outcome::SessionCommand(SessionCommand::Open { session, .. }) => {
+                if session == self.local.id() {
+                    self.local.on_opened(at.now);
+                }
+                self.epochs.on_opened(session, leads, at.now);
+                self.proxy.on_session_command(session);
+            }
+            Outcome::SessionCommand(SessionCommand::Close { session }) => {
+                self.proxy.on_session_command(session);
+            }
+        }
+    }
+}

@@ -1,0 +1,492 @@
+//! Forwards command groups of sessions that remote clients number themselves.
+//!
+//! A remote client assigns its own sequence numbers ([`quorate_consensus::session`]) and submits
+//! whole groups to any replica. The proxy sends them to the leader, and replies from the session
+//! table when this replica applies them. It keeps nothing that a client depends on: without a reply
+//! the client retries, here or at another replica, with the same sequence numbers.
+
+use super::expiry::Expiry;
+use super::local::{command_window, window_bytes};
+use crate::client::outcome::{Failure, GroupOutcome, Reason};
+use crate::client::pending::ReplySender;
+use crate::client::request::Terms;
+use bytes::Bytes;
+use quorate_consensus::Nanos;
+use quorate_consensus::batch::{
+    CONTROL_SESSION, Group, GroupHeader, SessionCommand, groups_are_whole, take_group, take_item,
+};
+use quorate_consensus::flow::FlowWindow;
+use quorate_consensus::session::SessionTable;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Maximum number of groups in flight; further ones wait in the request queue.
+pub const GROUPS_MAX: usize = 16_384;
+
+/// A group without an outcome.
+#[derive(Debug)]
+struct PendingGroup {
+    header: GroupHeader,
+    /// The group with its header.
+    bytes: Bytes,
+    reply: ReplySender<GroupOutcome>,
+    terms: Terms,
+    /// Whether the group left this replica, so that it may take effect.
+    sent: bool,
+}
+
+/// Orders the pending groups by session and sequence number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Key {
+    session: u64,
+    /// First sequence number; 0 for commands that open or close the session.
+    first: u64,
+    /// Number of the arrival here, which identifies the group.
+    arrival: u64,
+}
+
+/// The pending groups of all remote sessions.
+#[derive(Debug)]
+pub(crate) struct SessionProxy {
+    /// By arrival.
+    pending: BTreeMap<u64, PendingGroup>,
+    keys: BTreeMap<Key, ()>,
+    /// Arrivals that wait to be sent to the leader.
+    due: VecDeque<u64>,
+    /// What `pending` counts for in the window.
+    bytes: usize,
+    /// The same for the groups that were applied since the window was last updated.
+    completed: usize,
+    window: FlowWindow,
+    arrivals: u64,
+}
+
+/// Parses a client's submission: one whole group. Rejects groups that open a session on behalf of a
+/// replica.
+pub(crate) fn parse(bytes: &[u8]) -> Option<Group<'_>> {
+    let mut rest = bytes;
+    let group = take_group(&mut rest)?;
+    let is_plain = group.header.count > 0 && !group.header.is_one_request;
+    if !is_plain || !rest.is_empty() || !groups_are_whole(bytes) {
+        return None;
+    }
+    if group.header.session != CONTROL_SESSION {
+        return Some(group);
+    }
+    match session_command(&group)? {
+        SessionCommand::Open { owner, session, .. } if owner != 0 || session == 0 => None,
+        _ => Some(group),
+    }
+}
+
+fn session_command(group: &Group) -> Option<SessionCommand> {
+    let item = take_item(&mut &group.commands[..])?;
+    (group.header.count == 1).then(|| SessionCommand::decode(item))?
+}
+
+impl Key {
+    fn of(group: &Group, arrival: u64) -> Self {
+        let header = &group.header;
+        match session_command(group) {
+            Some(SessionCommand::Open { session, .. } | SessionCommand::Close { session })
+                if header.session == CONTROL_SESSION =>
+            {
+                Self { session, first: 0, arrival }
+            }
+            _ => Self { session: header.session, first: header.first_sequence.max(1), arrival },
+        }
+    }
+}
+
+impl SessionProxy {
+    pub(crate) fn new(request_timeout: Nanos) -> Self {
+        Self {
+            pending: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            due: VecDeque::new(),
+            bytes: 0,
+            completed: 0,
+            window: command_window(request_timeout),
+            arrivals: 0,
+        }
+    }
+
+    /// Updates the window by the groups that were applied since the last call.
+    pub(crate) fn measure(&mut self, now: Nanos) {
+        if self.completed > 0 {
+            self.window.on_completed(std::mem::take(&mut self.completed), now);
+        }
+    }
+
+    /// Whether another group fits.
+    pub(crate) fn has_room(&self) -> bool {
+        self.pending.len() < GROUPS_MAX && self.bytes < self.window.limit()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// The arrival of the oldest group.
+    pub(crate) fn waiting_since(&self) -> Option<Nanos> {
+        self.pending.values().next().map(|group| group.terms.arrived_at)
+    }
+
+    /// Takes a group; `bytes` is the group with its header.
+    pub(crate) fn submit(
+        &mut self,
+        group: &Group,
+        bytes: Bytes,
+        reply: ReplySender<GroupOutcome>,
+        terms: Terms,
+        now: Nanos,
+    ) {
+        if self.is_empty() {
+            self.window.begin(now);
+        }
+        self.arrivals += 1;
+        self.bytes += window_bytes(group.header.count, bytes.len());
+        self.keys.insert(Key::of(group, self.arrivals), ());
+        self.due.push_back(self.arrivals);
+        let header = group.header;
+        let pending = PendingGroup { header, bytes, reply, terms, sent: false };
+        self.pending.insert(self.arrivals, pending);
+    }
+
+    /// Whether groups wait to be sent to the leader.
+    pub(crate) fn is_due(&self) -> bool {
+        !self.due.is_empty()
+    }
+
+    /// The next group to send to the leader, and its number of commands.
+    /// [`SessionProxy::on_sent`] must follow once it was sent.
+    pub(crate) fn next_due(&mut self) -> Option<(Bytes, u32)> {
+        loop {
+            let arrival = *self.due.front()?;
+            if let Some(group) = self.pending.get(&arrival) {
+                return Some((group.bytes.clone(), group.header.count));
+            }
+            // Another attempt has completed the group.
+            self.due.pop_front();
+        }
+    }
+
+    /// The group from [`SessionProxy::next_due`] was sent.
+    pub(crate) fn on_sent(&mut self) {
+        if let Some(group) = self.due.pop_front().and_then(|at| self.pending.get_mut(&at)) {
+            group.sent = true;
+        }
+    }
+
+    /// Sends all pending groups again, in the order of arrival: the receiver may have lost them.
+    pub(crate) fn resend(&mut self) {
+        self.due = self.pending.keys().copied().collect();
+    }
+
+    /// The session table was restored from a checkpoint, which may cover groups in flight.
+    ///
+    /// Their outcomes are in the table as long as the session is open, so they are taken now,
+    /// before it can expire. If the session is not open, the outcome is unknown: it may have been
+    /// closed after the group was applied.
+    pub(crate) fn on_restored(&mut self, table: &SessionTable) {
+        let mut sessions: Vec<u64> = self.keys.keys().map(|key| key.session).collect();
+        sessions.dedup();
+        for session in sessions {
+            self.on_applied(session, table);
+        }
+
+        let groups: Vec<Key> = self.keys.keys().filter(|key| key.first > 0).copied().collect();
+        for key in groups {
+            let is_sent = self.pending.get(&key.arrival).is_some_and(|group| group.sent);
+            match table.next_sequence(key.session) {
+                None if is_sent => self.complete(key, Err(Failure::Unknown(Reason::SessionClosed))),
+                // The rest was deferred. A later `NoSession` would deny the applied part.
+                Some(next) if key.first < next => self.complete_from(table, key, next),
+                _ => {}
+            }
+        }
+        self.resend();
+    }
+
+    /// The session table contains new replies for `session`: completes the groups that it covers.
+    pub(crate) fn on_applied(&mut self, session: u64, table: &SessionTable) {
+        let Some(next) = table.next_sequence(session) else { return };
+        while let Some((key, end)) = self.first_from(session, 1)
+            && end <= next
+        {
+            self.complete_from(table, key, end);
+        }
+    }
+
+    /// The commands of a group were deferred from sequence number `expected` on.
+    pub(crate) fn on_deferred(
+        &mut self,
+        header: &GroupHeader,
+        expected: u64,
+        table: &SessionTable,
+    ) {
+        self.on_applied(header.session, table);
+        while let Some((key, _)) = self.first_from(header.session, 1)
+            && key.first < expected
+        {
+            self.complete_from(table, key, expected);
+        }
+        self.on_gap(header, expected);
+    }
+
+    /// Completes a group with the replies to its commands before sequence number `end`.
+    fn complete_from(&mut self, table: &SessionTable, key: Key, end: u64) {
+        let Some(group) = self.pending.get(&key.arrival) else { return };
+        let count = (end - key.first).min(group.header.count.into()) as u32;
+        let replies = table.outcomes(key.session, key.first, count);
+        let outcome = replies.map_or(GroupOutcome::Forgotten { count }, GroupOutcome::Applied);
+        self.complete(key, Ok(outcome));
+    }
+
+    /// A group was rejected, since an earlier one is missing. Later groups of the session are
+    /// rejected one by one.
+    pub(crate) fn on_gap(&mut self, header: &GroupHeader, expected: u64) {
+        let session = header.session;
+        let first = header.first_sequence;
+        let range = Key { session, first, arrival: 0 }..=Key { session, first, arrival: u64::MAX };
+        let keys: Vec<Key> = self.keys.range(range).map(|(key, ())| *key).collect();
+        for key in keys {
+            self.complete(key, Ok(GroupOutcome::Gap { expected }));
+        }
+    }
+
+    /// A group was rejected, since its session is not open.
+    pub(crate) fn on_no_session(&mut self, session: u64) {
+        while let Some((key, _)) = self.first_from(session, 1) {
+            self.complete(key, Ok(GroupOutcome::NoSession));
+        }
+    }
+
+    /// A session was opened or closed.
+    pub(crate) fn on_session_command(&mut self, session: u64) {
+        while let Some((key, _)) = self.first_from(session, 0)
+            && key.first == 0
+        {
+            self.complete(key, Ok(GroupOutcome::Applied(Bytes::new())));
+        }
+    }
+
+    /// The first pending group of `session` at or after sequence number `first`, and the sequence
+    /// number after its end.
+    fn first_from(&self, session: u64, first: u64) -> Option<(Key, u64)> {
+        let start = Key { session, first, arrival: 0 };
+        let end = Key { session, first: u64::MAX, arrival: u64::MAX };
+        let (key, ()) = self.keys.range(start..=end).next()?;
+        let count = self.pending.get(&key.arrival).map_or(0, |group| group.header.count);
+        Some((*key, key.first.saturating_add(u64::from(count))))
+    }
+
+    fn complete(&mut self, key: Key, outcome: Result<GroupOutcome, Failure>) {
+        self.keys.remove(&key);
+        if let Some(group) = self.pending.remove(&key.arrival) {
+            let bytes = window_bytes(group.header.count, group.bytes.len());
+            self.bytes -= bytes;
+            self.completed += if outcome.is_ok() { bytes } else { 0 };
+            let _ = group.reply.send(outcome);
+        }
+    }
+
+    /// Fails the groups that have expired, also those that were sent: their client can find out the
+    /// outcome at another replica. Returns their number.
+    pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
+        let verdict = |(arrival, group): (&u64, &PendingGroup)| {
+            Some((*arrival, expiry.of(&group.terms, || group.reply.is_closed())?))
+        };
+        let expired: Vec<_> = self.pending.iter().filter_map(verdict).collect();
+        for (arrival, reason) in &expired {
+            self.fail(*arrival, reason);
+        }
+        // Without a leader nothing else takes them off this queue.
+        if !expired.is_empty() {
+            self.due.retain(|arrival| self.pending.contains_key(arrival));
+        }
+        expired.len() as u64
+    }
+
+    /// Fails all groups: this replica will apply no further commands.
+    pub(crate) fn fail_all(&mut self, reason: &Reason) {
+        while let Some((&arrival, _)) = self.pending.first_key_value() {
+            self.fail(arrival, reason);
+        }
+    }
+
+    fn fail(&mut self, arrival: u64, reason: &Reason) {
+        let Some(pending) = self.pending.get(&arrival) else { return };
+        let failure = if pending.sent { Failure::Unknown } else { Failure::Rejected };
+        let bytes = pending.bytes.clone();
+        if let Some(group) = take_group(&mut &bytes[..]) {
+            self.complete(Key::of(&group, arrival), Err(failure(reason.clone())));
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+mod tests {
+    use super::*;
+    use crate::node::requests::sessions::fixtures::{expiry, items};
+    use bytes::{BufMut, BytesMut};
+    use quorate_consensus::Slot;
+    use quorate_consensus::session::Admission;
+    use tokio::sync::oneshot;
+
+    fn group(session: u64, first: u64, texts: &[&str]) -> (Group<'static>, Bytes) {
+        let commands = items(texts);
+        let header = GroupHeader::new(session, first, texts.len() as u32, commands.len() as u32);
+        let mut out = BytesMut::new();
+        header.encode(&mut out);
+        out.put_slice(&commands);
+        let bytes = out.freeze();
+        (parse(bytes.to_vec().leak()).unwrap(), bytes)
+    }
+
+    type Receiver = oneshot::Receiver<Result<GroupOutcome, Failure>>;
+
+    fn submit(
+        proxy: &mut SessionProxy,
+        session: u64,
+        first: u64,
+        texts: &[&str],
+        at: u64,
+    ) -> Receiver {
+        let (reply, receiver) = oneshot::channel();
+        let (group, bytes) = group(session, first, texts);
+        proxy.submit(&group, bytes, reply, Terms::new(Nanos::from_millis(100 + at)), Nanos(0));
+        receiver
+    }
+
+    fn apply(table: &mut SessionTable, session: u64, first: u64, texts: &[&str]) {
+        let (group, _) = group(session, first, texts);
+        match table.admit(Slot(9), &group.header) {
+            Admission::Apply { known: 0 } => {
+                table.record(session, first, texts.len() as u32, items(texts).into());
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn table(session: u64) -> SessionTable {
+        let mut table = SessionTable::new();
+        table.control(Slot(1), SessionCommand::Open { session, owner: 0, idle_ms: 0 });
+        table
+    }
+
+    #[test]
+    fn a_restored_checkpoint_completes_groups_in_flight() {
+        let mut proxy = SessionProxy::new(Nanos(0));
+        let mut table = SessionTable::new();
+        table.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 5 });
+        let header = group(7, 1, &["a"]).0.header;
+        assert!(matches!(table.admit(Slot(2), &header), Admission::Apply { .. }));
+        table.record(7, 1, 1, Bytes::from_static(b"done").into());
+
+        let mut covered = submit(&mut proxy, 7, 1, &["a"], 0);
+        let mut closed = submit(&mut proxy, 8, 1, &["b"], 0);
+        for _ in 0..2 {
+            proxy.next_due().unwrap();
+            proxy.on_sent();
+        }
+        let mut unsent = submit(&mut proxy, 9, 1, &["c"], 0);
+        proxy.on_restored(&table);
+
+        let outcome = covered.try_recv().unwrap().unwrap();
+        assert_eq!(outcome, GroupOutcome::Applied(Bytes::from_static(b"done")));
+        let unknown = closed.try_recv().unwrap().unwrap_err();
+        assert_eq!(unknown, Failure::Unknown(Reason::SessionClosed));
+        assert!(unsent.try_recv().is_err() && proxy.next_due().is_some());
+    }
+
+    // Rules S7, S9.
+    #[test]
+    fn a_group_gets_the_replies_of_its_applied_part_and_no_others() {
+        let mut proxy = SessionProxy::new(Nanos(0));
+        let mut table = SessionTable::new();
+        table.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
+        apply(&mut table, 7, 1, &["a", "b"]);
+        let applied = |texts| Ok(GroupOutcome::Applied(items(texts)));
+
+        let mut long = submit(&mut proxy, 7, 1, &["a", "b", "c"], 0);
+        proxy.on_restored(&table);
+        assert_eq!(long.try_recv().unwrap(), applied(&["a", "b"]));
+
+        let mut long = submit(&mut proxy, 7, 1, &["a", "b", "c"], 0);
+        let mut short = submit(&mut proxy, 7, 1, &["a"], 0);
+        proxy.on_deferred(&group(7, 1, &["a", "b", "c"]).0.header, 3, &table);
+        assert_eq!(long.try_recv().unwrap(), applied(&["a", "b"]));
+        assert_eq!(short.try_recv().unwrap(), applied(&["a"]));
+    }
+
+    #[test]
+    fn a_retry_returns_the_first_outcome() {
+        let mut proxy = SessionProxy::new(Nanos(0));
+        let mut table = table(7);
+        let mut one = submit(&mut proxy, 7, 1, &["a", "b"], 0);
+        let mut two = submit(&mut proxy, 7, 3, &["c"], 0);
+        assert_eq!(proxy.next_due().unwrap().1, 2);
+        proxy.on_sent();
+
+        apply(&mut table, 7, 1, &["a", "b"]);
+        proxy.on_applied(7, &table);
+        assert_eq!(one.try_recv().unwrap().unwrap(), GroupOutcome::Applied(items(&["a", "b"])));
+        assert!(two.try_recv().is_err());
+
+        let mut again = submit(&mut proxy, 7, 1, &["x", "y"], 0);
+        proxy.on_applied(7, &table);
+        assert_eq!(again.try_recv().unwrap().unwrap(), GroupOutcome::Applied(items(&["a", "b"])));
+        assert_eq!(proxy.pending.len(), 1);
+        assert_eq!(proxy.next_due().unwrap().1, 1, "a completed group is not sent");
+    }
+
+    #[test]
+    fn gaps_closed_sessions_and_session_commands_have_their_own_outcomes() {
+        let mut proxy = SessionProxy::new(Nanos(0));
+        let table = table(7);
+        let mut early = submit(&mut proxy, 7, 5, &["e"], 0);
+        proxy.on_applied(7, &table);
+        assert!(early.try_recv().is_err());
+        proxy.on_gap(&group(7, 5, &["e"]).0.header, 1);
+        assert_eq!(early.try_recv().unwrap().unwrap(), GroupOutcome::Gap { expected: 1 });
+
+        let mut lost = submit(&mut proxy, 8, 5, &["e"], 0);
+        let open = SessionCommand::Open { session: 8, owner: 0, idle_ms: 5 }.to_group();
+        let (reply, mut opened) = oneshot::channel();
+        proxy.submit(&parse(&open).unwrap(), open.clone(), reply, Terms::new(Nanos(0)), Nanos(0));
+        proxy.on_no_session(8);
+        assert_eq!(lost.try_recv().unwrap().unwrap(), GroupOutcome::NoSession);
+        assert!(opened.try_recv().is_err());
+        proxy.on_session_command(8);
+        assert_eq!(opened.try_recv().unwrap().unwrap(), GroupOutcome::Applied(Bytes::new()));
+        assert!(proxy.pending.is_empty() && proxy.keys.is_empty() && proxy.bytes == 0);
+    }
+
+    #[test]
+    fn a_timeout_is_unknown_only_for_groups_that_were_sent() {
+        let mut proxy = SessionProxy::new(Nanos(0));
+        let mut sent = submit(&mut proxy, 7, 1, &["a"], 0);
+        let mut kept = submit(&mut proxy, 7, 2, &["b"], 1);
+        proxy.next_due();
+        proxy.on_sent();
+
+        assert_eq!([99, 101].map(|ms| proxy.expire(&expiry(ms))), [0, 2]);
+        let failed = |receiver: &mut Receiver| receiver.try_recv().unwrap().unwrap_err();
+        assert_eq!(failed(&mut sent), Failure::Unknown(Reason::NoLeader));
+        assert_eq!(failed(&mut kept), Failure::Rejected(Reason::NoLeader));
+        assert!(proxy.next_due().is_none() && proxy.keys.is_empty());
+    }
+
+    #[test]
+    fn only_one_whole_group_of_a_remote_session_is_accepted() {
+        let (_, good) = group(7, 1, &["a"]);
+        assert!(parse(&good).is_some());
+        assert!(parse(&good.slice(..good.len() - 1)).is_none());
+        let two = [&good[..], &good[..]].concat();
+        assert!(parse(&Bytes::from(two)).is_none());
+        let owned = SessionCommand::Open { session: 8, owner: 2, idle_ms: 0 }.to_group();
+        assert!(parse(&owned).is_none());
+        assert!(parse(&SessionCommand::Close { session: 8 }.to_group()).is_some());
+    }
+}

@@ -1,0 +1,293 @@
+//! A replica without a cluster, and the act that creates one (rules N1, N2 and N8).
+//!
+//! An empty directory is no evidence that no cluster exists: the replica may have lost its disk,
+//! and the members in its options may all have been replaced since. So it never writes a
+//! [`BootstrapRecord`] by itself. It announces itself as fresh, and joins the cluster of the first
+//! record that a peer sends. It votes there only if a configuration names its storage incarnation.
+//!
+//! Only an [`Init`] of the operator creates a cluster. It lives in memory until its timeout, and
+//! needs all members connected and fresh. The member with the lowest ID writes the record, so acts
+//! at several members create one cluster.
+
+use crate::client::admin::INIT_GRACE;
+use crate::client::operations::{Init, Initialized};
+use crate::client::outcome::{Failure, Reason};
+use crate::options::nanos;
+use crate::status::Problem;
+use quorate_consensus::{
+    BootstrapRecord, Configuration, Incarnation, Member, Message, Nanos, NodeId, Origin,
+};
+use std::collections::BTreeMap;
+
+/// Interval of the announcements of a replica without a bootstrap record.
+const ANNOUNCE_INTERVAL: Nanos = Nanos::from_millis(100);
+
+/// Maximum number of acts that wait at one replica.
+const ACTS_MAX: usize = 64;
+
+/// A replica without a bootstrap record.
+#[derive(Debug)]
+pub(crate) struct Bootstrap {
+    node: NodeId,
+    members: Vec<NodeId>,
+    /// Connected members that have no record, each with the backup in its directory.
+    fresh: BTreeMap<NodeId, (Incarnation, Option<Origin>)>,
+    /// Peers that have reached this replica although its options do not name them.
+    pub(crate) strangers: Vec<NodeId>,
+    /// When the last member or stranger appeared. The grace period begins again then, since the
+    /// members of an existing cluster have not had the time to reach that one.
+    changed_at: Nanos,
+    /// The last sign of a cluster that this replica cannot join. Its members repeat that sign.
+    refusal: Option<(Problem, Nanos)>,
+    acts: Vec<Act>,
+    announce_at: Nanos,
+}
+
+/// An [`Init`] that waits.
+#[derive(Debug)]
+struct Act {
+    init: Init,
+    arrived_at: Nanos,
+    /// The ID of the cluster that it has asked for.
+    proposed: Option<u64>,
+}
+
+impl Bootstrap {
+    /// `members` include this replica. `origin` is the backup in its directory.
+    pub(crate) fn new(own: Member, origin: Option<Origin>, members: Vec<NodeId>) -> Self {
+        Self {
+            node: own.node,
+            members,
+            fresh: BTreeMap::from([(own.node, (own.incarnation, origin))]),
+            strangers: Vec::new(),
+            changed_at: Nanos(0),
+            refusal: None,
+            acts: Vec::new(),
+            announce_at: Nanos(0),
+        }
+    }
+
+    /// The backup in the directory of this replica.
+    pub(crate) fn own_origin(&self) -> Option<Origin> {
+        self.fresh[&self.node].1
+    }
+
+    /// A peer announced that it has no bootstrap record.
+    pub(crate) fn on_fresh(&mut self, now: Nanos, from: Member, origin: Option<Origin>) {
+        let disk = (from.incarnation, origin);
+        if self.members.contains(&from.node) && self.fresh.insert(from.node, disk) != Some(disk) {
+            self.changed_at = now;
+        }
+    }
+
+    /// A peer disconnected. It must announce itself again, since it may return with another disk.
+    pub(crate) fn on_down(&mut self, peer: NodeId) {
+        self.fresh.remove(&peer);
+    }
+
+    /// A replica that the options do not name has become a peer.
+    pub(crate) fn on_stranger(&mut self, now: Nanos, peer: NodeId) {
+        self.strangers.push(peer);
+        self.changed_at = now;
+    }
+
+    /// A cluster exists, and this replica cannot join it because of `problem`.
+    pub(crate) fn refuse(&mut self, now: Nanos, problem: Problem) {
+        if self.obstacle(now).as_ref() != Some(&problem) {
+            tracing::error!("{problem}");
+        }
+        self.refusal = Some((problem, now));
+    }
+
+    /// What prevents a new cluster even if all members are fresh.
+    fn obstacle(&self, now: Nanos) -> Option<Problem> {
+        if let Some((problem, at)) = &self.refusal
+            && now.since(*at) < nanos(INIT_GRACE)
+        {
+            return Some(problem.clone());
+        }
+        let mut backups = self.fresh.iter().filter_map(|(node, disk)| Some((*node, disk.1?)));
+        let (one, first) = backups.next()?;
+        let (other, _) = backups.find(|(_, origin)| *origin != first)?;
+        Some(Problem::BackupsDiffer { one, other, own: self.own_origin().map(|own| own.slot) })
+    }
+
+    /// Members that have not announced themselves.
+    fn missing(&self) -> Vec<NodeId> {
+        self.members.iter().copied().filter(|node| !self.fresh.contains_key(node)).collect()
+    }
+
+    /// Why this replica has no cluster.
+    pub(crate) fn problem(&self, now: Nanos) -> Problem {
+        self.obstacle(now).unwrap_or_else(|| Problem::NoCluster { missing: self.missing() })
+    }
+
+    /// The member that writes the record of a new cluster.
+    pub(crate) fn writer(&self) -> NodeId {
+        self.members.iter().copied().min().unwrap_or(self.node)
+    }
+
+    /// The record of the cluster that the members could form now.
+    fn record(&self, now: Nanos) -> Option<BootstrapRecord> {
+        if self.obstacle(now).is_some() || !self.missing().is_empty() {
+            return None;
+        }
+        let voters = self.fresh.iter().map(|(&node, disk)| Member { node, incarnation: disk.0 });
+        let voters: Vec<Member> = voters.collect();
+
+        // The incarnations are random, so a hash of them identifies these disks.
+        let cluster = voters.iter().fold(0x51ab_3ad5_5c8e_27d1_u64, |hash, member| {
+            (hash ^ member.incarnation.0).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+        });
+        Some(BootstrapRecord {
+            cluster: cluster | 1,
+            configuration: Configuration::of_voters(1, voters),
+            recovered_from: None,
+            origin: self.fresh.values().find_map(|disk| disk.1),
+        })
+    }
+
+    /// The record to write because an act asks for `cluster`. The ID shows that the act has seen
+    /// the same members with the same disks as this replica, so a late request creates nothing
+    /// from disks that the operator did not mean.
+    pub(crate) fn record_to_write(&self, now: Nanos, cluster: u64) -> Option<BootstrapRecord> {
+        self.record(now).filter(|record| record.cluster == cluster && self.writer() == self.node)
+    }
+
+    /// Takes an act of the operator.
+    pub(crate) fn on_init(&mut self, now: Nanos, init: Init) {
+        if self.acts.len() == ACTS_MAX {
+            return init.reply(Err(Failure::Rejected(Reason::Busy)));
+        }
+        self.acts.push(Act { init, arrived_at: now, proposed: None });
+    }
+
+    /// Ends the acts that are void. Returns the cluster that one of the others asks for, once its
+    /// grace period is over.
+    pub(crate) fn poll_acts(&mut self, now: Nanos) -> Option<u64> {
+        let is_void = |act: &mut Act| {
+            act.init.reply.is_closed() || now.since(act.arrived_at) >= nanos(act.init.timeout)
+        };
+        for act in self.acts.extract_if(.., is_void).collect::<Vec<_>>() {
+            act.fail(Reason::NotInitialized(self.why_not_created(now)));
+        }
+
+        let cluster = self.record(now)?.cluster;
+        let mut proposed = None;
+        for act in &mut self.acts {
+            if now.since(act.arrived_at.max(self.changed_at)) >= nanos(act.init.grace) {
+                proposed = Some(cluster);
+                act.proposed = proposed;
+            }
+        }
+        proposed
+    }
+
+    fn why_not_created(&self, now: Nanos) -> String {
+        let missing: Vec<String> = self.missing().iter().map(ToString::to_string).collect();
+        match self.obstacle(now) {
+            Some(problem) => problem.to_string(),
+            None if missing.is_empty() => "the members have only just connected, or not all of \
+                                           them list the same members and reach each other"
+                .into(),
+            None => format!(
+                "no contact to replica {}. A new cluster needs all of its members running",
+                missing.join(", ")
+            ),
+        }
+    }
+
+    /// Answers all acts: this replica now belongs to `cluster`.
+    pub(crate) fn on_joined(&mut self, cluster: u64) {
+        for Act { init, proposed, .. } in self.acts.drain(..) {
+            init.reply(Ok(Initialized { cluster, is_new: proposed == Some(cluster) }));
+        }
+    }
+
+    /// Fails all acts.
+    pub(crate) fn fail_acts(&mut self, reason: &Reason) {
+        for act in self.acts.drain(..) {
+            act.fail(reason.clone());
+        }
+    }
+
+    /// The announcement to all peers, if it is due.
+    pub(crate) fn announcement(&mut self, now: Nanos) -> Option<Message> {
+        if now < self.announce_at {
+            return None;
+        }
+        self.announce_at = now + ANNOUNCE_INTERVAL;
+        let (incarnation, origin) = self.fresh[&self.node];
+        Some(Message::Fresh { incarnation, origin })
+    }
+}
+
+impl Act {
+    fn fail(self, reason: Reason) {
+        self.init.reply(Err(match self.proposed {
+            Some(_) => Failure::Unknown(reason),
+            None => Failure::Rejected(reason),
+        }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Nanos = Nanos(0);
+
+    fn member(node: u16) -> Member {
+        Member { node: NodeId(node), incarnation: Incarnation(u64::from(node) * 11) }
+    }
+
+    /// Replica `node` of three, after all have announced themselves.
+    fn complete(node: u16) -> Bootstrap {
+        let mut bootstrap = Bootstrap::new(member(node), None, (1..=3).map(NodeId).collect());
+        for other in [1, 2, 3, 9] {
+            bootstrap.on_fresh(NOW, member(other), None);
+        }
+        bootstrap
+    }
+
+    // Rule N2.
+    #[test]
+    fn only_the_lowest_member_writes_and_only_for_the_disks_that_the_act_has_seen() {
+        let record = complete(2).record(NOW).unwrap();
+        assert_eq!(record.configuration.voters, [1, 2, 3].map(member));
+        assert_eq!(complete(2).record_to_write(NOW, record.cluster), None);
+
+        let mut first = complete(1);
+        assert_eq!(first.record_to_write(NOW, record.cluster).as_ref(), Some(&record));
+        first.on_down(NodeId(3));
+        assert_eq!(first.record_to_write(NOW, record.cluster), None);
+        first.on_fresh(NOW, Member { incarnation: Incarnation(34), ..member(3) }, None);
+        assert_eq!(first.record_to_write(NOW, record.cluster), None);
+    }
+
+    // Rule N8.
+    #[test]
+    fn a_backup_in_any_directory_is_the_origin_unless_another_one_differs() {
+        let backup =
+            |digest| Some(Origin { slot: quorate_consensus::Slot(7), digest, protocol: 2 });
+        let mut first = complete(1);
+        first.on_fresh(NOW, member(2), backup(1));
+        first.on_fresh(NOW, member(3), backup(2));
+        assert_eq!(first.record(NOW), None);
+        let differ = Problem::BackupsDiffer { one: NodeId(2), other: NodeId(3), own: None };
+        assert_eq!(first.problem(NOW), differ);
+
+        for third in [None, backup(1)] {
+            first.on_fresh(NOW, member(3), third);
+            assert_eq!(first.record(NOW).unwrap().origin, backup(1));
+        }
+    }
+
+    #[test]
+    fn a_cluster_that_cannot_be_joined_prevents_a_new_one_until_it_is_gone() {
+        let mut first = complete(1);
+        first.refuse(NOW, Problem::BackupNotUsed);
+        assert_eq!(first.record(NOW), None);
+        assert!(first.record(NOW + nanos(INIT_GRACE)).is_some());
+    }
+}

@@ -1,0 +1,556 @@
+//! Startup: creates the consensus core from the bootstrap record and the recovered log.
+
+pub(super) mod bootstrap;
+pub(super) mod error;
+
+use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
+use crate::client::outcome::Reason;
+use crate::client::request::Shared;
+use crate::clock::Clock;
+use crate::links::{LinkOptions, Links};
+use crate::node::application::Application;
+use crate::node::checkpoints::Checkpoints;
+use crate::node::checkpoints::storage::Storage;
+use crate::node::environment::Environment;
+use crate::node::integrity::divergence::Divergence;
+use crate::node::integrity::scrub::Scrub;
+use crate::node::log::ReplicaLog;
+use crate::node::parts::{Parts, Running};
+use crate::node::requests::availability::{Monitor, Occupation};
+use crate::node::requests::batcher::Batcher;
+use crate::node::requests::clients::Clients;
+use crate::node::requests::inbox::Inbox;
+use crate::node::requests::sessions::Sessions;
+use crate::node::requests::throttle::Throttle;
+use crate::node::startup::bootstrap::Bootstrap;
+use crate::node::startup::error::NodeError;
+use crate::node::status::report::{self, Metrics};
+use crate::node::{Node, Phase};
+use crate::offline::recovery::interrupted_recovery;
+use crate::offline::restore::NO_CLUSTER;
+use crate::options::{Internals, NodeOptions, OptionError, nanos};
+use crate::state::digests::Sample;
+use crate::state::dynamic::DynStateMachine;
+use crate::state::replicated_time::ReplicatedTime;
+use crate::state::state_machine::catch;
+use crate::status::Problem;
+use bytes::Bytes;
+use quorate_consensus::{
+    BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
+    Restored, Slot, ValueKind,
+};
+use quorate_pmem_log::{CheckpointId, CheckpointStore, Damage, Log, LogError, Recovered};
+use quorate_transport::Transport;
+
+/// Payload bytes per read while the log is searched for configurations.
+const SEARCH_BYTES: usize = 1 << 20;
+
+/// The membership as the log and the newest checkpoint contain it.
+struct MembershipHistory {
+    configurations: Configurations,
+    /// Configurations below this slot may be missing.
+    incomplete_below: Option<Slot>,
+}
+
+impl Parts {
+    pub(crate) fn open(
+        options: NodeOptions,
+        transport: Box<dyn Transport>,
+        log: Log,
+        recovered: Recovered,
+        mut machine: Box<dyn DynStateMachine>,
+    ) -> Result<Self, NodeError> {
+        options.check_identity()?;
+        options.check()?;
+        options.check_log(log.durability())?;
+        if options.dedicated_core.is_some() {
+            log.prefault();
+        }
+
+        let links = Links::open(transport, LinkOptions::of(&options))?;
+        let waker = links.transport.waker();
+        let checkpoints = open_checkpoints(&options, &log, &recovered, &links, machine.as_mut())?;
+
+        let metrics = Metrics::new();
+        let status = report::initial_status(&options, &log, &metrics);
+        let shared = Shared::new(waker, links.transport.buffer_pool(), status, &options);
+
+        let session = options.internal.seed | 1;
+        let request_timeout = shared.request_timeout;
+        let owner = options.internal.node.0;
+        let limits = (request_timeout, options.window_bytes_max);
+        let sessions = Sessions::new(session, owner, limits, shared.epoch.clone());
+        Ok(Self {
+            log: ReplicaLog::new(log, recovered, &options),
+            monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max)),
+            occupation: Occupation::default(),
+            batcher: Batcher::new(machine.unresolved()),
+            application: Application::new(machine, &options.internal.buggify),
+            env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
+            links,
+            time: ReplicatedTime::default(),
+            checkpoints,
+            scrub: Scrub::default(),
+            divergence: Divergence::default(),
+            inbox: Inbox::default(),
+            has_late_arrivals: false,
+            throttle: Throttle::default(),
+            clients: Clients::new(sessions),
+            metrics,
+            was_member: false,
+            checked_at: Nanos(0),
+        })
+    }
+
+    /// Starts the core if the log contains a bootstrap record, else the bootstrap.
+    pub(crate) fn start(&mut self) -> Result<Phase, NodeError> {
+        let identity = &self.log.recovered().identity;
+        if let Some(document) = &identity.bootstrap_record {
+            let record = BootstrapRecord::decode(document).ok_or(NodeError::BootstrapRecord)?;
+            return self.start_core(record);
+        }
+
+        let Internals { node, contacts, .. } = &self.env.options.internal;
+        let origin = self.checkpoints.head_at_start().map(|head| Origin {
+            slot: head.id.slot,
+            digest: head.id.digest,
+            protocol: head.configurations.latest().protocol,
+        });
+        if origin.is_none() && self.checkpoints.log_from() > Slot::ZERO {
+            return Err(NodeError::Backup);
+        }
+        tracing::info!("{}", Problem::NoCluster { missing: Vec::new() });
+        let own = Member { node: *node, incarnation: identity.incarnation };
+        Ok(Phase::Bootstrapping(Bootstrap::new(own, origin, contacts.clone())))
+    }
+
+    fn start_core(&mut self, record: BootstrapRecord) -> Result<Phase, NodeError> {
+        let settings = self.env.options.settings(self.log.recovered().identity.incarnation);
+
+        let (restored, members_from) = self.restored(&record)?;
+        // Rule N7: the log may still lack what other survivors had acknowledged.
+        let identity = &self.log.recovered().identity;
+        let interrupted = interrupted_recovery(&record, identity, restored.commit_slot);
+        if restored.state_intact && interrupted.is_some() {
+            return Err(NodeError::InterruptedRecovery);
+        }
+        // Rule V3: messages and entries of a newer protocol version are unreadable.
+        let active = restored.configurations.latest().protocol;
+        let supported = settings.protocol;
+        if active > supported {
+            return Err(NodeError::Protocol { active, supported });
+        }
+        self.check_stored_position(&record)?;
+
+        tracing::info!(
+            cluster = format_args!("{:016x}", record.cluster),
+            promised = %restored.promised,
+            commit_slot = %restored.commit_slot,
+            accepted = restored.accepted.len(),
+            log_intact = restored.state_intact,
+            durability = %self.log.get().durability(),
+            "replica started"
+        );
+        let recovered = self.log.recovered();
+        let needs_repair = !restored.state_intact && !recovered.lost_by_reboot;
+        let last = if recovered.end_lost { Slot(u64::MAX) } else { recovered.last_slot };
+        self.divergence.rollback.at_start = (restored.promised, last.max(restored.commit_slot));
+
+        let mut core = Paxos::new(settings, restored, self.env.now());
+        self.application.check_eligibility(&self.env, &self.divergence);
+        core.set_leader_eligible(self.application.is_leader_eligible());
+        if let Some(first) = members_from {
+            tracing::warn!(
+                %first,
+                "the membership history below this slot may be incomplete; waiting for a snapshot"
+            );
+            core.on_membership_history_lost(first);
+        }
+        if needs_repair {
+            let repair = self.log.repair();
+            tracing::warn!("the log is damaged; not voting until it is repaired. Check the disk");
+            for Damage { file, offset, what, .. } in &self.log.recovered().damaged {
+                tracing::warn!(file = %file.display(), offset, "{what}");
+            }
+            core.repair(repair);
+        }
+
+        self.links.transport.set_cluster(record.cluster, record.lost_cluster());
+        let own = self.env.options.internal.addresses.iter().find(|at| at.node == core.node());
+        if let Some(own) = own.filter(|own| !own.peer.is_empty()) {
+            self.links.transport.advertise(&own.peer);
+        }
+        self.links.follow_membership(&mut core, self.env.now());
+
+        self.was_member = record.configuration.names(core.node());
+        let mut running = Running { parts: self, core: &mut core, record: &record };
+        running.record_log_start();
+        running.restore_divergence();
+        running.resume();
+        Ok(Phase::Running { core: Box::new(core), record })
+    }
+
+    /// Checks that a durable state machine's position belongs to this cluster's history (rule K11).
+    fn check_stored_position(&self, record: &BootstrapRecord) -> Result<(), NodeError> {
+        let position = self.checkpoints.storage().and_then(Storage::position_at_start);
+        let Some(StoredPosition { preamble: stored, ballot }) = position else { return Ok(()) };
+
+        let CheckpointId { slot, cluster, digest, .. } = stored.head.id;
+        let is_recovered = record
+            .recovered_from
+            .is_some_and(|lost| lost.cluster == cluster && lost.has_kept(slot, *ballot));
+        let is_restored = record.origin.is_some_and(|it| it.slot == slot && it.digest == digest);
+        let head = self.checkpoints.head_at_start();
+        let is_installed = head.is_some_and(|head| head.has_state_of(&stored.head));
+        if cluster == record.cluster || is_recovered || is_restored || is_installed {
+            return Ok(());
+        }
+        Err(NodeError::ForeignState { cluster, slot })
+    }
+
+    /// The state of the core before the last stop, and the slot below which configurations may be
+    /// missing.
+    fn restored(&self, record: &BootstrapRecord) -> Result<(Restored, Option<Slot>), LogError> {
+        let recovered = self.log.recovered();
+        // These slots are chosen, and their entries are not needed: a checkpoint covers them, or
+        // did before it was lost.
+        let snapshot = self.checkpoints.newest_slot();
+        let covered =
+            snapshot.max(self.checkpoints.log_from().previous()).max(record.beginning().0);
+
+        // Above damage, the log may lack the newest accepted value of a slot. The repair supplies
+        // it, and this replica does not vote until then. A new disk is another voter: its state is
+        // intact, but no configuration lists it yet.
+        let damaged = self.log.get().first_damaged_above(covered);
+        let mut state_intact =
+            damaged.is_none() && !recovered.end_lost && !recovered.lost_by_reboot;
+        let intact_through = damaged.map_or(recovered.last_slot, Slot::previous);
+        let commit_slot = recovered.commit_slot.min(intact_through).max(covered);
+
+        let accepted =
+            if state_intact { self.log.accepted_above(commit_slot)? } else { Vec::new() };
+
+        // Entries behind a gap were trimmed below a checkpoint that is lost now.
+        let end = accepted.last().map_or(commit_slot, |entry| entry.slot);
+        if end < recovered.last_slot {
+            state_intact = false;
+        }
+
+        let log_is_empty = recovered.last_slot == Slot::ZERO;
+        let log_first = if log_is_empty {
+            covered.next()
+        } else {
+            self.log.get().first_slot_through(commit_slot)
+        };
+        let history = self.membership_history(record, commit_slot)?;
+        let restored = Restored {
+            promised: recovered.promised,
+            commit_slot,
+            log_first: log_first.max(self.checkpoints.log_from()),
+            accepted,
+            configurations: history.configurations,
+            state_intact,
+        };
+        Ok((restored, history.incomplete_below))
+    }
+
+    /// The configurations as of `commit`, from the newest checkpoint (else the bootstrap record)
+    /// and the log.
+    fn membership_history(
+        &self,
+        record: &BootstrapRecord,
+        commit: Slot,
+    ) -> Result<MembershipHistory, LogError> {
+        let (covered, mut configurations) = match self.checkpoints.head_at_start() {
+            // The backup from which the cluster starts names the members of another cluster.
+            Some(head) if head.id.cluster == NO_CLUSTER => record.beginning(),
+            Some(head) => (head.id.slot, head.configurations.clone()),
+            // In a restored cluster the history is then incomplete. The replica must not lead
+            // before it has fetched the state.
+            None => (Slot::ZERO, record.beginning().1),
+        };
+
+        // The log below the checkpoint is not needed, and may be damaged.
+        let mut next = covered.next();
+        let mut incomplete_below = None;
+        let log_first = self.log.recovered().first_slot.max(self.checkpoints.log_from());
+        if log_first > next && next <= commit {
+            incomplete_below = Some(log_first);
+            next = log_first;
+        }
+
+        while next <= commit {
+            let mut entries = Vec::new();
+            match self.log.get().read(next, SEARCH_BYTES, &mut entries) {
+                // The newest checkpoint is missing and the log after the previous one is damaged. A
+                // peer's snapshot supplies the rest; until then this replica does not vote.
+                Err(LogError::Damaged { .. }) => break,
+                read => read?,
+            };
+            let (Some(first), Some(last)) = (entries.first(), entries.last()) else { break };
+            if first.slot > next {
+                incomplete_below = Some(first.slot);
+            }
+            next = last.slot.next();
+
+            for entry in entries.iter().filter(|entry| entry.slot <= commit) {
+                if entry.value.kind == ValueKind::Configuration {
+                    configurations.note(entry.slot, Configuration::decode(&entry.value.bytes));
+                }
+            }
+        }
+        if next <= commit {
+            incomplete_below = Some(commit.next());
+        }
+        Ok(MembershipHistory { configurations: configurations.as_of(commit), incomplete_below })
+    }
+
+    fn post_to_all(&mut self, message: &Message) {
+        for peer in self.links.transport.peers() {
+            self.links.post(peer, message);
+        }
+    }
+
+    fn reject_peer(&mut self, peer: NodeId, reason: String) {
+        tracing::error!(%peer, reason, "peer rejected");
+        self.links.post(peer, &Message::Goodbye { to: peer, reason: reason.clone().into() });
+        self.links.transport.flush();
+        self.links.transport.reset(peer, &reason);
+    }
+}
+
+impl Running<'_> {
+    /// Continues from the newest checkpoint, or from the position of a durable state machine.
+    fn resume(&mut self) {
+        let Parts { checkpoints, application, .. } = self.parts;
+        let Some(storage) = checkpoints.storage_mut() else {
+            if !checkpoints.is_empty() {
+                checkpoints.restore(application, Slot::ZERO);
+            }
+            return;
+        };
+
+        let stored = storage.resume();
+
+        // Rule K13: a crash may have interrupted the installation of received files.
+        let files = checkpoints.head_at_start().filter(|head| head.contents == Contents::Files);
+        let uninstalled = files.filter(|files| {
+            stored.as_ref().is_none_or(|Preamble { head, .. }| {
+                head.id.slot <= files.id.slot && !head.has_state_of(files)
+            })
+        });
+        let uninstalled = uninstalled.map(|files| files.id.slot);
+
+        if let Some(stored) = stored {
+            let CheckpointId { slot, digest, .. } = stored.head.id;
+            tracing::info!(%slot, "the state machine continues from its storage");
+            let limit = stored.head.limit;
+            application.change(|state| state.resume(stored));
+            self.parts.env.shared.publish_limit(limit);
+            self.on_state_replaced(Sample { slot, digest });
+        }
+        if let Some(slot) = uninstalled {
+            self.parts.checkpoints.restore(&mut self.parts.application, slot);
+        }
+    }
+}
+
+impl Node {
+    /// The turn of a replica without a cluster: announces it, and continues the acts of the
+    /// operator.
+    pub(crate) fn continue_bootstrap(&mut self) {
+        let parts = &mut self.parts;
+        let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
+        let now = parts.env.now();
+        parts.take_requests();
+        while let Some(init) = parts.inbox.take_init(&parts.env.shared.quota) {
+            bootstrap.on_init(now, init);
+        }
+
+        if let Err(error) = parts.log.durable(&parts.env) {
+            parts.stop_serving(&error.to_string());
+        }
+        if parts.begin_checks() {
+            parts.application.check_eligibility(&parts.env, &parts.divergence);
+            parts.check_requests(None);
+        }
+        if parts.log.has_failed() {
+            return bootstrap.fail_acts(&Reason::LogFailed);
+        }
+
+        let proposed = bootstrap.poll_acts(now);
+        let writer = bootstrap.writer();
+        if let Some(message) = bootstrap.announcement(now) {
+            parts.post_to_all(&message);
+            if let Some(cluster) = proposed.filter(|_| writer != parts.env.options.internal.node) {
+                parts.links.post(writer, &Message::Init { cluster });
+            }
+        }
+        if let Some(cluster) = proposed {
+            self.create_cluster(cluster);
+        }
+    }
+
+    /// An act at this replica or at a peer asks for `cluster` (rule N2).
+    pub(crate) fn create_cluster(&mut self, cluster: u64) {
+        let Phase::Bootstrapping(bootstrap) = &self.phase else { return };
+        if let Some(record) = bootstrap.record_to_write(self.parts.env.now(), cluster) {
+            tracing::info!(cluster = format_args!("{cluster:016x}"), "creating a new cluster");
+            self.join_cluster(record.encode(), record);
+        }
+    }
+
+    /// A replica that is no peer has tried to connect (rule N10). It may be of the cluster that has
+    /// grown from this replica's lost disk, which the options do not describe.
+    pub(crate) fn on_stranger(&mut self, peer: NodeId, address: Option<String>) {
+        let Parts { links, env, .. } = &mut self.parts;
+        if links.peers().any(|known| known == peer)
+            || links.peers().count() >= Configuration::MEMBERS_MAX
+        {
+            return;
+        }
+        match (&mut self.phase, address) {
+            (Phase::Bootstrapping(bootstrap), None) => {
+                bootstrap.refuse(env.now(), Problem::UnknownPeer { peer });
+            }
+            (Phase::Bootstrapping(bootstrap), Some(address)) => {
+                if links.open_peer(peer, &address) {
+                    bootstrap.on_stranger(env.now(), peer);
+                }
+            }
+            (Phase::Running { core, .. }, Some(address)) => {
+                if core.on_stranger(env.now(), peer) {
+                    links.open_peer(peer, &address);
+                }
+            }
+            (Phase::Running { .. }, None) => {}
+        }
+    }
+
+    /// Ends the bootstrap: persists the record, and only then participates and passes it on (rule
+    /// N3). A replica that forgot the record in a crash could help to bootstrap a second cluster.
+    fn join_cluster(&mut self, document: Bytes, record: BootstrapRecord) {
+        let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
+        let parts = &mut self.parts;
+        let own = bootstrap.own_origin();
+        if own.is_some() && own != record.origin {
+            // Rule N8.
+            return bootstrap.refuse(parts.env.now(), Problem::BackupNotUsed);
+        }
+
+        if let Err(error) = parts.log.set_bootstrap_record(document.clone()) {
+            return parts.stop_serving(&error.to_string());
+        }
+        parts.env.options.internal.contacts.append(&mut bootstrap.strangers);
+        let cluster = record.cluster;
+        match parts.start_core(record) {
+            Ok(phase) => {
+                parts.post_to_all(&Message::BootstrapRecord { document });
+                let ended = std::mem::replace(&mut self.phase, phase);
+                // The caller of an act finds the cluster in the status.
+                self.publish_status();
+                if let Phase::Bootstrapping(mut bootstrap) = ended {
+                    bootstrap.on_joined(cluster);
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, "the replica cannot participate");
+                if matches!(error, NodeError::ForeignState { .. }) {
+                    let cause = error.to_string();
+                    parts.application.fail(Problem::StorageFailed { cause });
+                }
+                parts.log.fail(&error.to_string());
+            }
+        }
+    }
+
+    /// A peer sent its bootstrap record.
+    pub(crate) fn on_bootstrap_record(&mut self, from: NodeId, document: Bytes) {
+        let Some(theirs) = BootstrapRecord::decode(&document) else {
+            self.parts.links.transport.reset(from, "its bootstrap record cannot be read");
+            return;
+        };
+        self.join_cluster(document, theirs.clone());
+
+        let Phase::Running { record: ours, .. } = &self.phase else { return };
+        let parts = &mut self.parts;
+        if ours.cluster != theirs.cluster {
+            return parts.reject_peer(from, rejection(ours, &theirs));
+        }
+        parts.links.on_identified(from);
+        parts.divergence.rollback.on_identified(from);
+        // An idle peer has not received the digests since its own start.
+        if let Some(digests) = parts.divergence.digests.message() {
+            parts.links.post(from, &digests);
+        }
+    }
+}
+
+/// Why a peer of another cluster is rejected, and what to do.
+fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
+    let our_cluster = ours.cluster;
+    let their_cluster = theirs.cluster;
+    if ours.lost_cluster() == Some(their_cluster) {
+        return format!(
+            "cluster {their_cluster:016x} lost its majority and was recovered as cluster \
+             {our_cluster:016x}: start the replica with an empty directory, then add it as a \
+             member"
+        );
+    }
+    if theirs.lost_cluster() == Some(our_cluster) {
+        return format!(
+            "cluster {our_cluster:016x} of this replica lost its majority and was recovered as \
+             cluster {their_cluster:016x}: start this replica with an empty directory, then add it \
+             as a member"
+        );
+    }
+    format!(
+        "it belongs to cluster {their_cluster:016x}, this replica to cluster {our_cluster:016x}: \
+         check the peer addresses and the data directories"
+    )
+}
+
+fn open_checkpoints(
+    options: &NodeOptions,
+    log: &Log,
+    recovered: &Recovered,
+    links: &Links,
+    machine: &mut dyn DynStateMachine,
+) -> Result<Checkpoints, NodeError> {
+    let is_durable = machine.as_durable().is_some();
+    let supported = machine.checkpoint().is_some();
+    let policy = options.checkpoint_policy(log.durability());
+    if is_durable && policy.on_demand {
+        let message =
+            "a durable state machine needs a log that survives a restart: give it a directory";
+        return Err(OptionError::new("medium", message).into());
+    }
+    let kept = if policy.on_demand { 1 } else { policy.kept };
+    let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;
+    let mut log_from = store.log_from().max(recovered.valid_from);
+    // Periodic checkpoints would remove each other before a peer has asked again.
+    let on_demand = policy.on_demand && policy.slots == 0;
+    let purpose = match (is_durable, on_demand) {
+        (true, _) => Purpose::Restarts,
+        (false, true) => Purpose::OnDemand,
+        (false, false) => Purpose::All,
+    };
+    let (steps, head) = CheckpointSteps::new(store, purpose, links.transport.waker());
+    if head.as_ref().is_some_and(|head| (head.contents == Contents::View) == is_durable) {
+        return Err(NodeError::MachineKind { is_durable });
+    }
+
+    // Above damage, the log may lack the newest accepted value of a slot. Slots that the checkpoint
+    // covers are committed and never received again, so their entries must not be used.
+    let covered = steps.summary().installed.last().map_or(Slot::ZERO, |newest| newest.id.slot);
+    if recovered.intact_through < covered {
+        log_from = log_from.max(covered.next());
+    }
+
+    // This can be slow, so it must not happen in a turn, which all shards of a host would wait for.
+    let position = machine.as_durable().map(|durable| {
+        catch(|| StoredPosition::stored_in(durable)).map_err(std::io::Error::other).flatten()
+    });
+    let storage = position.transpose().map_err(NodeError::Storage)?.map(Storage::new);
+    Ok(Checkpoints::new(steps, policy, supported, log_from, head, storage))
+}

@@ -1,0 +1,208 @@
+//! Health: selects the most important problem of a replica for its status.
+
+use crate::node::Phase;
+use crate::node::integrity::divergence::Agreement;
+use crate::node::parts::Parts;
+use crate::status::{Availability, PeerStatus, Problem};
+use quorate_consensus::{Nanos, Paxos};
+
+/// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
+const CLOCK_SKEW_MS_MAX: u64 = 5_000;
+
+/// Work that makes no progress for this long is reported.
+pub(crate) const STALL_MAX: Nanos = Nanos::from_millis(2_000);
+
+impl Parts {
+    /// The most important problem. Causes come before their effects: a replica with a failed log
+    /// may have no leader either, but the operator has to look at the disk.
+    pub(crate) fn problem(&self, phase: &Phase) -> Option<Problem> {
+        if phase.core().is_none() && self.application.has_failed() {
+            return self.application.failure().cloned();
+        }
+        let local = self
+            .log_problem()
+            .or_else(|| self.application.failure().cloned())
+            .or_else(|| self.divergence())
+            .or_else(|| self.application.problem(phase.core(), self.env.now()));
+        local.or_else(|| match phase {
+            Phase::Bootstrapping(bootstrap) => Some(bootstrap.problem(self.env.now())),
+            Phase::Running { core, .. } => self
+                .checkpoints
+                .is_restoring()
+                .then_some(Problem::Restoring)
+                .or_else(|| self.lost_state(core))
+                .or_else(|| self.missing_state(core))
+                .or_else(|| self.membership_problem(core))
+                .or_else(|| self.commit_problem(core))
+                .or_else(|| self.outage_problem(core))
+                .or_else(|| leadership_problem(core))
+                .or_else(|| self.checkpoint_problem())
+                .or_else(|| self.throttle.slowed_for().map(|peer| Problem::WritesSlowed { peer }))
+                .or_else(|| self.scrub_problem())
+                .or_else(|| self.clock_problem())
+                .or_else(|| self.time_problem()),
+        })
+    }
+
+    fn log_problem(&self) -> Option<Problem> {
+        if self.application.is_outdated() {
+            return Some(Problem::Outdated);
+        }
+        if let Some(cause) = self.log.failure() {
+            return Some(Problem::LogFailed { cause: cause.into() });
+        }
+        if let Some(cause) = self.log.shortage() {
+            // The system's text begins with a capital letter.
+            let mut cause = cause.to_owned();
+            if let Some(first) = cause.get_mut(..1) {
+                first.make_ascii_lowercase();
+            }
+            return Some(Problem::LogFull { cause });
+        }
+        let stalled = self.log.stalled_for(self.env.now());
+        if stalled >= STALL_MAX {
+            return Some(Problem::DiskStalled { seconds: stalled.0 / 1_000_000_000 });
+        }
+        let (slot, cause) = self.log.peer_reads().unreadable.clone()?;
+        Some(Problem::LogUnreadable { slot, cause })
+    }
+
+    fn divergence(&self) -> Option<Problem> {
+        match self.divergence.agreement {
+            Agreement::Diverged(slot) => {
+                Some(Problem::Diverged { slot, can_rebuild: self.checkpoints.are_supported() })
+            }
+            Agreement::Rebuilding => Some(Problem::Rebuilding),
+            Agreement::Trusted => {
+                let (peer, slot) = self.divergence.digests.unsettled(self.env.now())?;
+                Some(Problem::StatesDiffer { peer, slot })
+            }
+        }
+    }
+
+    fn commit_problem(&self, core: &Paxos) -> Option<Problem> {
+        let waiting = self.env.now().since(self.metrics.commits.waiting_since?);
+        let seconds = waiting.0 / 1_000_000_000;
+        (waiting >= STALL_MAX && core.leader().is_some()).then_some(Problem::NoCommit { seconds })
+    }
+
+    /// The replica cannot serve, for none of the reasons that it knows.
+    fn outage_problem(&self, core: &Paxos) -> Option<Problem> {
+        if self.monitor.availability() != Availability::Unavailable {
+            return None;
+        }
+        let since = self.clients.sessions.local.silent_since()?;
+        let seconds = self.env.now().since(since).0 / 1_000_000_000;
+        Some(if core.leader().is_some() { Problem::NoReply { seconds } } else { Problem::NoLeader })
+    }
+
+    fn scrub_problem(&self) -> Option<Problem> {
+        let is_replaced = self.scrub.damaged_slot() <= self.checkpoints.newest_slot();
+        (!is_replaced).then_some(Problem::ScrubFoundDamage)
+    }
+
+    fn checkpoint_problem(&self) -> Option<Problem> {
+        Some(Problem::CheckpointFailed { cause: self.checkpoints.error()?.into() })
+    }
+
+    fn clock_problem(&self) -> Option<Problem> {
+        let ahead_ms = self.time.clock_skew_ms(self.env.clock);
+        (ahead_ms.unsigned_abs() >= CLOCK_SKEW_MS_MAX).then_some(Problem::ClockSkew { ahead_ms })
+    }
+
+    fn time_problem(&self) -> Option<Problem> {
+        let ahead_ms = u64::try_from(self.time.skew_ms()).ok()?;
+        (ahead_ms >= CLOCK_SKEW_MS_MAX).then_some(Problem::TimeAhead { ahead_ms })
+    }
+
+    /// Whether this replica has lost a part of its log.
+    fn lost_state(&self, core: &Paxos) -> Option<Problem> {
+        let recovered = self.log.recovered();
+        if core.has_writes_in_doubt() {
+            return Some(Problem::WritesInDoubt);
+        }
+        if core.is_repairing() {
+            let parts = recovered.damaged.len().max(1);
+            return Some(Problem::LogDamaged { parts, end_lost: recovered.end_lost });
+        }
+        recovered.lost_by_reboot.then_some(Problem::LogLostByReboot)
+    }
+
+    /// Whether a durable state machine is older than the log, and no peer sends a snapshot.
+    fn missing_state(&self, core: &Paxos) -> Option<Problem> {
+        let (storage, fetch) = (self.checkpoints.storage(), self.checkpoints.fetch());
+        let storage = storage.as_ref().filter(|_| !fetch.is_active())?;
+        let stored = storage.committed().max(core.applied_slot());
+        let log_first = core.log_first();
+        (stored.next() < log_first).then_some(Problem::StateMissing { stored, log_first })
+    }
+
+    /// Whether this replica was a member and is none now. One that joins is not removed, although
+    /// it passes through configurations from before its time.
+    pub(crate) fn is_removed(&self, core: &Paxos) -> bool {
+        self.was_member && core.is_removed()
+    }
+
+    fn membership_problem(&self, core: &Paxos) -> Option<Problem> {
+        let latest = core.configurations().latest();
+        let supported = self.env.options.protocol;
+        if latest.protocol > supported {
+            return Some(Problem::ProtocolTooOld { active: latest.protocol, supported });
+        }
+        if self.is_removed(core) {
+            return Some(Problem::Removed);
+        }
+
+        if core.votes() || is_learner(core) {
+            return None;
+        }
+        let node = core.node();
+        if !latest.names(node) {
+            let is_fetching = self.checkpoints.fetch().is_active();
+            return Some(if is_fetching { Problem::Restoring } else { Problem::NotMember });
+        }
+        Some(match self.divergence.rollback.found() {
+            Some((peer, slot)) => Problem::RolledBack { node, peer, slot },
+            None => Problem::VoteLost { node },
+        })
+    }
+}
+
+/// Whether `problem` is a reason to check that commands still come back (rule S16).
+pub(crate) fn may_stop_commands(problem: &Problem) -> bool {
+    use Problem::*;
+    matches!(
+        problem,
+        ProtocolTooOld { .. }
+            | LogFull { .. }
+            | DiskStalled { .. }
+            | StateMissing { .. }
+            | StateMachineSlow { .. }
+            | FrontEndSlow { .. }
+            | Restoring
+            | NotMember
+            | NoCommit { .. }
+    )
+}
+
+/// The first link that is not on its configured carrier. Any other problem is more important.
+pub(crate) fn carrier_problem(peers: &[PeerStatus]) -> Option<Problem> {
+    let PeerStatus { node, link, .. } = peers.iter().find(|peer| peer.link.is_fallback())?;
+    let configured = link.configured_carrier.to_owned();
+    Some(Problem::CarrierFallback { peer: *node, configured, cause: link.last_error.clone() })
+}
+
+fn is_learner(core: &Paxos) -> bool {
+    core.configurations().latest().learners.iter().any(|learner| learner.node == core.node())
+}
+
+fn leadership_problem(core: &Paxos) -> Option<Problem> {
+    if is_learner(core) {
+        // It takes no part in elections or leases.
+        return None;
+    }
+    if core.is_lease_suspended() {
+        return Some(Problem::LeasesSuspended);
+    }
+    core.leader().is_none().then_some(Problem::NoLeader)
+}

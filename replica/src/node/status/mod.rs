@@ -1,0 +1,4 @@
+//! Collects the replica's metrics and its most important problem into a [`crate::Status`].
+
+pub(super) mod health;
+pub(super) mod report;

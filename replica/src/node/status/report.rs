@@ -1,0 +1,293 @@
+//! The status of a replica.
+
+use crate::node::environment::Environment;
+use crate::node::requests::members::completed;
+use crate::node::status::health::carrier_problem;
+use crate::node::{Node, Phase};
+use crate::options::NodeOptions;
+use crate::status::stages::{Stage, Stages};
+use crate::status::{
+    Availability, CheckpointStatus, Counters, Histograms, PeerStatus, Problem, Status,
+};
+use quorate_consensus::Address;
+use quorate_consensus::{
+    Ballot, Configuration, Nanos, NodeId, Paxos, RoleName, Row, RowFlags, Slot,
+};
+use quorate_pmem_log::Log;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Interval at which the status is published.
+const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
+
+/// The age at which the status no longer waits for a turn without work.
+pub(crate) const REPORT_AGE_MAX: Nanos = Nanos::from_millis(52);
+
+/// Counters and distributions since the start.
+pub(crate) struct Metrics {
+    pub(crate) counters: Counters,
+    pub(crate) histograms: Histograms,
+    pub(crate) stages: Stages,
+    pub(crate) commits: Commits,
+    /// Own proposals that are not applied, with their times, for the commit latency.
+    pub(crate) proposed: VecDeque<(Slot, Nanos)>,
+    /// The problem in the last published status, and the time of that status.
+    pub(crate) problem: Option<Problem>,
+    reported_at: Nanos,
+}
+
+/// The progress of the commit slot, as sampled for each status.
+#[derive(Default)]
+pub(crate) struct Commits {
+    slot: Option<Slot>,
+    /// The sample before the last one that showed an advance.
+    advanced_at: Option<Nanos>,
+    /// Since when accepted slots have waited without an advance.
+    pub(crate) waiting_since: Option<Nanos>,
+}
+
+impl Commits {
+    fn sample(&mut self, core: &Paxos, before: Nanos, now: Nanos) {
+        let slot = core.commit_slot();
+        if self.slot.replace(slot).is_some_and(|earlier| earlier < slot) {
+            self.advanced_at = Some(before);
+            self.waiting_since = None;
+        }
+        let is_waiting = core.is_leader() && core.last_slot() > slot;
+        self.waiting_since = is_waiting.then(|| self.waiting_since.unwrap_or(now));
+    }
+}
+
+impl Metrics {
+    /// Whether a turn at `now` publishes the status.
+    #[inline]
+    fn is_report_due(&self, now: Nanos, busy: bool) -> bool {
+        let age_max = if busy { REPORT_AGE_MAX } else { REPORT_INTERVAL };
+        now.since(self.reported_at) >= age_max || self.counters.steps <= 1
+    }
+
+    /// Whether the published status is that of `now` after this turn, even if the turn has work.
+    pub(crate) fn is_current_after(&self, now: Nanos) -> bool {
+        self.reported_at >= now || self.is_report_due(now, true)
+    }
+
+    pub(crate) fn new() -> Self {
+        Self {
+            counters: Counters::default(),
+            histograms: Histograms::new(),
+            stages: Stages::default(),
+            commits: Commits::default(),
+            proposed: VecDeque::new(),
+            problem: None,
+            reported_at: Nanos(0),
+        }
+    }
+
+    /// Notes the time for those of `stages` that the sampled batch has reached.
+    #[inline]
+    pub(crate) fn sample(&mut self, stages: &[Stage], core: &Paxos, env: &Environment) {
+        if let Some(slot) = self.stages.slot() {
+            self.note_stages(slot, stages, core, env);
+        }
+    }
+
+    #[inline(never)]
+    fn note_stages(&mut self, slot: Slot, stages: &[Stage], core: &Paxos, env: &Environment) {
+        let now = env.precise_now();
+        for &stage in stages {
+            let reached = match stage {
+                Stage::Proposed => core.last_slot(),
+                Stage::Shipped => core.fastest_follower().0,
+                Stage::Persisted => core.durable_slot(),
+                Stage::Voted => core.fastest_follower().1,
+                Stage::Committed => core.commit_slot(),
+                Stage::Applied | Stage::Replied => core.applied_slot(),
+            };
+            if reached >= slot {
+                self.stages.reach(stage, now);
+            }
+        }
+    }
+}
+
+/// The status before the first turn.
+pub(crate) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics) -> Status {
+    Status {
+        node: options.internal.node,
+        process: std::process::id(),
+        cluster: None,
+        recovered_from: None,
+        protocol: 0,
+        supported_protocol: options.protocol,
+        role: RoleName::Follower,
+        leader: None,
+        ballot: Ballot::ZERO,
+        commit_slot: Slot::ZERO,
+        applied_slot: Slot::ZERO,
+        last_slot: Slot::ZERO,
+        durable_slot: Slot::ZERO,
+        last_commit_ms: None,
+        availability: Availability::Starting,
+        last_reply_ms: None,
+        app_tag: 0,
+        digest: 0,
+        diverged: false,
+        votes: false,
+        configuration: None,
+        addresses: Vec::new(),
+        holds_lease: false,
+        medium: log.medium(),
+        durability: log.durability(),
+        clock_skew_ms: 0,
+        time_skew_ms: 0,
+        log_blocked: false,
+        problem: None,
+        peers: Vec::new(),
+        waiting_requests: 0,
+        commands_in_flight: 0,
+        window_bytes: 0,
+        counters: metrics.counters,
+        log: log.statistics(),
+        checkpoints: CheckpointStatus::default(),
+        latencies: metrics.histograms.latencies(),
+        stages: metrics.stages.latencies(),
+        batch_commands: metrics.histograms.batch.quantiles(),
+    }
+}
+
+impl Node {
+    /// Publishes the status if it is due. A turn with work leaves it to one without, for a while.
+    #[inline]
+    pub(crate) fn report(&mut self, busy: bool) {
+        if self.parts.metrics.is_report_due(self.parts.env.now(), busy) {
+            self.publish_status();
+        }
+    }
+
+    #[inline(never)]
+    pub(crate) fn publish_status(&mut self) {
+        let now = self.parts.env.now();
+        let before = std::mem::replace(&mut self.parts.metrics.reported_at, now);
+        if let Some(core) = self.phase.core() {
+            self.parts.metrics.commits.sample(core, before, now);
+        }
+        self.parts.metrics.histograms.merge_small_values();
+        let status = self.status();
+        if self.parts.metrics.problem != status.problem {
+            self.parts.metrics.problem.clone_from(&status.problem);
+            // The availability follows from the problem (rule S16), so a quiescent replica must not
+            // fall asleep before its checks have seen the new one.
+            self.parts.checked_at = Nanos(0);
+        }
+        self.parts.env.shared.status.set(status);
+    }
+
+    /// The current status.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        let mut status =
+            initial_status(&self.parts.env.options, self.parts.log.get(), &self.parts.metrics);
+        status.clock_skew_ms = self.parts.time.clock_skew_ms(self.parts.env.clock);
+        status.time_skew_ms = self.parts.time.skew_ms();
+        status.log_blocked = self.parts.log.is_full() || self.parts.log.has_failed();
+        status.diverged = !self.parts.divergence.is_trusted();
+        status.problem = self.parts.problem(&self.phase);
+        status.waiting_requests = self.parts.inbox.len()
+            + self.parts.clients.reads.len()
+            + self.parts.env.shared.requests.len();
+        let sessions = &self.parts.clients.sessions;
+        status.commands_in_flight = sessions.local.in_flight() as usize;
+        status.counters.requests_failed += sessions.callers.failed;
+        status.availability = self.parts.monitor.availability();
+        let age_ms = |at| self.parts.env.now().since(at).0 / 1_000_000;
+        status.last_reply_ms = sessions.local.answered_at().map(age_ms);
+
+        let log_first = self.core().map_or(Slot::ZERO, |core| core.log_first());
+        status.checkpoints =
+            self.parts.checkpoints.status(log_first, self.parts.log.get().disk_bytes());
+        if let Phase::Running { core, record } = &self.phase {
+            status.cluster = Some(record.cluster);
+            status.recovered_from = record.lost_cluster();
+            status.role = core.role();
+            status.leader = core.leader();
+            status.ballot = core.ballot();
+            status.commit_slot = core.commit_slot();
+            status.applied_slot = core.applied_slot().max(self.parts.checkpoints.stored_slot());
+            status.last_slot = core.last_slot();
+            status.durable_slot = core.durable_slot();
+            status.last_commit_ms = self.parts.metrics.commits.advanced_at.map(age_ms);
+            status.app_tag =
+                self.parts.env.shared.app_tag.load(std::sync::atomic::Ordering::Relaxed);
+            status.protocol = core.protocol();
+            status.votes = core.votes();
+            let latest = core.configurations().latest();
+            status.addresses = self.addresses(latest);
+            status.configuration = Some(latest.clone());
+            status.holds_lease = core.holds_lease();
+            status.window_bytes = core.window_bytes();
+            status.digest = self.digest();
+        }
+        status.peers = self.parts.links.peers().map(|peer| self.peer_status(peer)).collect();
+        status.problem = status.problem.or_else(|| carrier_problem(&status.peers));
+        status
+    }
+
+    fn addresses(&self, members: &Configuration) -> Vec<Address> {
+        let mut addresses = BTreeMap::new();
+        // The configuration is newer than the settings.
+        let known = self.parts.env.options.internal.addresses.iter().chain(&members.addresses);
+        for address in known.filter(|at| members.names(at.node)) {
+            addresses.insert(address.node, completed(address, addresses.get(&address.node)));
+        }
+        addresses.into_values().collect()
+    }
+
+    /// The slot that a durable state machine has committed; 0 for any other. After a restart the
+    /// digest is that of this slot, until the core has reached it.
+    #[must_use]
+    pub fn stored_slot(&self) -> Slot {
+        self.parts.checkpoints.stored_slot()
+    }
+
+    /// Whether everything that was appended to the log is durable.
+    #[must_use]
+    pub fn is_log_synced(&self) -> bool {
+        self.parts.log.get().unsynced_bytes() <= Some(0)
+    }
+
+    /// The current [`Status::digest`].
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        self.parts.application.summary().digest
+    }
+
+    fn peer_status(&self, peer: NodeId) -> PeerStatus {
+        let core = self.core();
+        let contact = core.and_then(|core| core.peer_row(peer));
+        let row = contact.map_or(Row::default(), |(row, _)| row);
+        let lags = core.map(|core| core.lags()).unwrap_or_default();
+        let lag = lags.iter().find(|lag| lag.node == peer);
+
+        let is_voter =
+            core.is_some_and(|core| core.configurations().latest().votes(peer, row.incarnation));
+        let votes = contact.is_some() && !row.flags.has(RowFlags::STATE_LOST) && is_voter;
+        let uncommitted = core.map_or(0, |it| it.last_slot().0.saturating_sub(row.commit_slot.0));
+        PeerStatus {
+            node: peer,
+            link: self.parts.links.transport.status(peer),
+            last_contact_ms: contact.map(|(_, ago)| ago.0 / 1_000_000),
+            outdated: core.is_none_or(|core| !core.row_is_current(peer)),
+            commit_slot: row.commit_slot,
+            applied_slot: row.applied_slot,
+            // A peer that catches up casts no votes meanwhile, but its commit slot advances.
+            lag: lag.map(|lag| lag.slots.min(uncommitted)),
+            in_flight: lag.map(|lag| lag.in_flight),
+            passive: lag.is_some_and(|lag| lag.passive),
+            vote: (row.accepted_ballot, row.accepted_slot),
+            priority: row.flags.priority(),
+            supported_protocol: row.flags.protocol(),
+            app_tag: row.flags.app_tag(),
+            votes,
+            log_failed: row.flags.has(RowFlags::LOG_FAILED),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! [`Hint`]: the server command or setting that fixes an error of the library.
+//!
+//! The library describes a remedy in general terms, because each application has its own commands.
+
+use quorate::StartError;
+use quorate::errors::{NodeError, OpenError};
+use quorate::repair::RecoverError;
+use quorate::status::Problem;
+use std::error::Error;
+
+/// An error that an operator can fix with a command or a setting.
+pub trait Hint: Error {
+    /// What to run or to configure, as a sentence without the final period.
+    fn hint(&self) -> Option<String>;
+
+    /// The message followed by the hint, on one line.
+    fn with_hint(&self) -> String {
+        self.hint().map_or_else(|| self.to_string(), |hint| format!("{self}. {hint}"))
+    }
+}
+
+/// The first hint in a chain of errors.
+#[must_use]
+pub fn find(error: &anyhow::Error) -> Option<String> {
+    fn of<E: Hint + 'static>(cause: &(dyn Error + 'static)) -> Option<String> {
+        cause.downcast_ref::<E>()?.hint()
+    }
+
+    let types = [of::<StartError>, of::<OpenError>, of::<RecoverError>];
+    error.chain().find_map(|cause| types.iter().find_map(|hint| hint(cause)))
+}
+
+impl Hint for Problem {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::LogDamaged { .. } => "`quorate log verify` shows what is corrupt",
+            Self::LogLostByReboot => "See `quorate recover --help`",
+            Self::Diverged { can_rebuild: true, .. } => "Run `quorate rebuild` with its address",
+            Self::StateMachineFailed { .. } => "`quorate log skip` skips a slot",
+            Self::NoCluster { .. } => {
+                "Run `quorate init` to create a cluster, or `quorate member add` to join one"
+            }
+            Self::NotMember => "Run `quorate member add`",
+            Self::VoteLost { node } | Self::RolledBack { node, .. } => {
+                &format!("Run `quorate member replace {node} {node}`")
+            }
+            Self::TimeAhead { .. } => "Run `quorate reset-time`",
+            _ => return None,
+        };
+        Some(hint.into())
+    }
+}
+
+impl Hint for StartError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Log(error) | Self::Restore(quorate::backup::RestoreError::Open(error)) => {
+                error.hint()
+            }
+            Self::Node(NodeError::Protocol { .. }) => {
+                Some("The limit is `protocol_max` under [replica]".into())
+            }
+            #[cfg(feature = "rdma")]
+            Self::Transport(error) => rdma_hint(error.get_ref()?),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(feature = "rdma")]
+fn rdma_hint(cause: &(dyn Error + 'static)) -> Option<String> {
+    use quorate_transport_rdma::StartError;
+    use quorate_transport_rdma::proof::ProofError;
+    use quorate_transport_rdma::verbs::VerbsError;
+
+    const NO_RDMA: &str = "Run `quorate doctor`, or set transport = \"tcp\" under [replica]";
+    let hint = match cause.downcast_ref() {
+        Some(StartError::Verbs(_) | StartError::Proof(ProofError::Verbs(_))) => NO_RDMA,
+        Some(StartError::Proof(_)) => "Set followers = \"active\" under [unstable]",
+        // Loading libibverbs fails before the transport starts.
+        _ if cause.is::<VerbsError>() => NO_RDMA,
+        _ => return None,
+    };
+    Some(hint.into())
+}
+
+impl Hint for OpenError {
+    fn hint(&self) -> Option<String> {
+        let medium = match self {
+            Self::WeakFileSystem { .. } => "emulated",
+            Self::NotDax { .. } | Self::NoBoot { .. } => "file",
+            _ => return None,
+        };
+        Some(format!(
+            "To use that medium, set durability = \"{medium}\" under [replica], or run `quorate \
+             cluster --durability {medium}`"
+        ))
+    }
+}
+
+impl Hint for RecoverError {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Open(error) => return error.hint(),
+            Self::IncompleteLog { .. } => "`quorate replay --to SLOT --export` exports the data",
+            Self::TooFarAhead { .. } => "Pass the other directory with `--merge`",
+            _ => return None,
+        };
+        Some(hint.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hint_follows_the_type_of_a_cause_and_never_its_text() {
+        let cause =
+            || OpenError::NoBoot { path: "id".into(), source: std::io::Error::other("gone") };
+        let wrapped: [anyhow::Error; 3] =
+            [cause().into(), StartError::Log(cause()).into(), RecoverError::Open(cause()).into()];
+        for error in wrapped {
+            assert!(
+                find(&error.context("cannot start")).unwrap().contains("durability = \"file\"")
+            );
+        }
+        assert_eq!(find(&anyhow::anyhow!(cause().to_string())), None);
+    }
+
+    #[test]
+    fn a_problem_gets_the_command_with_its_replica_id() {
+        let text = Problem::VoteLost { node: quorate::NodeId(2) }.with_hint();
+        assert!(text.ends_with(". Run `quorate member replace 2 2`"), "{text}");
+    }
+
+    #[cfg(feature = "rdma")]
+    #[test]
+    fn a_missing_libibverbs_suggests_tcp() {
+        use quorate_transport_rdma::verbs::VerbsError;
+        let cause = VerbsError::NoLibrary { library: "libibverbs.so.1", why: "not found".into() };
+        let hint = StartError::Transport(std::io::Error::other(cause)).hint().unwrap();
+        assert!(hint.contains("transport = \"tcp\""), "{hint}");
+    }
+}

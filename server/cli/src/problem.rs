@@ -1,0 +1,162 @@
+//! The server's own problems, and a status that includes them.
+
+use crate::hint::Hint;
+use quorate::status::{Problem, Status};
+use quorate::{NodeId, Slot};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::ops::Deref;
+
+/// A problem of the server, or of the replica that it embeds.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ServerProblem {
+    #[error(
+        "the files in {directory} were removed or replaced while this replica runs, so a restart \
+         loses them. Do not stop it yet: create the directory again if it is gone, and take a \
+         backup. Then replace the affected replicas one at a time, or restore the backup"
+    )]
+    DirectoryGone { directory: String },
+    #[error(
+        "replica {node} has not made slot {slot} durable yet: it is down, slow or catching up. Do \
+         not stop another replica before it has"
+    )]
+    VoterBehind { node: NodeId, slot: Slot },
+    #[error(
+        "the certificate in {key} {}: renew it. The replica loads the new files by itself",
+        match *.seconds_left {
+            ..0 => "has expired, so no new connection works".into(),
+            seconds @ ..7200 => format!("expires in {} min", seconds / 60),
+            seconds => format!("expires in {} h", seconds / 3600),
+        }
+    )]
+    CertificateExpires { key: String, seconds_left: i64 },
+    #[error(
+        "the data has reached its memory limit ({bytes} bytes), so commands that add data fail: \
+         delete data, or raise the limit"
+    )]
+    MemoryFull { bytes: u64 },
+    #[error(
+        "the command {command} keeps meeting a ceiling, so the application that repeats it may be \
+         stuck. Its last error was \"{error}\""
+    )]
+    CeilingMet { command: String, error: String },
+    #[error(
+        "disk space is low: replica {node} has room for the log and the checkpoints of {bytes} \
+         bytes of data, so commands that add data fail. Delete data, or give that replica more \
+         disk space; they then work again by themselves"
+    )]
+    DiskLow { node: NodeId, bytes: u64 },
+    #[error(
+        "disk space is low: this replica has room for the log and the checkpoints of only {bytes} \
+         bytes of data. The others continue, also when its disk is full. Give it more disk space, \
+         or delete data"
+    )]
+    DiskTooSmall { bytes: u64 },
+    #[error(
+        "the users of this replica differ from those of replica {peer}: give all replicas the same \
+         users"
+    )]
+    UsersDiffer { peer: NodeId },
+    #[error(transparent)]
+    #[serde(untagged)]
+    Replica(#[from] Problem),
+}
+
+impl ServerProblem {
+    /// Whether the server still serves clients and counts towards a majority.
+    #[must_use]
+    pub fn is_warning(&self) -> bool {
+        match self {
+            Self::Replica(problem) => problem.is_warning(),
+            Self::DirectoryGone { .. } | Self::VoterBehind { .. } => false,
+            Self::CertificateExpires { seconds_left, .. } => *seconds_left >= 0,
+            Self::MemoryFull { .. }
+            | Self::CeilingMet { .. }
+            | Self::DiskLow { .. }
+            | Self::DiskTooSmall { .. }
+            | Self::UsersDiffer { .. } => true,
+        }
+    }
+}
+
+impl Hint for ServerProblem {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Replica(problem) => return problem.hint(),
+            Self::DirectoryGone { .. } => "`quorate backup` takes the backup",
+            Self::MemoryFull { .. } => "`CONFIG SET maxmemory` sets it",
+            Self::UsersDiffer { .. } => {
+                "Run the `ACL` command on every replica. Or run `ACL SAVE` where the users are \
+                 correct, copy that file, and run `ACL LOAD` on the others"
+            }
+            _ => return None,
+        };
+        Some(hint.into())
+    }
+}
+
+/// The reply to `QUORATE STATUS`: the replica's status with the server's most important problem.
+///
+/// It dereferences to a [`Status`], in which a server problem appears as [`Problem::Other`]. So
+/// code that knows only the library's types, such as the metrics page, still sees it as unhealthy.
+#[derive(Clone, Debug)]
+pub struct ServerStatus {
+    status: Status,
+    problem: Option<ServerProblem>,
+}
+
+impl ServerStatus {
+    /// Replaces the problem in `status`.
+    #[must_use]
+    pub fn new(mut status: Status, problem: Option<ServerProblem>) -> Self {
+        status.problem = problem.clone().map(|problem| match problem {
+            ServerProblem::Replica(problem) => problem,
+            own => Problem::Other { text: own.with_hint() },
+        });
+        Self { status, problem }
+    }
+
+    /// The most important problem, or `None` if the server is healthy.
+    #[must_use]
+    pub fn server_problem(&self) -> Option<&ServerProblem> {
+        self.problem.as_ref()
+    }
+
+    /// The JSON form, whose `unhealthy_reason` includes the hint.
+    pub fn to_json(&self) -> serde_json::Result<Value> {
+        let mut json = serde_json::to_value(&self.status)?;
+        json["problem"] = serde_json::to_value(&self.problem)?;
+        json["unhealthy_reason"] = explain(self).into();
+        Ok(json)
+    }
+
+    /// Reads the JSON form. A problem that only a newer version knows keeps its text.
+    pub fn from_json(json: &Value) -> serde_json::Result<Self> {
+        let status = Status::deserialize(json)?;
+        let known = ServerProblem::deserialize(&json["problem"]).ok();
+        let problem = known.or_else(|| status.problem.clone().map(ServerProblem::Replica));
+        Ok(Self::new(status, problem))
+    }
+}
+
+impl Deref for ServerStatus {
+    type Target = Status;
+
+    fn deref(&self) -> &Status {
+        &self.status
+    }
+}
+
+impl From<ServerStatus> for Status {
+    fn from(server: ServerStatus) -> Self {
+        server.status
+    }
+}
+
+/// The problem in `status` and its hint; empty if there is no problem.
+#[must_use]
+pub fn explain(status: &Status) -> String {
+    status.problem.as_ref().map(Hint::with_hint).unwrap_or_default()
+}

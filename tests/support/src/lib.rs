@@ -1,0 +1,57 @@
+//! Test doubles and helpers for all crates. Each module is behind a feature of the same name, so
+//! that testing one crate does not build the others.
+//!
+//! Helpers that need a whole replica are in `quorate-rig`. Here, they would make every change to
+//! the replica rebuild the tests of all lower crates.
+#![forbid(unsafe_code)]
+
+#[cfg(feature = "disk")]
+pub mod disk;
+#[cfg(feature = "network")]
+pub mod network;
+#[cfg(feature = "server")]
+pub mod server;
+
+use std::fmt::Display;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+/// Reports that the calling test cannot run on this machine. The test then returns.
+///
+/// # Panics
+/// If `QUORATE_NO_SKIPS` is set, as `.ci/run` does in CI: there a skip would go unnoticed.
+#[track_caller]
+pub fn skip(reason: impl Display) {
+    assert!(std::env::var_os("QUORATE_NO_SKIPS").is_none(), "a test cannot run: {reason}");
+    // The test harness hides what a passing test prints with `eprintln!`.
+    let _ = std::io::stderr().write_all(format!("skipped: {reason}\n").as_bytes());
+}
+
+/// The path of a file that release 0.1 has written. `tests/formats/README.md` lists them.
+pub fn recorded(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats/0.1").join(name)
+}
+
+/// Compares encodings with the lines of the recorded file `name`, in order. A round trip cannot
+/// show that an encoder and its decoder have changed together; this does.
+///
+/// With `QUORATE_RECORD` set, encodings beyond the end of the file are appended to it. No line is
+/// ever replaced.
+///
+/// # Panics
+/// If an encoding differs, or if there are more or fewer of them.
+#[track_caller]
+pub fn assert_recorded(name: &str, encodings: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let lines: Vec<String> = encodings.into_iter().map(|bytes| hex(bytes.as_ref())).collect();
+    let text = std::fs::read_to_string(recorded(name)).unwrap_or_default();
+    for (number, (now, released)) in (1..).zip(lines.iter().zip(text.lines())) {
+        assert_eq!(now, released, "{name}:{number}: a format has changed (docs/compatibility.md)");
+    }
+
+    let count = text.lines().count();
+    if lines.len() > count && std::env::var_os("QUORATE_RECORD").is_some() {
+        return std::fs::write(recorded(name), lines.join("\n") + "\n").expect("a writable file");
+    }
+    assert_eq!(lines.len(), count, "{name}: see tests/formats/README.md for new encodings");
+}

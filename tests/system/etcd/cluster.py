@@ -1,0 +1,146 @@
+"""Members of etcd or of the example on loopback, with links that can be cut."""
+
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from launcher import Processes, wait_for
+
+# Below the ports that the kernel gives to connections, so that a member finds its own free when
+# it restarts.
+PORTS = itertools.count(int(os.environ.get("PORT", 27100)))
+
+
+def until(what, condition, seconds=120):
+    return wait_for(what, condition, seconds)
+
+
+def spawn(function, *arguments):
+    threading.Thread(target=function, args=arguments, daemon=True).start()
+
+
+class Link:
+    """Relays connections to a port. While it is cut they stay open, and carry nothing."""
+
+    def __init__(self, target):
+        self.port, self.target, self.is_up = next(PORTS), target, threading.Event()
+        self.is_up.set()
+        spawn(self.accept, socket.create_server(("127.0.0.1", self.port)))
+
+    def accept(self, listener):
+        while True:
+            near, _ = listener.accept()
+            try:
+                far = socket.create_connection(("127.0.0.1", self.target))
+            except OSError:
+                near.close()
+                continue
+            spawn(self.relay, near, far)
+            spawn(self.relay, far, near)
+
+    def relay(self, source, sink):
+        with contextlib.suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while (data := source.recv(1 << 16)) and self.is_up.wait():
+                sink.sendall(data)
+        with contextlib.suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+
+class Cluster(Processes):
+    """`program` is `etcd` or `quorate-etcd`. Only the latter can have `links`."""
+
+    def __init__(self, program, size=3, links=False):
+        super().__init__(tempfile.mkdtemp(prefix="quorate-etcd-"))
+        self.program, self.nodes = program, range(1, size + 1)
+        self.peers = {node: next(PORTS) for node in self.nodes}
+        self.clients = {node: f"127.0.0.1:{next(PORTS)}" for node in self.nodes}
+        pairs = itertools.permutations(self.nodes, 2) if links else []
+        self.links = {(one, other): Link(self.peers[other]) for one, other in pairs}
+
+    def __enter__(self):
+        with contextlib.ExitStack() as stack:
+            stack.push(self)
+            for node in self.nodes:
+                self.start(node, init=node == 1)
+            self.leader()
+            stack.pop_all()
+        return self
+
+    def __exit__(self, error, *_):
+        self.close()
+        if error:
+            print(f"the logs are in {self.directory}")
+        else:
+            shutil.rmtree(self.directory)
+
+    def peer(self, node, seen_from):
+        link = self.links.get((seen_from, node))
+        return f"127.0.0.1:{link.port if link else self.peers[node]}"
+
+    def url(self, node):
+        return f"http://{self.clients[node]}"
+
+    def start(self, node, init=False):
+        peers = {it: self.peer(it, node) for it in self.nodes}
+        if self.program == "etcd":
+            arguments = [
+                f"--name=m{node}",
+                f"--data-dir={self.directory}/{node}",
+                f"--listen-client-urls={self.url(node)}",
+                f"--advertise-client-urls={self.url(node)}",
+                f"--listen-peer-urls=http://{peers[node]}",
+                f"--initial-advertise-peer-urls=http://{peers[node]}",
+                "--initial-cluster=" + ",".join(f"m{it}=http://{peers[it]}" for it in peers),
+            ]
+        else:
+            arguments = [
+                str(node),
+                f"--directory={self.directory}",
+                "--peers=" + ",".join(peers.values()),
+                "--clients=" + ",".join(self.clients.values()),
+                *(["--init"] if init else []),
+            ]
+        self.spawn(node, self.program, *arguments)
+
+    def isolate(self, node, seconds):
+        links = [link for pair, link in self.links.items() if node in pair]
+        for link in links:
+            link.is_up.clear()
+        time.sleep(seconds)
+        for link in links:
+            link.is_up.set()
+
+    def etcdctl(self, line, **options):
+        """The output, or `None` after an error."""
+        # For a status, etcdctl 3.4 would send a whole URL as the authority, which HTTP/2 forbids.
+        endpoints = ",".join(self.clients[it] for it in self.nodes if it in self.processes)
+        command = ["etcdctl", "--endpoints", endpoints, *line.split()]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=60, **options)
+        return done.stdout if done.returncode == 0 else None
+
+    def leader(self):
+        """Waits until all running members reply, and name the same one of them."""
+
+        def agreed():
+            rows = json.loads(self.etcdctl("endpoint status -w json") or "[]")
+            named = {row["Status"].get("leader") for row in rows}
+            urls = [it["Endpoint"] for it in rows if {it["Status"]["header"]["member_id"]} == named]
+            return next((node for node in self.nodes if self.clients[node] in urls), None)
+
+        return until("a leader", agreed)
+
+    def processor_seconds(self):
+        ticks = 0
+        for node in self.nodes:
+            stat = Path(f"/proc/{self.processes[node].pid}/stat").read_text()
+            ticks += sum(map(int, stat.rsplit(")")[-1].split()[11:13]))
+        return ticks / os.sysconf("SC_CLK_TCK")
