@@ -29,6 +29,10 @@ impl StateMachine for Echo {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn median(mut latencies: Vec<Duration>) -> Duration {

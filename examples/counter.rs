@@ -3,7 +3,7 @@
 //! `cargo run --bin counter` starts three replicas on this machine. On hosts
 //! with RDMA devices, write `.rdma()` instead of `.shared_memory(…)`.
 use quorate::options::MediumKind;
-use quorate::{Context, Replica, Typed, TypedClient, TypedStateMachine};
+use quorate::{Replica, Typed, TypedClient, TypedContext, TypedStateMachine};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
@@ -16,12 +16,12 @@ impl TypedStateMachine for Counter {
     type Query = ();
     type Answer = u64;
 
-    fn apply(&mut self, _: &Context, number: u64) -> u64 {
+    fn apply(&mut self, _: &TypedContext<Self>, number: u64) -> u64 {
         self.0 += number;
         self.0
     }
 
-    fn query(&self, _: &Context, (): ()) -> u64 {
+    fn query(&self, _: &TypedContext<Self>, (): ()) -> u64 {
         self.0
     }
 }

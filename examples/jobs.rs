@@ -12,7 +12,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{delete, post};
 use axum::{Json, Router};
-use quorate::{Context, Failure, Replica, Typed, TypedClient, TypedStateMachine};
+use quorate::{Failure, Replica, Typed, TypedClient, TypedContext, TypedStateMachine};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ impl TypedStateMachine for Jobs {
     type Query = ();
     type Answer = usize;
 
-    fn apply(&mut self, context: &Context, command: Command) -> Option<Job> {
+    fn apply(&mut self, context: &TypedContext<Self>, command: Command) -> Option<Job> {
         let job = match command {
             Command::Add(task) => {
                 self.last_id += 1;
@@ -69,7 +69,7 @@ impl TypedStateMachine for Jobs {
         Some(job)
     }
 
-    fn query(&self, _: &Context, (): ()) -> usize {
+    fn query(&self, _: &TypedContext<Self>, (): ()) -> usize {
         self.queue.len()
     }
 }

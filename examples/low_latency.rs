@@ -24,6 +24,10 @@ impl StateMachine for Echo {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 /// A service on the replica's thread. It proposes one command after the other, and times them.

@@ -11,9 +11,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use quorate::extensions::Views;
 use quorate::{
-    Consistency, Context, Extensions, Failure, Handle, Replica, Typed, TypedClient,
+    AnyView, Consistency, Failure, Handle, Replica, Typed, TypedClient, TypedContext,
     TypedStateMachine,
 };
 use serde::{Deserialize, Serialize};
@@ -38,9 +37,7 @@ impl TypedStateMachine for Settings {
     type Query = ();
     type Answer = Settings;
 
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views();
-
-    fn apply(&mut self, _: &Context, Set { name, value }: Set) -> Settings {
+    fn apply(&mut self, _: &TypedContext<Self>, Set { name, value }: Set) -> Settings {
         if self.values.get(&name) != Some(&value) {
             self.values.insert(name, value);
             self.version += 1;
@@ -48,17 +45,13 @@ impl TypedStateMachine for Settings {
         self.clone()
     }
 
-    fn query(&self, _: &Context, (): ()) -> Settings {
+    fn query(&self, _: &TypedContext<Self>, (): ()) -> Settings {
         self.clone()
     }
-}
-
-impl Views for Settings {
-    type View = Settings;
 
     /// A copy, since settings are few.
-    fn view(&self) -> std::io::Result<Settings> {
-        Ok(self.clone())
+    fn view(&self) -> std::io::Result<AnyView> {
+        Ok(Box::new(self.clone()))
     }
 }
 

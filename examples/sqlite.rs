@@ -11,9 +11,10 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
-use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
-use quorate::extensions::BackgroundSync;
-use quorate::{Bytes, BytesMut, Context, Extensions, Failure, Handle, Replica};
+use quorate::durable::{
+    Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
+};
+use quorate::{Bytes, BytesMut, Context, Failure, Handle, Replica};
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -182,8 +183,6 @@ fn text(value: ValueRef<'_>) -> String {
 }
 
 impl DurableStateMachine for Database {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views().background_sync();
-
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
         let sql = "SELECT position FROM quorate_position";
         self.connection.query_row(sql, [], |row| row.get(0)).optional().map_err(io::Error::other)
@@ -246,13 +245,19 @@ impl DurableStateMachine for Database {
         *self = Self::open(self.file.clone()).map_err(io::Error::other)?;
         Ok(())
     }
-}
 
-impl BackgroundSync for Database {
-    fn syncer(&self) -> Box<dyn Fn() -> io::Result<()> + Send + Sync> {
+    fn syncer(&self) -> Option<Syncer> {
         // SQLite itself syncs what it moves from the write-ahead log into the database.
         let wal = self.file.with_extension("db-wal");
-        Box::new(move || File::open(&wal)?.sync_data())
+        Some(Arc::new(move || File::open(&wal)?.sync_data()))
+    }
+
+    fn view(&self) -> io::Result<quorate::AnyView> {
+        Ok(Box::new(self.begin_read()?))
+    }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
     }
 }
 

@@ -2,7 +2,6 @@
 
 use super::{Database, Response, respond};
 use axum::http::StatusCode;
-use quorate::extensions::Views;
 use quorate::{Bytes, BytesMut, Consistency, Handle};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,11 +18,9 @@ const READ_TIME_MAX: Duration = Duration::from_secs(60);
 /// commit without readers, and overlapping reads would never leave it one.
 const WAL_BYTES_MAX: u64 = 64 << 20;
 
-impl Views for Database {
+impl Database {
     /// Another connection, within a read transaction.
-    type View = Database;
-
-    fn view(&self) -> io::Result<Database> {
+    pub(super) fn begin_read(&self) -> io::Result<Database> {
         // A transaction sees the state of its first read, and not that of its `BEGIN`.
         let begin = "BEGIN; SELECT 1 FROM quorate_position WHERE id = 0";
         let mut view = Self::connect(self.file.clone(), begin).map_err(io::Error::other)?;
@@ -35,9 +32,7 @@ impl Views for Database {
         view.connection.progress_handler(10_000, Some(is_over));
         Ok(view)
     }
-}
 
-impl Database {
     /// Interrupts all reads, and waits until their connections are closed. They would keep the
     /// write-ahead log, which neither a snapshot nor an installation can use.
     ///

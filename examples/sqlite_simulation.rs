@@ -138,7 +138,6 @@ fn ordinary_statements_succeed() {
 #[test]
 fn a_view_is_frozen_and_an_endless_one_fails_a_snapshot_instead_of_stopping_commands() {
     use quorate::durable::DurableStateMachine;
-    use quorate::extensions::Views;
 
     let directory = tempfile::tempdir().unwrap();
     let mut database = Database::open(directory.path().join("1.db")).unwrap();
@@ -146,7 +145,7 @@ fn a_view_is_frozen_and_an_endless_one_fails_a_snapshot_instead_of_stopping_comm
     for sql in ["CREATE TABLE t AS SELECT 1 AS a", "UPDATE t SET a = 2"] {
         database.run(sql.as_bytes(), true, &mut BytesMut::new()).unwrap();
         database.commit(b"position").unwrap();
-        views.push(database.view().unwrap());
+        views.push(database.begin_read().unwrap());
     }
     assert!(database.snapshot().is_err());
 

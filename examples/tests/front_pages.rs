@@ -16,6 +16,7 @@ const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--fork", "-
 /// when one of them does.
 const MACHINES: &str = r#"
 set -e
+export SECRET=$(openssl rand -hex 32)
 ip link set lo up
 for number in 1 2 3; do ip address add 10.0.0.$number/32 dev lo; done
 for number in 1 2 3; do

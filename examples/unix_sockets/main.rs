@@ -18,6 +18,10 @@ impl StateMachine for Counter {
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(self.0.to_string().as_bytes());
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -2,6 +2,7 @@
 //!
 //! * [`cache`]: stores that bypass the CPU cache, for persistent memory. The standard library has
 //!   no intrinsic for them.
+//! * [`thread`]: starts threads and processes with a defined stack, signal mask and CPU affinity.
 //! * `memory` (feature `memory`): memory that others may write while this process reads it.
 //! * `pool` (the same feature): buffers from which a device sends without a copy.
 //! * `verbs` (feature `rdma`): safe objects over libibverbs and librdmacm, which are loaded at run
@@ -23,6 +24,7 @@ pub mod provider;
 pub mod shm;
 #[cfg(feature = "rdma")]
 mod sys;
+pub mod thread;
 #[cfg(feature = "rdma")]
 pub mod verbs;
 

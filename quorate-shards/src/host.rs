@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quorate::hosting::RouteError;
 use quorate::hosting::{Listener, Router, Template};
 use quorate::options::NodeOptions;
-use quorate::{Builder, Handle, NodeId, StartError, StateMachine};
+use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{Log, LogOptions};
 use quorate_replica::Node;
@@ -134,7 +134,7 @@ impl Host {
     ///
     /// # Errors
     /// [`StartError`], also if the shard is open in this process.
-    pub fn open(&self, id: u16, machine: impl StateMachine) -> Result<Handle, StartError> {
+    pub fn open(&self, id: u16, machine: impl AnyStateMachine) -> Result<Handle, StartError> {
         self.shard(id).open(machine)
     }
 
@@ -195,7 +195,7 @@ impl ShardBuilder<'_> {
     ///
     /// # Errors
     /// [`StartError`]; also if the shard is open in this process.
-    pub fn open(self, machine: impl StateMachine) -> Result<Handle, StartError> {
+    pub fn open(self, machine: impl AnyStateMachine) -> Result<Handle, StartError> {
         let Self { host, id, members } = self;
         if !host.is_running() {
             let message = "the host has ended by a panic: start it again";

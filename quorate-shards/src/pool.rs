@@ -7,7 +7,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 
 /// Threads that write and sync for all logs opened with the pool, instead of one thread per log.
 ///
@@ -57,8 +57,10 @@ impl SyncPool {
         let mut pool = Pool { queue: Arc::clone(&queue), threads: Vec::new() };
         for number in 0..threads.max(1) {
             let queue = Arc::clone(&queue);
-            let builder = thread::Builder::new().name(format!("quorate-sync-{number}"));
-            pool.threads.push(builder.spawn(move || queue.run_workers())?);
+            pool.threads
+                .push(quorate_ffi::thread::spawn(format!("quorate-sync-{number}"), move || {
+                    queue.run_workers()
+                })?);
         }
         Ok(Self(Arc::new(pool)))
     }

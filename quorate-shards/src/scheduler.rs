@@ -451,6 +451,6 @@ impl Scheduler {
         let Some(threads) = &mut self.closing else { return release() };
         threads.retain(|thread| !thread.is_finished());
         // Without a thread, the closure and its shard are dropped here.
-        threads.extend(std::thread::Builder::new().name("quorate-close".into()).spawn(release));
+        threads.extend(quorate_ffi::thread::spawn("quorate-close", release));
     }
 }

@@ -20,6 +20,10 @@ impl StateMachine for Last {
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(&self.0);
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn start(addresses: &[String], directory: &Path) -> Vec<Host> {

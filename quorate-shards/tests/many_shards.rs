@@ -6,16 +6,16 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot};
-use quorate::extensions::BackgroundSync;
+use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
 use quorate::options::{MediumKind, NodeOptions};
-use quorate::{BytesMut, Context, Extensions, Handle, Pending, Replica};
+use quorate::{BytesMut, Context, Handle, Pending, Replica};
 use quorate_rig::loopback_addresses;
 use quorate_rig::machines::Counter;
 use quorate_shards::Host;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const SHARDS: u16 = 1_000;
@@ -123,8 +123,6 @@ fn long_a_thousand_shards_reply_are_small_and_idle_and_survive_a_host() {
 struct Appender(PathBuf);
 
 impl DurableStateMachine for Appender {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.background_sync();
-
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
         File::create_new(&self.0).map(|_| None)
     }
@@ -148,12 +146,14 @@ impl DurableStateMachine for Appender {
     fn install(&mut self, _: &mut ReceivedFiles<'_>) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-}
 
-impl BackgroundSync for Appender {
-    fn syncer(&self) -> Box<dyn Fn() -> io::Result<()> + Send + Sync> {
+    fn syncer(&self) -> Option<Syncer> {
         let path = self.0.clone();
-        Box::new(move || File::open(&path)?.sync_data())
+        Some(Arc::new(move || File::open(&path)?.sync_data()))
+    }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
     }
 }
 

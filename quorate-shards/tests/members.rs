@@ -41,6 +41,10 @@ impl StateMachine for List {
         self.0 = Arc::new(list);
         Ok(())
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn nodes(numbers: &[u16]) -> Vec<NodeId> {

@@ -49,6 +49,10 @@ impl StateMachine for Journal {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 /// A host whose shards have one member.
@@ -180,6 +184,10 @@ impl StateMachine for Large {
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 impl Drop for Large {

@@ -302,6 +302,10 @@ mod tests {
         }
 
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+        fn inner(&self) -> &dyn StateMachine {
+            self
+        }
     }
 
     #[test]

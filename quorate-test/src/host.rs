@@ -1,9 +1,9 @@
 //! [`Host`]: the clocks, environment variables, process ID and random bytes of one replica.
 
 use crate::Rng;
-use quorate::{BytesMut, CheckpointView, Context};
+use quorate::{BytesMut, CheckpointView, Context, Describer, StateMachine};
 use quorate_interpose::{Settings, System};
-use quorate_replica::DynStateMachine;
+use quorate_replica::AnyStateMachine;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher, RandomState};
 use std::io::{self, Read};
@@ -178,7 +178,7 @@ impl Host {
     }
 
     /// Creates a state machine whose methods all run on this host.
-    pub(crate) fn start(self, create: impl FnOnce() -> Box<dyn DynStateMachine>) -> HostedMachine {
+    pub(crate) fn start(self, create: impl FnOnce() -> Box<dyn AnyStateMachine>) -> HostedMachine {
         HostedMachine { inner: self.enter(create), host: Arc::new(self) }
     }
 }
@@ -207,50 +207,55 @@ pub(crate) fn on_new_thread<R: Send>(seed: u64, run: impl FnOnce() -> R + Send) 
 
 /// A state machine whose methods run on a host.
 pub(crate) struct HostedMachine {
-    inner: Box<dyn DynStateMachine>,
+    inner: Box<dyn AnyStateMachine>,
     host: Arc<Host>,
 }
 
-impl DynStateMachine for HostedMachine {
+impl StateMachine for HostedMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        self.host.enter_at(context.time_ms, || self.inner.apply(context, command, reply));
+        self.host
+            .enter_at(context.time_ms, || self.inner.methods_mut().apply(context, command, reply));
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        self.host.enter_at(context.time_ms, || self.inner.query(context, query, reply));
-    }
-
-    fn describe(&self) -> fn(&[u8]) -> String {
-        self.inner.describe()
+        self.host.enter_at(context.time_ms, || self.inner.methods().query(context, query, reply));
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {
-        self.host.enter(|| self.inner.next_deadline_ms())
+        self.host.enter(|| self.inner.methods().next_deadline_ms())
     }
 
-    fn advance(&mut self, time_ms: u64) {
-        self.host.enter_at(time_ms, || self.inner.advance(time_ms));
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.host.enter_at(time_ms, || self.inner.methods_mut().advance(time_ms))
     }
 
-    fn set_time_back(&mut self, by_ms: u64) {
-        self.host.enter(|| self.inner.set_time_back(by_ms));
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.host.enter(|| self.inner.methods_mut().set_time_back(by_ms))
     }
 
-    fn end_batch(&mut self, context: &Context) {
-        self.host.enter(|| self.inner.end_batch(context));
+    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+        self.host.enter(|| self.inner.methods_mut().end_batch(context))
     }
 
-    fn enter_new_cluster(&mut self, time_ms: u64) {
-        self.host.enter(|| self.inner.enter_new_cluster(time_ms));
+    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
+        self.host.enter(|| self.inner.methods_mut().enter_new_cluster(time_ms))
     }
 
     fn checkpoint(&self) -> Option<CheckpointView> {
-        let inner = self.host.enter(|| self.inner.checkpoint())?;
+        let inner = self.host.enter(|| self.inner.methods().checkpoint())?;
         let host = Arc::clone(&self.host);
         Some(CheckpointView::new(move |out| host.enter(|| inner.write_to(out))))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.host.enter(|| self.inner.restore(image))
+        self.host.enter(|| self.inner.methods_mut().restore(image))
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
+
+    fn describer(&self) -> Option<Describer> {
+        self.inner.methods().describer()
     }
 }

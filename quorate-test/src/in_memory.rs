@@ -5,7 +5,7 @@ use crate::history::{Call, History, Plan, Recorder};
 use crate::host::{Host, HostedMachine, Hosts, hash, on_new_thread};
 use crate::workload::{Create, Workload};
 use quorate::{BytesMut, Context};
-use quorate_replica::DynStateMachine;
+use quorate_replica::StateMachine;
 use quorate_sim::{attempt, serialize};
 
 impl Recorder for HostedMachine {
@@ -13,25 +13,27 @@ impl Recorder for HostedMachine {
     const QUERIES_PER_SAVE: usize = 0;
 
     fn description(&self) -> fn(&[u8]) -> String {
-        self.describe()
+        self.describer().unwrap_or(quorate_sim::show_bytes)
     }
 
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
         let mut reply = BytesMut::new();
-        let outcome = attempt(|| match call {
-            Call::Advance => self.advance(context.time_ms),
-            Call::Tick => {
-                self.advance(context.time_ms);
-                self.end_batch(context);
+        let outcome = attempt(|| {
+            match call {
+                Call::Advance | Call::Tick => self.advance(context.time_ms)?,
+                Call::Command(command) | Call::LastCommand(command) => {
+                    self.apply(context, command, &mut reply)
+                }
+                Call::Query(query) => self.query(context, query, &mut reply),
             }
-            Call::Command(command) => self.apply(context, command, &mut reply),
-            Call::LastCommand(command) => {
-                self.apply(context, command, &mut reply);
-                self.end_batch(context);
+            if matches!(call, Call::Tick | Call::LastCommand(_)) {
+                self.end_batch(context)?;
             }
-            Call::Query(query) => self.query(context, query, &mut reply),
+            std::io::Result::Ok(reply)
         });
-        outcome.map(|()| reply).map_err(|panic| format!("panic: {panic}"))
+        outcome
+            .map_err(|panic| format!("panic: {panic}"))?
+            .map_err(|error| format!("error: {error}"))
     }
 
     fn deadline_ms(&self) -> Result<Option<u64>, String> {

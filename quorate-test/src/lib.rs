@@ -2,7 +2,7 @@
 //! changes, wrong clocks and restarts, all derived from a seed.
 //!
 //! ```
-//! use quorate::{Context, TypedStateMachine};
+//! use quorate::{TypedContext, TypedStateMachine};
 //! use quorate_test::{Rng, Simulation};
 //! use serde::{Deserialize, Serialize};
 //!
@@ -22,14 +22,14 @@
 //!     type Query = ();
 //!     type Answer = bool;
 //!
-//!     fn apply(&mut self, context: &Context, command: Command) -> Option<u64> {
+//!     fn apply(&mut self, context: &TypedContext<Self>, command: Command) -> Option<u64> {
 //!         match command {
 //!             Command::Acquire if self.0.is_none() => Some(*self.0.insert(context.slot.0)),
 //!             Command::Acquire => None,
 //!             Command::Release(token) => self.0.take_if(|held| *held == token),
 //!         }
 //!     }
-//!     fn query(&self, _: &Context, (): ()) -> bool {
+//!     fn query(&self, _: &TypedContext<Self>, (): ()) -> bool {
 //!         self.0.is_some()
 //!     }
 //! }
@@ -84,7 +84,7 @@
 //! - **What the generators never reach:** a rare value, a request above [`REQUEST_BYTES_MAX`], more
 //!   commands than [`Simulation::history_commands_max`]. A history also ends when its replies and
 //!   checkpoints reach 64 MiB.
-//! - **A defect in `Resolution::resolve`.** It is not called: commands are applied as generated.
+//! - **A defect in `StateMachine::resolve`.** It is not called: commands are applied as generated.
 //! - **Other properties of a machine:** files, the working directory, the network, the host name,
 //!   the number of cores, the processor type and its time stamp counter, `std::env::vars`, and
 //!   system calls that bypass the C library.
@@ -101,8 +101,8 @@
 //! - **Differences between two versions** of your program or its dependencies.
 //! - **Data that a [`StateMachine`] stores itself.** No crash affects its files. Implement
 //!   [`DurableStateMachine`], and use [`Simulation::durable`].
-//! - **Defects in `Views`, `Tuning`, `is_privileged` and `enter_new_cluster`,**
-//!   which are not called. Neither is a trait that `EXTENSIONS` does not list.
+//! - **Defects in `view`, `resolve`, `privileged_commands` and `enter_new_cluster`,**
+//!   which are not called.
 //! - **Clocks, variables and the process ID on other targets** than x86-64 and AArch64 with a
 //!   dynamically linked glibc. With musl, for example, all replicas read the real values, hash
 //!   order does not repeat from the seed, and the test prints a warning. Everything else works.
@@ -192,8 +192,13 @@ impl Simulation {
         query: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Query + Send + Sync + 'static,
     ) -> Self {
         let encoded = "postcard supports the type of the request";
+        // Generated commands contain no secrets, and a failure report needs their contents.
+        let show = |bytes: &[u8]| match Typed::<M>::decode_command(bytes) {
+            Some(command) => format!("{command:?}"),
+            None => quorate_sim::show_bytes(bytes),
+        };
         Self::with_generators(
-            Machine::in_memory(move || Typed::new(machine())),
+            Machine::in_memory(move || Typed::new(machine()).describe_with(show)),
             Arc::new(move |random, done| {
                 Typed::<M>::encode_command(&command(random, done)).expect(encoded).into()
             }),
@@ -210,9 +215,6 @@ impl Simulation {
 
     /// Tests a state machine with bytes. The arguments are those of [`Simulation::typed`]. The
     /// first byte of a command counts as its kind.
-    ///
-    /// A run panics if `machine` returns a [`quorate::durable::Durable`]: see
-    /// [`Simulation::durable`].
     pub fn new<S: StateMachine>(
         machine: impl Fn() -> S + Send + Sync + 'static,
         command: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
@@ -261,7 +263,7 @@ impl Simulation {
     ///   on threads of the storage, or through `msync` and `O_SYNC`.
     /// - **The handling of other I/O errors,** such as a full disk or a damaged file.
     /// - **State that no query or reply shows,** and state outside of the directory.
-    /// - **The loss of several commits.** With `BackgroundSync`, a sync follows each commit here.
+    /// - **The loss of several commits.** With a `syncer`, a sync follows each commit here.
     /// - **Defects with positions above 128 KiB.**
     /// - **Races.** `files` and `install` run on the thread of the commands. A crash copies the
     ///   files one by one, so turn off background threads that change them, such as compaction:

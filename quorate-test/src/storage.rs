@@ -6,7 +6,7 @@ use crate::host::{Host, hash};
 use crate::workload::Open;
 use quorate::durable::{Snapshot, SnapshotFile};
 use quorate::{BytesMut, Context};
-use quorate_replica::{DynDurable, Syncer, pack_files, unpack_files};
+use quorate_replica::{DurableStateMachine, Syncer, pack_files, unpack_files};
 use quorate_sim::attempt;
 use std::io::{self, Read};
 use std::num::NonZeroU64;
@@ -63,7 +63,7 @@ pub(crate) struct Storage<'a> {
     open: &'a Open,
     host: Host,
     /// `None` only during a restart, or after a failed one.
-    machine: Option<Box<dyn DynDurable>>,
+    machine: Option<Box<dyn DurableStateMachine>>,
     syncer: Option<Syncer>,
     frozen: Option<Frozen>,
     /// Holds the directory of the state machine, and its copy during a crash.
@@ -123,7 +123,7 @@ impl<'a> Storage<'a> {
     fn method<R>(
         &mut self,
         name: &str,
-        call: impl FnOnce(&mut dyn DynDurable) -> io::Result<R>,
+        call: impl FnOnce(&mut dyn DurableStateMachine) -> io::Result<R>,
     ) -> Result<R, String> {
         let machine = self.machine.as_deref_mut().expect(IS_OPEN);
         checked(name, || self.host.enter(|| call(machine)))
@@ -134,7 +134,7 @@ impl<'a> Storage<'a> {
         &mut self,
         name: &str,
         fault: Option<Fault>,
-        call: impl FnOnce(&mut dyn DynDurable) -> io::Result<()>,
+        call: impl FnOnce(&mut dyn DurableStateMachine) -> io::Result<()>,
     ) -> Result<Outcome, String> {
         let Some(Fault::Sync(number)) = fault else {
             return self.method(name, call).map(|()| Outcome::Done);
@@ -216,7 +216,7 @@ impl Recorder for Storage<'_> {
     const QUERIES_PER_SAVE: usize = 16;
 
     fn description(&self) -> fn(&[u8]) -> String {
-        self.machine.as_ref().expect(IS_OPEN).describe()
+        self.machine.as_ref().expect(IS_OPEN).describer().unwrap_or(quorate_sim::show_bytes)
     }
 
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {

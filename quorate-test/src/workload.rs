@@ -3,17 +3,17 @@
 use crate::host::{Hosts, lock};
 use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
 use quorate::StateMachine;
-use quorate_replica::{DynDurable, DynStateMachine};
+use quorate_replica::{AnyStateMachine, DurableStateMachine};
 use quorate_sim::{Application, Requests};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 /// Creates the initial state of a replica.
-pub(crate) type Create = dyn Fn() -> Box<dyn DynStateMachine> + Send + Sync;
+pub(crate) type Create = dyn Fn() -> Box<dyn AnyStateMachine> + Send + Sync;
 
 /// Opens the storage of a replica in a directory.
-pub(crate) type Open = dyn Fn(&Path) -> io::Result<Box<dyn DynDurable>> + Send + Sync;
+pub(crate) type Open = dyn Fn(&Path) -> io::Result<Box<dyn DurableStateMachine>> + Send + Sync;
 
 /// The state machine of a [`Simulation`](crate::Simulation).
 #[derive(Clone)]
@@ -23,18 +23,10 @@ pub(crate) enum Machine {
 }
 
 impl Machine {
-    pub(crate) fn in_memory<S: StateMachine>(
+    pub(crate) fn in_memory<S: AnyStateMachine>(
         create: impl Fn() -> S + Send + Sync + 'static,
     ) -> Self {
-        Self::InMemory(Arc::new(move || {
-            let mut machine = create();
-            assert!(
-                machine.as_durable().is_none(),
-                "`Simulation::new` cannot crash the storage of a `Durable`: call \
-                 `Simulation::durable` with a function that opens the `DurableStateMachine`"
-            );
-            Box::new(machine)
-        }))
+        Self::InMemory(Arc::new(move || Box::new(create())))
     }
 }
 
@@ -98,7 +90,7 @@ pub(crate) struct Deployment {
 }
 
 impl Application for Deployment {
-    fn machine(&self) -> Box<dyn DynStateMachine> {
+    fn machine(&self) -> Box<dyn StateMachine> {
         let host = self.hosts.draw(lock(&self.random).u64(..));
         Box::new(host.start(&*self.create))
     }

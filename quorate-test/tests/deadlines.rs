@@ -1,7 +1,6 @@
 //! A state that changes with time alone.
 
-use quorate::extensions::Timers;
-use quorate::{Context, Extensions, TypedStateMachine};
+use quorate::{TypedContext, TypedStateMachine};
 use quorate_test::Simulation;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
@@ -16,27 +15,23 @@ struct Sessions {
 }
 
 impl TypedStateMachine for Sessions {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
-
     /// Opens a session for some milliseconds.
     type Command = u64;
     type Reply = (usize, u64);
     type Query = ();
     type Answer = (usize, u64);
 
-    fn apply(&mut self, context: &Context, milliseconds: u64) -> (usize, u64) {
+    fn apply(&mut self, context: &TypedContext<Self>, milliseconds: u64) -> (usize, u64) {
         let is_late = self.open.first().is_some_and(|(end, _)| *end <= context.time_ms);
         assert!(!is_late, "a session is open after its end");
         self.open.insert((context.time_ms + milliseconds, context.slot.0));
         (self.open.len(), self.expired)
     }
 
-    fn query(&self, _: &Context, (): ()) -> (usize, u64) {
+    fn query(&self, _: &TypedContext<Self>, (): ()) -> (usize, u64) {
         (self.open.len(), self.expired)
     }
-}
 
-impl Timers for Sessions {
     fn next_deadline_ms(&self) -> Option<u64> {
         self.open.first().map(|(end, _)| *end)
     }
@@ -82,21 +77,17 @@ impl TypedStateMachine for Lease {
     type Query = ();
     type Answer = bool;
 
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
-
-    fn apply(&mut self, context: &Context, milliseconds: u64) {
+    fn apply(&mut self, context: &TypedContext<Self>, milliseconds: u64) {
         self.end_ms.get_mut().get_or_insert(context.time_ms + milliseconds);
     }
 
-    fn query(&self, context: &Context, (): ()) -> bool {
+    fn query(&self, context: &TypedContext<Self>, (): ()) -> bool {
         if self.mistake == Mistake::QueryExpires {
             self.expire(context.time_ms);
         }
         self.end_ms.get().is_some()
     }
-}
 
-impl Timers for Lease {
     fn next_deadline_ms(&self) -> Option<u64> {
         self.end_ms.get().filter(|_| self.mistake != Mistake::NoDeadline)
     }

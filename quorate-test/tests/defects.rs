@@ -1,6 +1,6 @@
 //! Defects of checkpoints that need a state machine of their own.
 
-use quorate::{BytesMut, CheckpointView, Context, StateMachine, TypedStateMachine};
+use quorate::{BytesMut, CheckpointView, Context, StateMachine, TypedContext, TypedStateMachine};
 use quorate_test::Simulation;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -15,10 +15,10 @@ fn state_in_hash_order_is_found() {
         type Reply = ();
         type Query = ();
         type Answer = usize;
-        fn apply(&mut self, _: &Context, vote: u8) {
+        fn apply(&mut self, _: &TypedContext<Self>, vote: u8) {
             *self.0.entry(vote).or_default() += 1;
         }
-        fn query(&self, _: &Context, (): ()) -> usize {
+        fn query(&self, _: &TypedContext<Self>, (): ()) -> usize {
             self.0.len()
         }
     }
@@ -56,6 +56,10 @@ impl StateMachine for Forgetful {
         image.read_exact(&mut sum)?;
         *self = Self { sum: u64::from_le_bytes(sum), count: 0 };
         Ok(())
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 

@@ -1,6 +1,6 @@
 //! Planted defects of a state machine with its own storage.
 
-use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
+use quorate::durable::{DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 use quorate::{BytesMut, Context};
 use quorate_test::{Rng, Simulation};
 use std::fs::{self, File};
@@ -236,6 +236,10 @@ impl DurableStateMachine for Counters {
         self.position = position;
         Ok(())
     }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
+    }
 }
 
 /// A file of its own, which ends with the snapshot.
@@ -353,12 +357,4 @@ fn defects_of_install_are_found() {
 fn a_seed_repeats_its_violation() {
     let violation = simulation(Defect::PositionInItsOwnFile).check(0..10).unwrap_err();
     assert_eq!(simulation(Defect::PositionInItsOwnFile).check([violation.seed]), Err(violation));
-}
-
-#[test]
-#[should_panic = "call `Simulation::durable`"]
-fn a_durable_is_rejected_as_a_state_in_memory() {
-    let directory = tempfile::tempdir().unwrap();
-    let machine = move || Durable::new(Counters::open(directory.path(), Defect::None).unwrap());
-    Simulation::new(machine, |_, _| vec![1, 0], |_, _| vec![0]).run(0..1);
 }

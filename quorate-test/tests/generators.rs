@@ -14,6 +14,10 @@ impl StateMachine for Mirror {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! A table of leases with one planted defect at a time. Each must be found, with its slot and its
 //! call, and again from its seed alone. The correct variants must pass.
 
-use quorate::extensions::Timers;
-use quorate::{Context, Extensions, TypedStateMachine};
+use quorate::{Context, TypedContext, TypedStateMachine};
 use quorate_test::{Rng, Simulation, Violation};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
@@ -233,9 +232,7 @@ impl TypedStateMachine for Leases {
     type Query = u8;
     type Answer = bool;
 
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
-
-    fn apply(&mut self, context: &Context, command: Command) -> u64 {
+    fn apply(&mut self, context: &TypedContext<Self>, command: Command) -> u64 {
         match command {
             Command::Grant(key) => self.grant(context, key),
             Command::Release { key, token } => self.release(key, token),
@@ -246,7 +243,7 @@ impl TypedStateMachine for Leases {
         }
     }
 
-    fn query(&self, context: &Context, key: u8) -> bool {
+    fn query(&self, context: &TypedContext<Self>, key: u8) -> bool {
         self.local.was_queried.set(true);
         let time_ms = if self.variant == ClockInQuery { wall_ms() } else { context.time_ms };
         match self.variant {
@@ -262,9 +259,7 @@ impl TypedStateMachine for Leases {
         }
         Ok(leases)
     }
-}
 
-impl Timers for Leases {
     fn next_deadline_ms(&self) -> Option<u64> {
         None
     }

@@ -3,8 +3,8 @@
 use crate::builder::{Builder, StartError};
 use crate::random;
 use quorate_pmem_log::{BlockStream, CheckpointId, LogOptions};
+use quorate_replica::{AnyStateMachine, CheckpointView};
 pub use quorate_replica::{BackupError, CheckpointTaken, RestoreError, RestoredBackup};
-use quorate_replica::{CheckpointView, StateMachine};
 use std::io::{self, Read};
 
 /// Reads a backup to its end, and checks that it is complete and undamaged. Returns where it is
@@ -23,7 +23,7 @@ pub fn verify(backup: impl Read) -> io::Result<Source> {
 ///
 /// # Errors
 /// [`RestoreError::Backup`].
-pub fn load(backup: impl Read, machine: &mut impl StateMachine) -> Result<Source, RestoreError> {
+pub fn load(backup: impl Read, machine: &mut impl AnyStateMachine) -> Result<Source, RestoreError> {
     quorate_replica::check_backup(backup, machine).map(Source::of)
 }
 
@@ -52,7 +52,13 @@ fn directories(replicas: &[Builder]) -> Result<Vec<LogOptions>, StartError> {
     if replicas.iter().any(|replica| replica.directory.is_none()) {
         return Err(StartError::option("directory", "a backup is restored into a `directory`"));
     }
-    replicas.iter().map(Builder::log_options).collect()
+    let logs = replicas.iter().map(Builder::log_options).collect::<Result<Vec<_>, _>>()?;
+    if logs.iter().any(|log| log.medium == crate::options::MediumKind::Memory) {
+        let why =
+            "a replica with the medium `memory` always starts empty: restore to `file` instead";
+        return Err(StartError::option("medium", why));
+    }
+    Ok(logs)
 }
 
 /// Where a backup is from.

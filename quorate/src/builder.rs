@@ -2,7 +2,7 @@
 
 use crate::options::{Durability, MediumKind, NodeOptions};
 use crate::status::Status;
-use crate::{Failure, Handle, NodeId, Pending, Reason, StateMachine};
+use crate::{AnyStateMachine, Handle, NodeId, Pending};
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{Log, LogOptions, OpenError};
@@ -236,22 +236,10 @@ impl Replica {
         self.runner.is_running()
     }
 
-    /// Waits until this replica serves requests: it is a member of a cluster with a leader, and has
-    /// applied everything that was acknowledged before the call.
-    ///
-    /// # Errors
-    /// [`Failure`] if waiting does not help, for example because its log or its state machine
-    /// failed.
-    pub async fn ready(&self) -> Result<(), Failure> {
-        let handle = self.handle();
-        loop {
-            match handle.barrier().await {
-                // After the request timeout.
-                Err(Failure::Rejected(Reason::NoCluster | Reason::NoLeader | Reason::TimedOut)) => {
-                }
-                outcome => return outcome.map(drop),
-            }
-        }
+    /// Resolves when this replica serves requests, however long that takes: see [`Handle::ready`].
+    #[must_use]
+    pub fn ready(&self) -> Pending<()> {
+        self.handle().ready()
     }
 
     /// Stops the replica and blocks until its state machine has returned from its last call and
@@ -269,7 +257,7 @@ impl Replica {
             drop(ended);
         };
         // Without a thread, the closure is dropped here, and the replica with it.
-        drop(std::thread::Builder::new().name("quorate-stop".into()).spawn(stop));
+        drop(quorate_ffi::thread::spawn("quorate-stop", stop));
         async move { drop(pending.await) }
     }
 }
@@ -367,6 +355,10 @@ impl Builder {
     /// see [`Replica::clients_address`]. Beyond loopback, and at a replica with a secret, it needs
     /// [`Builder::client_secret`] or TLS. A replica with `rdma` or `shared_memory` also serves
     /// clients that way: see [`crate::client::ClientNetwork`].
+    ///
+    /// After a membership change, a member without [`Builder::member_data`] publishes this address
+    /// in its place, so that running clients find it. With a wildcard address it publishes the host
+    /// of its peer address, and with port 0 nothing.
     #[cfg(feature = "client")]
     #[must_use]
     pub fn clients(mut self, address: impl Into<String>) -> Self {
@@ -431,7 +423,7 @@ impl Builder {
 
     /// Whether this replica is eligible as leader. `is_eligible` runs about fifty times per second
     /// on the replica's thread. While it returns false, the replica does not campaign, and
-    /// transfers leadership if it is the leader.
+    /// transfers leadership if it is the leader. A panic counts as true.
     #[must_use]
     pub fn leader_eligible(
         mut self,
@@ -470,7 +462,7 @@ impl Builder {
     ///
     /// # Errors
     /// [`StartError`].
-    pub fn start(mut self, machine: impl StateMachine) -> Result<Replica, StartError> {
+    pub fn start(mut self, machine: impl AnyStateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
         if let Some(node) =
             self.member_data.keys().find(|it| !options.internal.contacts.contains(it))
@@ -486,6 +478,8 @@ impl Builder {
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
         let (log, recovered) = Log::open(&self.log_options()?, Incarnation(crate::random()), wake)?;
+        #[cfg(feature = "client")]
+        let options = self.with_client_address(options);
         let spin = options.spin;
         let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
         #[cfg(feature = "client")]

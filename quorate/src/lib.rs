@@ -7,7 +7,9 @@
 //!
 #![cfg_attr(feature = "typed", doc = "```no_run")]
 #![cfg_attr(not(feature = "typed"), doc = "```ignore")]
-//! use quorate::{Consistency, Context, Replica, Typed, TypedClient, TypedStateMachine};
+//! use anyhow::Context;
+//! use quorate::{Consistency, Replica};
+//! use quorate::{Typed, TypedClient, TypedContext, TypedStateMachine};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Clone, Default, Serialize, Deserialize)]
@@ -25,7 +27,7 @@
 //!     type Query = ();
 //!     type Answer = u64;
 //!
-//!     fn apply(&mut self, _: &Context, command: Command) -> u64 {
+//!     fn apply(&mut self, _: &TypedContext<Self>, command: Command) -> u64 {
 //!         match command {
 //!             Command::Add(number) => self.0 += number,
 //!             Command::Reset => self.0 = 0,
@@ -33,18 +35,18 @@
 //!         self.0
 //!     }
 //!
-//!     fn query(&self, _: &Context, (): ()) -> u64 {
+//!     fn query(&self, _: &TypedContext<Self>, (): ()) -> u64 {
 //!         self.0
 //!     }
 //! }
 //!
 //! #[tokio::main(flavor = "current_thread")]
-//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let number: u16 = std::env::args().nth(1).ok_or("pass 1, 2 or 3")?.parse()?;
+//! async fn main() -> anyhow::Result<()> {
+//!     let number: u16 = std::env::args().nth(1).context("pass 1, 2 or 3")?.parse()?;
 //!     let replica = Replica::builder(number)
 //!         .members(["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"])
 //!         .directory("/var/lib/counter")
-//!         .secret("replace this: openssl rand -hex 32") // the same on all three
+//!         .secret(std::env::var("SECRET").context("set SECRET to the same value on all three")?)
 //!         .start(Typed::new(Counter::default()))?;
 //!     if std::env::args().any(|word| word == "init") {
 //!         replica.handle().init().await?;
@@ -63,8 +65,7 @@
 //! }
 //! ```
 //!
-//! Outside async code, call `wait()` instead of `await`. [`Replica::ready`] is for async code only:
-//! without it the first requests wait for a leader, up to the request timeout.
+//! Outside async code, call `wait()` instead of `await`.
 //!
 //! The crate `quorate-test` runs the state machine in simulated clusters with crashes and
 //! partitions, and finds what is not deterministic.
@@ -75,7 +76,6 @@
 //! | --- | --- |
 #![cfg_attr(feature = "typed", doc = "| [`TypedStateMachine`] | your service, with serde types |")]
 //! | [`StateMachine`] | your service, with bytes; without checkpoints its log is never trimmed |
-//! | [`extensions`] | timers and leases, large reads beside commands, the end of a batch |
 //! | [`Builder`] | options of a replica: members, medium of the log, transport, limits, timers |
 //! | [`Handle`] | proposes commands and executes queries in the replica's process |
 //! | [`Client`] | the same from another process, through the port of [`Builder::clients`] |
@@ -137,8 +137,8 @@ pub use quorate_consensus::{NodeId, Slot};
 #[doc(hidden)]
 pub use quorate_replica::random;
 pub use quorate_replica::{
-    CheckpointView, Consistency, Context, Extensions, Failure, Handle, Pending, PendingReplies,
-    Reason, StateMachine, View,
+    AnyStateMachine, AnyView, CheckpointView, CommandFilter, Consistency, Context, Describer,
+    Failure, Handle, Pending, PendingReplies, Reason, StateMachine, View,
 };
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;
@@ -148,19 +148,12 @@ pub use remote::protocol as client_protocol;
 #[cfg(feature = "client")]
 pub use remote::{Client, ClientOptions};
 #[cfg(feature = "typed")]
-pub use typed::{Typed, TypedClient, TypedStateMachine};
-
-/// What only some state machines need. [`Extensions`] selects these traits.
-pub mod extensions {
-    pub use quorate_replica::{
-        BackgroundSync, Boundaries, Inspection, Resolution, Timers, Tuning, Views,
-    };
-}
+pub use typed::{Typed, TypedClient, TypedContext, TypedStateMachine};
 
 /// A state machine with storage of its own, such as a database.
 pub mod durable {
     pub use quorate_replica::{
-        Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile,
+        Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
     };
 }
 

@@ -35,6 +35,10 @@ impl StateMachine for Sum {
             std::panic::resume_unwind(Box::new("a defect"));
         }
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 static PANICS: AtomicU64 = AtomicU64::new(0);
@@ -224,7 +228,7 @@ fn a_query_that_panics_fails_alone_and_is_not_repeated() {
     assert_eq!(client.propose(b"1").wait().unwrap(), "1");
 
     let outcome = client.query(b"panic", Consistency::Linearizable).wait();
-    let reason = Reason::QueryFailed("it panicked: a defect".into());
+    let reason = Reason::QueryFailed("the state machine panicked: a defect".into());
     assert_eq!(outcome, Err(Failure::Rejected(reason)));
     for (sum, replica) in (2..).zip(&replicas) {
         assert_eq!(replica.handle().propose(b"1").wait().unwrap(), sum.to_string());

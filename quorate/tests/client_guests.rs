@@ -27,6 +27,10 @@ impl StateMachine for Counter {
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(&self.0.to_le_bytes());
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn count(reply: &[u8]) -> u64 {

@@ -3,11 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client;
+mod client_cluster;
 mod client_secrets;
-mod extensions;
+mod faults;
 mod front_end;
 mod init;
 mod lifecycle;
+mod optional_methods;
 mod panic;
 mod passive;
 mod storage;

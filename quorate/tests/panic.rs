@@ -16,6 +16,10 @@ impl StateMachine for Fragile {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn start(directory: &Path) -> Replica {
@@ -29,7 +33,7 @@ fn poisoned_slot(replica: &Replica) -> Slot {
     loop {
         let reason = replica.status().unhealthy_reason();
         if let Some((_, rest)) = reason.split_once("panicked on slot ") {
-            assert!(reason.contains("\"poison\""), "{reason}");
+            assert!(reason.contains("6 bytes") && !reason.contains("poison"), "{reason}");
             return Slot(rest.split(',').next().unwrap().parse().unwrap());
         }
         assert!(Instant::now() < deadline, "no report: {reason}");

@@ -9,6 +9,10 @@ struct Nothing;
 impl StateMachine for Nothing {
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn passive(medium: MediumKind) -> Builder {

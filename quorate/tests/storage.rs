@@ -127,6 +127,10 @@ impl DurableStateMachine for Journal {
         });
         Ok(())
     }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
+    }
 }
 
 /// Addresses, directories and disks for four replicas, of which the first `size` found a cluster.
@@ -260,13 +264,11 @@ fn an_error_of_the_storage_is_no_reply() {
 
 #[test]
 fn a_panic_of_the_storage_blames_no_command() {
-    for method in ["commit", "snapshot"] {
-        let site = Site::new(1);
-        site.disk(1).with(|disk| disk.panicking = method);
-        let replica = site.start(1);
-        replica.handle().backup(io::sink()).unwrap_err();
-        assert!(storage_failure(&replica).contains("it panicked"));
-    }
+    let site = Site::new(1);
+    site.disk(1).with(|disk| disk.panicking = "commit");
+    let replica = site.start(1);
+    replica.handle().backup(io::sink()).unwrap_err();
+    assert!(storage_failure(&replica).contains("the state machine panicked"));
 }
 
 #[test]

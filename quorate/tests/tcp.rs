@@ -20,6 +20,10 @@ impl StateMachine for Sum {
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(self.0.to_string().as_bytes());
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn start(node: u16, addresses: &[String], directory: &Path) -> Replica {

@@ -2,8 +2,8 @@
 
 use quorate::typed::decode;
 use quorate::{
-    BytesMut, Client, Consistency, Context, Failure, NodeId, Reason, Replica, Slot, StateMachine,
-    Typed, TypedClient, TypedStateMachine,
+    AnyStateMachine, BytesMut, Client, Consistency, Context, Failure, NodeId, Reason, Replica,
+    Slot, Typed, TypedClient, TypedContext, TypedStateMachine,
 };
 use quorate_rig::{loopback_addresses, until};
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ impl<const VERSION: u32> TypedStateMachine for Sum<VERSION> {
 
     const VERSION: u32 = VERSION;
 
-    fn apply(&mut self, _: &Context, command: Command) -> i64 {
+    fn apply(&mut self, _: &TypedContext<Self>, command: Command) -> i64 {
         match command {
             Command::Add(number) => self.0 += number,
             Command::Negate => self.0 = -self.0,
@@ -37,7 +37,7 @@ impl<const VERSION: u32> TypedStateMachine for Sum<VERSION> {
         self.0
     }
 
-    fn query(&self, _: &Context, (): ()) -> String {
+    fn query(&self, _: &TypedContext<Self>, (): ()) -> String {
         self.0.to_string()
     }
 
@@ -106,10 +106,10 @@ fn bytes_that_do_not_decode_are_rejected_and_change_nothing() {
         type Reply = String;
         type Query = u64;
         type Answer = ();
-        fn apply(&mut self, _: &Context, command: String) -> String {
+        fn apply(&mut self, _: &TypedContext<Self>, command: String) -> String {
             command
         }
-        fn query(&self, _: &Context, _: u64) {}
+        fn query(&self, _: &TypedContext<Self>, _: u64) {}
     }
     let other = TypedClient::<Other>::from(replica.handle());
     assert_eq!(other.execute(&"a command".into()).wait().unwrap_err(), undecodable);
@@ -133,12 +133,12 @@ impl TypedStateMachine for NamedSum {
 
     const VERSION: u32 = 2;
 
-    fn apply(&mut self, _: &Context, number: i64) -> i64 {
+    fn apply(&mut self, _: &TypedContext<Self>, number: i64) -> i64 {
         self.sum += number;
         self.sum
     }
 
-    fn query(&self, _: &Context, (): ()) -> String {
+    fn query(&self, _: &TypedContext<Self>, (): ()) -> String {
         format!("{} {}", self.name, self.sum)
     }
 
@@ -150,9 +150,9 @@ impl TypedStateMachine for NamedSum {
     }
 }
 
-fn image(machine: &impl StateMachine) -> Vec<u8> {
+fn image(machine: &impl AnyStateMachine) -> Vec<u8> {
     let mut image = Vec::new();
-    machine.checkpoint().unwrap().write_to(&mut image).unwrap();
+    machine.methods().checkpoint().unwrap().write_to(&mut image).unwrap();
     image
 }
 
@@ -160,13 +160,13 @@ fn image(machine: &impl StateMachine) -> Vec<u8> {
 fn newer_program_restores_an_older_checkpoint_and_an_older_one_rejects_a_newer() {
     let old = image(&Typed::new(Sum::<1>(7)));
     let mut new = Typed::new(NamedSum::default());
-    new.restore(&mut &old[..]).unwrap();
+    new.methods_mut().restore(&mut &old[..]).unwrap();
     let context = Context { slot: Slot(1), time_ms: 0, reply_bytes_max: 100 };
     let mut reply = BytesMut::new();
-    new.query(&context, b"", &mut reply);
+    new.methods().query(&context, b"", &mut reply);
     assert_eq!(reply, b"\0\x05old 7"[..]);
 
-    let error = Typed::new(Sum::<1>(0)).restore(&mut &image(&new)[..]).unwrap_err();
+    let error = Typed::new(Sum::<1>(0)).methods_mut().restore(&mut &image(&new)[..]).unwrap_err();
     assert!(error.to_string().contains("upgrade it"), "{error}");
 }
 
@@ -182,8 +182,8 @@ fn checkpoint_that_would_not_decode_fails() {
         type Reply = ();
         type Query = ();
         type Answer = ();
-        fn apply(&mut self, _: &Context, (): ()) {}
-        fn query(&self, _: &Context, (): ()) {}
+        fn apply(&mut self, _: &TypedContext<Self>, (): ()) {}
+        fn query(&self, _: &TypedContext<Self>, (): ()) {}
     }
 
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -251,4 +251,11 @@ fn commands_and_checkpoints_have_the_recorded_format() {
     let command = Typed::<Sum<3>>::encode_command(&Command::Add(5)).unwrap();
     let encodings = [command.to_vec(), image(&Typed::new(Sum::<3>(7)))];
     quorate_support::assert_recorded("typed.hex", encodings);
+}
+
+#[test]
+fn a_command_is_described_by_its_variant_and_never_by_its_contents() {
+    let describe = Typed::new(Sum::<1>(0)).methods().describer().unwrap();
+    assert_eq!(describe(&Typed::<Sum<1>>::encode_command(&Command::Add(1234)).unwrap()), "Add");
+    assert_eq!(describe(b"Hunter2"), "");
 }

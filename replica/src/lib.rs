@@ -61,13 +61,12 @@ pub use options::{
 };
 pub use random::random;
 pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
-pub use state::durable::{pack_files, unpack_files};
-pub use state::dynamic::{DynDurable, DynStateMachine};
-pub use state::extensions::{
-    AnyView, BackgroundSync, Boundaries, Calls, Extensions, Inspection, Resolution, Syncer, Timers,
-    Tuning, Views,
+pub use state::durable::{Syncer, pack_files, unpack_files};
+pub use state::guard::{Fault, guard};
+pub use state::state_machine::{
+    AnyStateMachine, AnyView, CommandFilter, Context, Describer, REPLY_BYTES_MAX, StateMachine,
+    no_view,
 };
-pub use state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};

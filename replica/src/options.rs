@@ -1,5 +1,6 @@
 //! Options of a replica, with the default of each value.
 
+use crate::state::guard::guard;
 use quorate_consensus::buggify::Buggify;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{
@@ -82,6 +83,11 @@ pub struct NodeOptions {
     /// leader into this replica's ring counts as its vote. Also whether this replica, as leader,
     /// counts such votes of others. Requires a log in memory. By default false.
     pub passive: bool,
+    /// Whether a voter that has lost its log asks for its vote back automatically, as
+    /// [`crate::Handle::replace_member`] with equal IDs would. This needs a quorum of the other
+    /// voters. The default, `None`, means yes for a log in memory, which every restart loses, and
+    /// no otherwise, because a missing disk deserves an operator's attention.
+    pub readmit: Option<bool>,
     /// Time limit for requests. The error states whether the request may have taken effect. Under
     /// an overload, a request that has waited for half of it fails with [`crate::Reason::Busy`]. By
     /// default 5 s.
@@ -148,10 +154,9 @@ pub struct NodeOptions {
     /// A processor for the replica's thread alone, by the number that `taskset` uses. The thread is
     /// pinned to it, and polls there without ever yielding or blocking; `spin` has no effect. This
     /// gives the lowest latency, and occupies the processor also while the replica is idle.
-    /// Checkpoints run on other processors; name lookups and the setup of connections share it. So
-    /// does a thread that the state machine or the front end spawns, since it inherits that. A log
-    /// in mapped memory occupies two segments from the start, to avoid page faults. By default
-    /// none.
+    /// Quorate's workers run on other cores, but a thread that the state machine or the front end
+    /// spawns inherits this one. A log in mapped memory occupies two segments from the start, to
+    /// avoid page faults. By default none.
     pub dedicated_core: Option<usize>,
 }
 
@@ -166,6 +171,8 @@ pub struct Internals {
     pub seed: u64,
     /// Known addresses of members. The next membership change publishes them.
     pub addresses: Vec<Address>,
+    /// Where remote clients reach this replica. It is published if the configuration has none.
+    pub client_address: Option<String>,
     /// Asked about 50 times per second, but only once a minute while the replica is quiescent: any
     /// request wakes it. A replica that is not eligible transfers leadership away and does not
     /// campaign; it still votes.
@@ -207,7 +214,7 @@ impl LeaderEligibility {
     }
 
     pub(crate) fn get(&self) -> bool {
-        self.0.as_ref().is_none_or(|is_eligible| is_eligible())
+        self.0.as_ref().is_none_or(|is_eligible| guard(&**is_eligible).unwrap_or(true))
     }
 }
 
@@ -297,6 +304,7 @@ impl Default for NodeOptions {
             cache_bytes_max: core.cache_bytes_max,
             catch_up_bytes: core.catch_up_bytes,
             passive: false,
+            readmit: None,
             request_timeout: Duration::from_secs(5),
             execution_grace: Duration::ZERO,
             command_bytes_max: COMMAND_BYTES_MAX,
@@ -326,7 +334,7 @@ impl NodeOptions {
     #[must_use]
     pub fn new(node: NodeId, contacts: Vec<NodeId>, seed: u64) -> Self {
         let internal = Internals { node, contacts, seed, ..Internals::default() };
-        Self { internal, protocol: PROTOCOL_FIRST, ..Self::default() }
+        Self { internal, readmit: Some(false), protocol: PROTOCOL_FIRST, ..Self::default() }
     }
 
     /// The settings of the consensus core, for the log with this incarnation.

@@ -60,6 +60,10 @@ impl StateMachine for Machine {
         }
         reply.extend_from_slice(&[self.count]);
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 struct Running {
@@ -137,7 +141,7 @@ fn busy_state_machines_leave_the_leader_in_office() {
             _ => None,
         };
         let reason = wait("a report of the command", reason);
-        assert!(reason.contains("\"hold\""), "{reason}");
+        assert!(reason.contains("a command of 4 bytes"), "{reason}");
     }
     // No event shows that an election does not happen.
     std::thread::sleep(ELECTION_TIMEOUT * 3 / 2);
@@ -169,7 +173,7 @@ fn long_followers_answer_reads_during_ten_slow_commands_of_the_leader() {
     let cluster = Running::with(patient);
     let leader = cluster.leader();
     let ballot = cluster.status(leader).ballot;
-    let is_busy = || cluster.status(leader).unhealthy_reason().contains("\"slow\"");
+    let is_busy = || cluster.status(leader).unhealthy_reason().contains("a command of 4 bytes");
 
     for _ in 0..10 {
         let slow = cluster.replicas[leader].handle().propose(b"slow");
@@ -201,7 +205,7 @@ fn panic_names_the_command_and_leaves_the_log_and_the_vote() {
     let status = wait("a report", failed);
     let reason = status.unhealthy_reason();
     assert!(status.votes && cluster.replicas[0].is_running());
-    for part in ["slot ", "\"panic\" (5 bytes)", "a defect of the application"] {
+    for part in ["slot ", "a command of 5 bytes", "a defect of the application"] {
         assert!(reason.contains(part), "{reason}");
     }
     wait("no leader", || (0..3).all(|at| cluster.status(at).leader.is_none()).then_some(()));

@@ -44,6 +44,10 @@ impl StateMachine for Appender {
         self.0 = Arc::new(list);
         Ok(())
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 /// The same without checkpoints.
@@ -57,6 +61,10 @@ impl StateMachine for WithoutCheckpoints {
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
         self.0.query(context, query, reply);
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 
@@ -127,6 +135,10 @@ impl StateMachine for Sleeper {
 
     fn checkpoint(&self) -> Option<CheckpointView> {
         self.0.checkpoint()
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 
@@ -238,6 +250,10 @@ impl StateMachine for Paused {
         self.begun.store(true, Ordering::Relaxed);
         until("the restore may continue", || self.permitted.load(Ordering::Relaxed));
         self.machine.restore(image)
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 

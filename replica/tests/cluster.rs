@@ -30,6 +30,10 @@ impl StateMachine for Appender {
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(&self.0);
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn start(network: &MemoryNetwork, node: u16, medium: MediumKind, directory: &Path) -> Runner {

@@ -3,7 +3,6 @@
 use crate::threads::Cluster;
 use bytes::BytesMut;
 use quorate_replica::{CheckpointView, Context, Failure, Reason, Runner, StateMachine};
-use quorate_replica::{Extensions, Inspection};
 use quorate_rig::until;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -15,8 +14,6 @@ use std::time::Duration;
 struct Byte(Arc<AtomicU8>);
 
 impl StateMachine for Byte {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.inspection();
-
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
@@ -32,11 +29,13 @@ impl StateMachine for Byte {
         self.0.store(byte[0], Ordering::Relaxed);
         Ok(())
     }
-}
 
-impl Inspection for Byte {
     fn checkpoint_format(&self) -> Option<u32> {
         Some(1)
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::put_item;
-use quorate_replica::{Commands, Context, Extensions, StateMachine, Tuning};
+use quorate_replica::{Commands, Context, StateMachine};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::sync::{Arc, Mutex};
@@ -21,18 +21,18 @@ impl SharingMachine {
 }
 
 impl StateMachine for SharingMachine {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.tuning();
-
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
         self.0.lock().unwrap().push(Bytes::new());
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-}
 
-impl Tuning for SharingMachine {
     fn apply_shared(&mut self, _: &Context, command: Bytes, _: &mut BytesMut) {
         self.0.lock().unwrap().push(command);
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{put_item, take_item};
-use quorate_replica::{Consistency, Context, Extensions, StateMachine, Tuning};
+use quorate_replica::{Consistency, Context, StateMachine};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::cell::Cell;
@@ -17,8 +17,6 @@ const REPLY_BYTES: usize = 6 << 20;
 struct Counter(u8, Cell<Duration>);
 
 impl StateMachine for Counter {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.tuning();
-
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.0 += 1;
         if command == b"slow" {
@@ -31,11 +29,13 @@ impl StateMachine for Counter {
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {
         self.1.set(Duration::from_millis(15));
     }
-}
 
-impl Tuning for Counter {
     fn last_work(&self) -> Duration {
         self.1.take()
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 

@@ -6,7 +6,6 @@ use quorate_replica::{
     Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Problem, Runner,
     StateMachine,
 };
-use quorate_replica::{Extensions, Timers};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::io;
@@ -19,11 +18,10 @@ struct Stamps {
     commands: Arc<Mutex<Vec<u64>>>,
     advances: Arc<Mutex<Vec<u64>>>,
     deadline: Arc<Mutex<Option<u64>>>,
+    on_set_back: Option<fn() -> io::Result<()>>,
 }
 
 impl StateMachine for Stamps {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
-
     fn apply(&mut self, context: &Context, _: &[u8], _: &mut BytesMut) {
         self.commands.lock().unwrap().push(context.time_ms);
     }
@@ -32,9 +30,7 @@ impl StateMachine for Stamps {
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(&[u8::from(self.next_deadline_ms().is_some())]);
     }
-}
 
-impl Timers for Stamps {
     fn next_deadline_ms(&self) -> Option<u64> {
         *self.deadline.lock().unwrap()
     }
@@ -48,7 +44,11 @@ impl Timers for Stamps {
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
         self.deadline.lock().unwrap().iter_mut().for_each(|due| *due -= by_ms);
-        Ok(())
+        self.on_set_back.map_or(Ok(()), |call| call())
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 
@@ -337,5 +337,20 @@ fn a_command_that_arrives_in_the_middle_of_a_turn_gets_a_later_time_stamp() {
     for ((sent_ms, _), stamp_ms) in proposed.lock().unwrap().iter().zip(stamps) {
         // Clocks are compared in whole milliseconds.
         assert!(stamp_ms + 1 >= *sent_ms, "{stamp_ms} after {sent_ms}");
+    }
+}
+
+#[test]
+fn a_failure_in_set_time_back_takes_the_replica_out_of_service() {
+    for fault in [|| Err(io::Error::other("injected")), || panic!("injected")] {
+        let mut stepped = Stepped::start(Stamps { on_set_back: Some(fault), ..Stamps::default() });
+        let handle = stepped.node.handle();
+        for wall_ms in [1_000_000, 10_000] {
+            stepped.wall_ms = wall_ms;
+            stepped.propose(&handle);
+        }
+        let _reset = handle.reset_time();
+        stepped.turns(100);
+        assert!(stepped.node.status().unhealthy_reason().contains("injected"));
     }
 }

@@ -22,6 +22,10 @@ impl StateMachine for Slow {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn start(node: u16, ports: &Ports, root: &Path, machine: Slow) -> Replica {

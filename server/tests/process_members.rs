@@ -337,7 +337,8 @@ fn transfer_to_a_stranger_fails_without_a_wait() {
 #[test]
 #[ignore = "slow"]
 fn a_replica_with_readmit_votes_again_after_the_loss_of_its_disk() {
-    let mut cluster = Cluster::prepare("readmit", "file", |config| config.replica.readmit = true);
+    let mut cluster =
+        Cluster::prepare("readmit", "file", |config| config.replica.readmit = Some(true));
     cluster.start_all();
     assert!(Client::new(&cluster.address(1)).insist("SET key value").is_ok());
     cluster.converged();

@@ -10,6 +10,7 @@
 
 use crate::{Adapter, AdapterOptions};
 use quorate_ffi::memory::SharedMemory;
+use quorate_ffi::thread::spawn_scoped;
 use quorate_ffi::verbs::{
     Access, CompletionQueue, Library, MemoryRegion, Poster, QueuePair, Remote, Status, VerbsError,
 };
@@ -112,7 +113,9 @@ fn round(
     let writes_before_fence = 1 + random.below(6);
 
     let rejected = std::thread::scope(|scope| {
-        let stream = scope.spawn(|| write(queue, written, source, &target));
+        let stream =
+            spawn_scoped(scope, "quorate-fence", || write(queue, written, source, &target))
+                .expect("the system starts a thread");
         let started = || completed.load(Ordering::Acquire) >= writes_before_fence;
         let running = wait_until(START_TIMEOUT, started);
 

@@ -4,9 +4,11 @@ use crate::Readiness;
 use mio::net::UnixStream;
 use quorate_consensus::NodeId;
 use quorate_transport::Channel;
+use rustix::net::{SendFlags, sendmsg};
 use std::any::Any;
 use std::fmt;
 use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
 
 /// A source of byte streams between replicas: TCP, Unix sockets, QUIC, a port of the application.
 ///
@@ -89,6 +91,15 @@ pub trait ByteStream: Read + Write + Send + Any {
     /// The transport drops the stream.
     fn register(&mut self, readiness: Readiness<'_>) -> io::Result<()>;
 
+    /// Like `write_vectored`. Sockets override it, because their `write_vectored` raises `SIGPIPE`
+    /// if the peer has closed the connection.
+    ///
+    /// # Errors
+    /// Those of `write_vectored`.
+    fn send_vectored(&mut self, buffers: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        self.write_vectored(buffers)
+    }
+
     /// Whether a read that does not fill its buffer has emptied the stream, and the next byte
     /// causes a wake-up. This holds for a socket, and saves the read that fails with `WouldBlock`.
     fn short_read_drains(&self) -> bool {
@@ -107,7 +118,18 @@ impl fmt::Debug for dyn ByteStream {
     }
 }
 
+pub(crate) fn send_without_signal(
+    socket: impl AsFd,
+    buffers: &[io::IoSlice<'_>],
+) -> io::Result<usize> {
+    Ok(sendmsg(socket, buffers, &mut Default::default(), SendFlags::NOSIGNAL)?)
+}
+
 impl ByteStream for UnixStream {
+    fn send_vectored(&mut self, buffers: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        send_without_signal(self, buffers)
+    }
+
     fn register(&mut self, readiness: Readiness<'_>) -> io::Result<()> {
         readiness.watch(self)
     }

@@ -45,6 +45,23 @@ impl Encrypted {
     }
 }
 
+/// Makes rustls write with [`ByteStream::send_vectored`].
+struct NoSignal<'a>(&'a mut dyn ByteStream);
+
+impl Write for NoSignal<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes)
+    }
+
+    fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.0.send_vectored(buffers)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 impl Read for Encrypted {
     /// Fills the buffer as far as there is data, so that a short read means an empty socket.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -109,7 +126,7 @@ impl Write for Encrypted {
     /// Is never interrupted: the caller of a write would repeat bytes that TLS has accepted.
     fn flush(&mut self) -> io::Result<()> {
         while self.tls.wants_write() {
-            match self.tls.write_tls(&mut *self.socket) {
+            match self.tls.write_tls(&mut NoSignal(&mut *self.socket)) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
                 _ => {}

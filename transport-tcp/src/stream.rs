@@ -63,7 +63,7 @@ impl Write for Stream {
 
     fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
-            Self::Plain(socket) => socket.write_vectored(buffers),
+            Self::Plain(socket) => socket.send_vectored(buffers),
             #[cfg(feature = "tls")]
             Self::Encrypted(stream) => stream.write_vectored(buffers),
         }

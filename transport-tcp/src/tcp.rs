@@ -1,6 +1,7 @@
 //! [`Tcp`]: the connector for TCP, and [`TcpTransport`].
 
 use crate::channel::PEER_TIMEOUT;
+use crate::connector::send_without_signal;
 use crate::resolver::Resolver;
 use crate::{
     BindError, ByteStream, Connector, Readiness, StreamOptions, StreamTransport, Target, TcpOptions,
@@ -134,6 +135,10 @@ pub(crate) fn split_host(address: &str) -> Option<String> {
 }
 
 impl ByteStream for TcpStream {
+    fn send_vectored(&mut self, buffers: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        send_without_signal(self, buffers)
+    }
+
     /// Also sets the options of a peer connection: low latency, and an end within 2.5 s when the
     /// peer is unreachable. A refused option is logged, and the connection is used without it.
     fn register(&mut self, readiness: Readiness<'_>) -> io::Result<()> {

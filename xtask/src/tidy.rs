@@ -14,7 +14,8 @@ const LINES_MAX: usize = 800;
 const COLUMNS_MAX: usize = 100;
 
 /// Crates with unsafe code, each with the reason. All other crate roots forbid it.
-const UNSAFE_CRATES: [(&str, &str); 3] = [
+const UNSAFE_CRATES: [(&str, &str); 4] = [
+    ("c-api/", "the C API"),
     ("ffi/", "CPU instructions and C functions"),
     ("pmem-log/", "memory-mapped log files"),
     ("tests/cards/", "simulated RDMA cards, which C functions call"),

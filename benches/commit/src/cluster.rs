@@ -63,6 +63,10 @@ impl StateMachine for Nothing {
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 /// What both replicas must agree on.

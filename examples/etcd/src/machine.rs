@@ -6,8 +6,7 @@ use crate::proto::command::Kind;
 use crate::proto::*;
 use crate::store::Store;
 use prost::Message;
-use quorate::extensions::{Boundaries, Timers, Views};
-use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, StateMachine};
+use quorate::{AnyView, Bytes, BytesMut, CheckpointView, Context, StateMachine};
 use std::io::{self, Read, Write};
 use tonic::{Code, Status};
 
@@ -18,8 +17,6 @@ const STEPS_MAX: usize = 1_000;
 const LOST_REVISIONS: i64 = 1_000_000_000;
 
 impl StateMachine for Store {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views().timers().boundaries();
-
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         encode_reply(self.execute(command, context.time_ms), reply);
         self.end_revision();
@@ -49,17 +46,11 @@ impl StateMachine for Store {
         }
         Ok(())
     }
-}
 
-impl Views for Store {
-    type View = Store;
-
-    fn view(&self) -> io::Result<Store> {
-        Ok(self.clone())
+    fn view(&self) -> io::Result<AnyView> {
+        Ok(Box::new(self.clone()))
     }
-}
 
-impl Timers for Store {
     fn next_deadline_ms(&self) -> Option<u64> {
         if self.has_garbage() { Some(0) } else { self.leases.next_deadline_ms() }
     }
@@ -77,15 +68,17 @@ impl Timers for Store {
         self.leases.set_time_back(by_ms);
         Ok(())
     }
-}
 
-impl Boundaries for Store {
     /// Clients may have seen revisions that the backup lacks. This ends their watches, so that they
     /// list again, as `etcdutl snapshot restore --bump-revision --mark-compacted` does.
     fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
         self.revision += LOST_REVISIONS;
         self.compacted = self.revision;
         Ok(())
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 

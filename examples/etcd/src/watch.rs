@@ -98,7 +98,7 @@ impl Stream {
 
             tokio::select! {
                 Some(next) = requests.next() => request = next?.request_union,
-                applied = replica.applied_after(view.slot) => applied.map(drop).map_err(status_of)?,
+                Ok(_) = replica.applied_after(view.slot) => {}
                 () = std::future::ready(()), if is_behind => {}
                 _ = checks.tick() => {}
                 () = self.out.closed() => return Ok(()),

@@ -208,7 +208,7 @@ impl Table {
             length if length == size_of::<Self>() as u64 => {}
             _ => return Err(other_format()),
         }
-        let map: &'static MmapRaw = Box::leak(Box::new(MmapRaw::map_raw(&file)?));
+        let map = std::mem::ManuallyDrop::new(MmapRaw::map_raw(&file)?);
         // SAFETY: the mapping has the length of a `Table`, starts at a page and is never unmapped.
         // Every field is an atomic number, for which all bytes are valid. If another process
         // truncated the file, an access would end this process; the file belongs to this user.

@@ -13,7 +13,7 @@ use quorate_consensus::Buggify;
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Weak};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The delay before a write to a full disk is retried.
@@ -70,8 +70,7 @@ impl SyncThread {
         let mut worker = Worker::new(Arc::clone(&mailbox), allocator, current, wake);
         let running = match driver {
             Driver::Thread => {
-                let builder = thread::Builder::new().name("quorate-sync".to_owned());
-                Running::Thread(builder.spawn(move || worker.run())?)
+                Running::Thread(quorate_ffi::thread::spawn("quorate-sync", move || worker.run())?)
             }
             Driver::Steps(steps) => {
                 *steps.worker() = Some(worker);

@@ -1,6 +1,6 @@
 //! [`Call`]: what a replica does with a message of a client, without I/O.
 
-use super::wire::{ClientMessage, ReplicaMessage, StreamOffer, VERSION};
+use super::wire::{ClientMessage, Cluster, ReplicaMessage, StreamOffer, VERSION};
 use quorate_replica::{Failure, GroupOutcome, Handle, Pending};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -60,13 +60,24 @@ impl Future for Call {
 }
 
 impl ReplicaMessage {
-    /// The last message of a greeting. It is sent again when the limit on commands changes, and
-    /// as a sign of life during a long query.
+    /// The last message of a greeting. It is sent again when the members or the command size
+    /// limit change, and as a sign of life during a long query.
     #[must_use]
     pub fn welcome(handle: &Handle, streams: Option<StreamOffer>) -> Self {
+        let status = handle.status();
+        let mut cluster = Cluster { id: status.cluster.unwrap_or(0), ..Cluster::default() };
+        if let Some(configuration) = &status.configuration {
+            cluster.configuration = configuration.id;
+            for member in configuration.members() {
+                let found = status.client_addresses().find(|(node, _)| *node == member.node);
+                let address = found.map(|(_, data)| data.clone()).filter(|data| is_address(data));
+                cluster.members.push((member.node, address.unwrap_or_default()));
+            }
+        }
         Self::Welcome {
             version: VERSION,
-            node: handle.status().node,
+            node: status.node,
+            cluster,
             leader: handle.leader(),
             command_bytes_max: handle.command_bytes_max() as u32,
             streams,
@@ -78,4 +89,11 @@ impl ReplicaMessage {
     pub fn outcome(handle: &Handle, id: u64, outcome: Result<GroupOutcome, Failure>) -> Self {
         Self::Outcome { id, leader: handle.leader(), stamp_ms: handle.stamp_ms(), outcome }
     }
+}
+
+/// Whether a member's data has the form `host:port`. Applications may store anything else there.
+fn is_address(data: &str) -> bool {
+    let is_host =
+        |host: &str| host.chars().all(|it| it.is_alphanumeric() || ".-_:[]%".contains(it));
+    data.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
 }

@@ -30,6 +30,9 @@ pub enum ConnectError {
 /// It finds the leader, switches to another replica if one fails, and retries without executing a
 /// command twice. A command fails as *unknown* only if it may have been executed.
 ///
+/// It follows membership changes, and ignores replicas of any other
+/// [cluster](ClientOptions::cluster), even at an address that it was given.
+///
 /// Commands are applied in the order in which they were proposed. When the last clone is dropped,
 /// the client completes its requests, closes the session and ends its thread.
 #[derive(Clone, Debug)]
@@ -92,9 +95,7 @@ impl Client {
         let carrier = Arc::clone(&driver.carrier);
         let (run, work) = divide_work(driver);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new()
-            .name("quorate-client".into())
-            .spawn(move || runtime.block_on(run))?;
+        quorate_ffi::thread::spawn("quorate-client", move || runtime.block_on(run))?;
         Ok(Self { requests, bytes, start, timeout, carrier, work: Arc::new(work) })
     }
 

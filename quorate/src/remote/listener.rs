@@ -12,7 +12,9 @@ use super::wire::{
 use crate::sockets::Strangers;
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
-use quorate_replica::{Failure, FrontEnd, GroupOutcome, Handle, Reason};
+use quorate_replica::{
+    Failure, FrontEnd, GroupOutcome, Handle, Notification, Reason, Subscription,
+};
 use quorate_transport_tcp::connections::{self, takes_reserved_descriptor};
 use std::collections::BTreeMap;
 use std::io;
@@ -53,6 +55,9 @@ const FRAME_OVERHEAD_BYTES: usize = 64;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Far below the default of `ClientOptions::response_timeout`.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Twice the interval at which a replica publishes its status.
+const STATUS_DELAY: Duration = Duration::from_millis(100);
 
 /// Selects the replica that serves a connection.
 pub trait Router: Send + Sync + 'static {
@@ -175,18 +180,17 @@ impl Listener {
         let spawner = Spawner::of(streams.as_ref());
         let stream_tasks = spawner.clone().run();
         let (stop, stopped) = oneshot::channel();
-        let thread =
-            std::thread::Builder::new().name("quorate-clients".into()).spawn(move || {
-                let strangers = Strangers::default();
-                runtime.block_on(async {
-                    tokio::select! {
-                        () = accept(listener, streams, port, &strangers) => {}
-                        () = strangers.expire() => {}
-                        () = stream_tasks => {}
-                        _ = stopped => {}
-                    }
-                });
-            })?;
+        let thread = quorate_ffi::thread::spawn("quorate-clients", move || {
+            let strangers = Strangers::default();
+            runtime.block_on(async {
+                tokio::select! {
+                    () = accept(listener, streams, port, &strangers) => {}
+                    () = strangers.expire() => {}
+                    () = stream_tasks => {}
+                    _ = stopped => {}
+                }
+            });
+        })?;
         Ok(Self {
             address,
             #[cfg(feature = "rdma")]
@@ -371,37 +375,46 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
     };
     let Greeting { stream, incoming, .. } = greeting;
     let (reader, writer) = tokio::io::split(stream);
-    let mut notifications = handle.subscribe();
+    let notifications = handle.subscribe();
 
     // The places of `IN_FLIGHT_MAX` bound this queue.
     let (sender, queue) = unbounded_channel();
     let answers = Arc::new(Answers { port, handle, bytes: AtomicUsize::new(0) });
-    let mut limit = welcome(&answers, &sender);
+    let configuration = welcome(&answers, &sender);
     let serve_requests = async move {
-        let requests = read(reader, incoming, Arc::clone(&answers), sender.clone(), spawner);
-        tokio::pin!(requests);
-        loop {
-            tokio::select! {
-                end = &mut requests => return end,
-                // The client rejects what is above the limit, so it has to learn of a new one.
-                Some(_) = notifications.recv() => {
-                    if answers.handle.command_bytes_max() != limit {
-                        limit = welcome(&answers, &sender);
-                    }
-                }
-            }
+        tokio::select! {
+            end = read(reader, incoming, Arc::clone(&answers), sender.clone(), spawner) => end,
+            () = announce_changes(notifications, configuration, &answers, &sender) => Ok(()),
         }
     };
     // A client that has stopped sending still gets the replies to its commands.
     tokio::try_join!(serve_requests, write(writer, queue)).map(drop)
 }
 
-/// Sends a welcome, and returns the limit on commands in it.
-fn welcome(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) -> usize {
-    let limit = answers.handle.command_bytes_max();
+/// Sends a welcome, and returns the ID of the configuration in it.
+fn welcome(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) -> u64 {
     let welcome = ReplicaMessage::welcome(&answers.handle, answers.port.streams);
     let _ = sender.send(Arc::clone(answers).count(&welcome, None));
-    limit
+    if let ReplicaMessage::Welcome { cluster, .. } = welcome { cluster.configuration } else { 0 }
+}
+
+/// Tells the client about new members and a new command size limit. Never ends.
+async fn announce_changes(
+    mut notifications: Subscription,
+    mut announced: u64,
+    answers: &Arc<Answers>,
+    sender: &UnboundedSender<Answer>,
+) {
+    while let Some(notification) = notifications.recv().await {
+        match notification {
+            // The members come from the status, which follows a little later.
+            Notification::Configured { id, .. } if id > announced => sleep(STATUS_DELAY).await,
+            Notification::CommandBytesMax(_) | Notification::Missed(_) => {}
+            _ => continue,
+        }
+        announced = welcome(answers, sender);
+    }
+    std::future::pending().await
 }
 
 /// Submits the requests of a connection, until its end.

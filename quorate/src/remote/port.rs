@@ -2,6 +2,7 @@
 
 use super::{Guard, Listener, Router};
 use crate::builder::resolve;
+use crate::options::NodeOptions;
 use crate::{Builder, Secret, StartError};
 use std::net::SocketAddr;
 
@@ -23,6 +24,19 @@ impl Builder {
     pub fn client_alias(mut self, address: SocketAddr) -> Self {
         self.guard.aliases.push(address);
         self
+    }
+
+    /// Tells the replica which address to publish for its clients.
+    pub(crate) fn with_client_address(&self, mut options: NodeOptions) -> NodeOptions {
+        options.internal.client_address = self.clients.as_ref().and_then(|address| {
+            let (mut host, port) = address.rsplit_once(':').filter(|(_, port)| *port != "0")?;
+            if address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified()) {
+                let (_, peer) = self.members.iter().find(|(node, _)| *node == self.node)?;
+                host = peer.rsplit_once(':')?.0;
+            }
+            Some(format!("{host}:{port}"))
+        });
+        options
     }
 
     /// What the port at `address` requires of its clients.

@@ -32,8 +32,13 @@ pub enum ClientNetwork {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// Client addresses ([`crate::Builder::clients`]) of some or all replicas.
+    /// Client addresses ([`crate::Builder::clients`]) of some or all replicas. The client
+    /// adds the addresses that members publish.
     pub addresses: Vec<String>,
+    /// The ID of the only cluster to talk to ([`crate::status::Status::cluster`]). By default this
+    /// is the first cluster that the client reaches. A restore or a recovery creates a new ID,
+    /// because acknowledged writes may be missing, so create a new client afterwards.
+    pub cluster: Option<u64>,
     /// The shard to use, if the addresses are those of hosts (`Builder::host`). Hosts on which it
     /// is not open are skipped. `None`, the default, for single replicas.
     pub shard: Option<u16>,
@@ -67,6 +72,7 @@ impl ClientOptions {
     pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             addresses: addresses.into_iter().map(Into::into).collect(),
+            cluster: None,
             shard: None,
             timeout: Duration::from_secs(10),
             response_timeout: Duration::from_millis(1_500),

@@ -60,6 +60,8 @@ pub(super) struct ClientSession {
     next: u64,
     /// The highest number of a command that has ended as unknown, until a later one is applied.
     unsettled: Option<u64>,
+    /// Commands below this number are sent one per group, to find the one that is privileged.
+    isolated_below: u64,
     submissions: VecDeque<Submission>,
     /// Number of submissions, from the front, that need not be sent now.
     sent: usize,
@@ -91,6 +93,7 @@ impl ClientSession {
             phase: Phase::Opening,
             next: 1,
             unsettled: None,
+            isolated_below: 0,
             submissions: VecDeque::new(),
             sent: 0,
             flights: BTreeMap::new(),
@@ -183,7 +186,8 @@ impl ClientSession {
             let is_next = number.unwrap_or(self.next) == first + count;
             let shares_deadline =
                 (deadline..=deadline + SHARED_DEADLINE).contains(&request.deadline);
-            if count > 0 && (is_full || !is_next || !shares_deadline) {
+            if count > 0 && (is_full || !is_next || !shares_deadline || first < self.isolated_below)
+            {
                 break;
             }
             if number.is_none() {
@@ -263,6 +267,10 @@ impl ClientSession {
                 self.mark_uncertain(&numbers);
                 self.pause = Some(now + RETRY_AFTER);
             }
+            (Flight::Group(numbers), Err(Failure::Rejected(Reason::Privileged))) => {
+                self.on_privileged(&numbers);
+                self.pause = Some(now);
+            }
             (flight, Err(failure)) => {
                 if let (Failure::Unknown(_), Flight::Group(numbers)) = (&failure, flight) {
                     self.mark_uncertain(&numbers);
@@ -306,6 +314,21 @@ impl ClientSession {
         self.pause = Some(now);
     }
 
+    /// A group contains a command that every replica would refuse. Only that command fails.
+    fn on_privileged(&mut self, numbers: &Range<u64>) {
+        if numbers.end - numbers.start > 1 {
+            self.isolated_below = self.isolated_below.max(numbers.end);
+        } else if let Some(index) = self.submissions.iter().position(|it| it.is_in(numbers))
+            && let Some(Submission { request, is_uncertain, number }) =
+                self.submissions.remove(index)
+        {
+            self.sent -= usize::from(index < self.sent);
+            self.unsettled = self.unsettled.max(number.filter(|_| is_uncertain));
+            let failure = if is_uncertain { Failure::Unknown } else { Failure::Rejected };
+            request.end(Err(failure(Reason::Privileged)));
+        }
+    }
+
     /// The connection is lost. The groups in flight may have arrived.
     pub(super) fn on_connection_lost(&mut self) {
         for flight in std::mem::take(&mut self.flights).into_values() {
@@ -344,6 +367,7 @@ impl ClientSession {
         self.id = self.id.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(12) | 1;
         self.phase = Phase::Opening;
         self.next = 1;
+        self.isolated_below = 0;
         self.unsettled = None;
         self.sent = 0;
     }

@@ -6,7 +6,7 @@
 
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
 use super::session::{ClientSession, RETRY_AFTER};
-use super::wire::{ClientMessage, ReplicaMessage, VERSION, take_replica_message};
+use super::wire::{ClientMessage, Cluster, ReplicaMessage, VERSION, take_replica_message};
 use bytes::BytesMut;
 use quorate_consensus::flow::RetryTimeout;
 use quorate_consensus::{Nanos, NodeId};
@@ -58,7 +58,12 @@ pub enum Disconnect {
 /// and calls [`ClientState::on_time`] every few milliseconds throughout.
 #[derive(Debug)]
 pub struct ClientState {
+    /// The addresses from the options, followed by those learned from replicas.
     addresses: Vec<String>,
+    given_addresses: usize,
+    cluster: Option<u64>,
+    /// The newest configuration from which addresses were learned.
+    configuration: u64,
     session: ClientSession,
     /// By the ID of their message.
     queries: BTreeMap<u64, Query>,
@@ -103,6 +108,9 @@ impl ClientState {
         let count = options.addresses.len();
         Self {
             addresses: options.addresses.clone(),
+            given_addresses: count,
+            cluster: options.cluster,
+            configuration: 0,
             session: ClientSession::new(session, nanos(options.session_idle)),
             queries: BTreeMap::new(),
             queries_max: QUERIES_IN_FLIGHT_MAX,
@@ -168,38 +176,80 @@ impl ClientState {
         greeting: Result<&ReplicaMessage, impl std::fmt::Display>,
     ) -> Result<(), Nanos> {
         let was_moving = std::mem::take(&mut self.is_moving);
-        let error = match greeting {
+        let address = self.address().to_owned();
+        let unusable = |why: &dyn std::fmt::Display| Reason::Remote(format!("{address}: {why}"));
+        self.last_error = match greeting {
             Ok(&ReplicaMessage::Welcome {
                 version: VERSION,
                 node,
                 leader,
                 command_bytes_max,
+                ref cluster,
                 ..
             }) => {
-                self.nodes[self.address] = Some(node);
-                self.leader = leader.or(self.leader);
-                self.command_bytes_max = command_bytes_max as usize;
-                self.failed_greetings = 0;
-                if self.leader == Some(node) {
-                    self.move_interval = MOVE_INTERVAL;
-                }
-                return Ok(());
+                let Err(reason) = self.on_cluster(node, cluster) else {
+                    self.nodes[self.address] = Some(node);
+                    self.leader = leader.or(self.leader);
+                    self.command_bytes_max = command_bytes_max as usize;
+                    self.failed_greetings = 0;
+                    if self.leader == Some(node) {
+                        self.move_interval = MOVE_INTERVAL;
+                    }
+                    return Ok(());
+                };
+                self.nodes[self.address] = None;
+                reason
             }
             Ok(ReplicaMessage::Outcome { outcome: Err(Failure::Rejected(why)), .. }) => {
-                why.to_string()
+                unusable(why)
             }
-            Ok(_) => "it has another version of the client protocol".into(),
-            Err(error) => error.to_string(),
+            Ok(_) => unusable(&"it has another version of the client protocol"),
+            Err(error) => unusable(&error),
         };
-
         if was_moving {
             self.move_interval = Nanos(self.move_interval.0 * 8).min(MOVE_INTERVAL_MAX);
         }
-        self.last_error = Reason::Remote(format!("{}: {error}", self.address()));
         self.address = (self.address + 1) % self.nodes.len();
         self.failed_greetings += 1;
         let has_tried_all = self.failed_greetings.is_multiple_of(self.nodes.len());
         Err(if has_tried_all { ROUND_PAUSE } else { Nanos(0) })
+    }
+
+    /// Learns the members from replica `node`. Fails unless it is a member of the right cluster.
+    fn on_cluster(&mut self, node: NodeId, cluster: &Cluster) -> Result<(), Reason> {
+        // A replica without a cluster could still join any.
+        if cluster.id == 0 {
+            return Err(Reason::NoCluster);
+        }
+        let expected = *self.cluster.get_or_insert(cluster.id);
+        if cluster.id != expected {
+            return Err(Reason::WrongCluster { expected, found: cluster.id });
+        }
+        if cluster.configuration >= self.configuration {
+            self.configuration = cluster.configuration;
+            self.learn_addresses(cluster);
+        }
+        let is_member = cluster.members.iter().any(|(member, _)| *member == node);
+        if is_member { Ok(()) } else { Err(Reason::NotMember(node)) }
+    }
+
+    /// Replaces the learned addresses. The given ones stay, because a DNS name or a load balancer
+    /// can outlive every member. The address of the current connection stays too.
+    fn learn_addresses(&mut self, cluster: &Cluster) {
+        let published = || cluster.members.iter().map(|(_, address)| address);
+        for index in (self.given_addresses..self.addresses.len()).rev() {
+            if index != self.address && !published().any(|it| *it == self.addresses[index]) {
+                self.addresses.remove(index);
+                self.nodes.remove(index);
+                self.address -= usize::from(index < self.address);
+            }
+        }
+        for address in published() {
+            if !address.is_empty() && !self.addresses.contains(address) {
+                self.addresses.push(address.clone());
+                self.nodes.push(None);
+            }
+        }
     }
 
     /// Appends the messages that are due to `out`, which holds the bytes that are not sent yet.
@@ -304,17 +354,16 @@ impl ClientState {
                         self.session.on_outcome(id, outcome, stamp_ms, now)
                     }
                 }
-                Ok(Some(ReplicaMessage::Welcome { command_bytes_max, .. })) => {
+                Ok(Some(ReplicaMessage::Welcome { node, command_bytes_max, cluster, .. })) => {
                     self.command_bytes_max = command_bytes_max as usize;
-                    None
+                    self.on_cluster(node, &cluster).err()
                 }
                 Ok(Some(_)) | Err(_) => return Some(Disconnect::Next(Reason::Malformed)),
             };
             match failed {
                 None => {}
-                // Another replica would not help: all commands share the window of one leader, and
-                // all replicas run the same program.
-                Some(reason @ (Reason::Busy | Reason::Privileged)) => self.last_error = reason,
+                // Another replica would not help: all commands share the window of one leader.
+                Some(Reason::Busy) => self.last_error = Reason::Busy,
                 Some(reason) if self.leaving.is_none() => {
                     self.refusals += 1;
                     self.leaving = Some((reason, now + LEAVING_TIME));

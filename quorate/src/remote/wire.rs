@@ -8,6 +8,8 @@
 //!            4 proof   body = nonce u64, code                                   (id 0)
 //!            5 cancel  no body: nobody waits for the query with this ID any more
 //! replica:   1 welcome body = version u16, node u16, leader u16, command_bytes_max u32,
+//!                             cluster u64, configuration u64, count u16,
+//!                             count * (node u16, length u16, client address),
 //!                             [port for streams u16, token u64]                  (id 0)
 //!            2 outcome body = leader u16, stamp_ms u64, status u8, rest by status
 //!            3 challenge body = nonce u64;  4 proof body = code                 (id 0)
@@ -50,6 +52,7 @@ pub enum ReplicaMessage {
         node: NodeId,
         leader: Option<NodeId>,
         command_bytes_max: u32,
+        cluster: Cluster,
         streams: Option<StreamOffer>,
     },
     Outcome {
@@ -64,6 +67,43 @@ pub enum ReplicaMessage {
     Proof {
         code: Bytes,
     },
+}
+
+/// A replica's cluster, as far as it knows.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Cluster {
+    /// 0 if the replica has not joined one yet.
+    pub id: u64,
+    /// The ID of the configuration that `members` comes from.
+    pub configuration: u64,
+    /// All members with their client addresses, which are empty if unknown.
+    pub members: Vec<(NodeId, String)>,
+}
+
+impl Cluster {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.id);
+        out.put_u64_le(self.configuration);
+        out.put_u16_le(self.members.len() as u16);
+        for (node, address) in &self.members {
+            out.put_u16_le(node.0);
+            out.put_u16_le(address.len() as u16);
+            out.put_slice(address.as_bytes());
+        }
+    }
+
+    fn decode(body: &mut Bytes) -> Option<Self> {
+        let id = body.try_get_u64_le().ok()?;
+        let configuration = body.try_get_u64_le().ok()?;
+        let members = (0..body.try_get_u16_le().ok()?).map(|_| {
+            let node = NodeId(body.try_get_u16_le().ok()?);
+            let length = body.try_get_u16_le().ok()?.into();
+            let address = str::from_utf8(body.get(..length)?).ok()?.to_owned();
+            body.advance(length);
+            Some((node, address))
+        });
+        Some(Self { id, configuration, members: members.collect::<Option<_>>()? })
+    }
 }
 
 /// A replica's port for streams over RDMA or shared memory.
@@ -151,12 +191,13 @@ impl ClientMessage {
 impl ReplicaMessage {
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Welcome { version, node: own, leader, command_bytes_max, streams } => {
+            Self::Welcome { version, node: own, leader, command_bytes_max, cluster, streams } => {
                 frame(out, 1, 0, |out| {
                     out.put_u16_le(*version);
                     out.put_u16_le(own.0);
                     out.put_u16_le(node(*leader));
                     out.put_u32_le(*command_bytes_max);
+                    cluster.encode(out);
                     if let Some(StreamOffer { port, token }) = streams {
                         out.put_u16_le(*port);
                         out.put_u64_le(*token);
@@ -191,15 +232,17 @@ impl ReplicaMessage {
 
     fn decode(kind: u8, id: u64, mut body: Bytes) -> Option<Self> {
         match kind {
-            1 if matches!(body.len(), 10 | 20) => Some(Self::Welcome {
+            1 if body.len() >= 10 => Some(Self::Welcome {
                 version: body.get_u16_le(),
                 node: NodeId(body.get_u16_le()),
                 leader: take_node(&mut body),
                 command_bytes_max: body.get_u32_le(),
-                streams: body
-                    .try_get_u16_le()
-                    .ok()
-                    .map(|port| StreamOffer { port, token: body.get_u64_le() }),
+                cluster: Cluster::decode(&mut body)?,
+                streams: match body.len() {
+                    0 => None,
+                    10 => Some(StreamOffer { port: body.get_u16_le(), token: body.get_u64_le() }),
+                    _ => return None,
+                },
             }),
             3 if body.len() == 8 => Some(Self::Challenge { nonce: body.get_u64_le() }),
             4 => Some(Self::Proof { code: body }),
@@ -356,8 +399,15 @@ mod tests {
         let node = NodeId(3);
         let leader = Some(NodeId(2));
         let streams = Some(StreamOffer { port: 9, token: 5 });
-        let welcome =
-            ReplicaMessage::Welcome { version: 1, node, leader, command_bytes_max: 77, streams };
+        let cluster = Cluster { id: 11, configuration: 4, members: vec![(node, "c:1".into())] };
+        let welcome = ReplicaMessage::Welcome {
+            version: 1,
+            node,
+            leader,
+            command_bytes_max: 77,
+            cluster,
+            streams,
+        };
         let outcome =
             |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, stamp_ms: 8, outcome };
         let proof = ReplicaMessage::Proof { code: Bytes::from_static(b"code") };

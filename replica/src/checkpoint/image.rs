@@ -3,9 +3,9 @@
 
 use crate::checkpoint::view::{CheckpointView, Pieces};
 use crate::state::durable::Durable;
-use crate::state::dynamic::DynStateMachine;
 use crate::state::omissions::Omissions;
 use crate::state::parts::Parts;
+use crate::state::state_machine::AnyStateMachine;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crc32c::crc32c;
 use quorate_consensus::batch::CommandLimit;
@@ -89,11 +89,11 @@ impl Preamble {
     /// Restores `machine` from the rest of the image.
     pub(crate) fn restore(
         &self,
-        machine: &mut dyn DynStateMachine,
+        machine: &mut dyn AnyStateMachine,
         image: &mut dyn Read,
     ) -> io::Result<()> {
         self.head.contents.check(machine.as_durable().is_some())?;
-        machine.restore(image)?;
+        machine.methods_mut().restore(image)?;
         let Some(durable) = machine.as_durable() else { return Ok(()) };
         match StoredPosition::stored_in(durable)? {
             Some(stored) if stored.preamble.head.has_state_of(&self.head) => Ok(()),

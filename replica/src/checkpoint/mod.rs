@@ -30,11 +30,11 @@ pub(crate) mod view;
 mod worker;
 
 use crate::checkpoint::view::CheckpointView;
+use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::ReplySender;
 use crate::state::durable::Snapshot;
-use crate::state::dynamic::DynStateMachine;
 use crate::state::state_digests::StateSample;
+use crate::state::state_machine::AnyStateMachine;
 use crate::status::CheckpointTaken;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -101,9 +101,9 @@ pub(crate) enum Job {
         now: Nanos,
     },
     /// Read blocks of the checkpoint at `slot` for a backup, from block number `first` on.
-    Export { slot: Slot, first: u64, reply: ReplySender, now: Nanos },
+    Export { slot: Slot, first: u64, reply: TimedReply, now: Nanos },
     /// Restore the state machine from the newest valid checkpoint at or above `at_least`.
-    Restore { machine: Box<dyn DynStateMachine>, at_least: Slot },
+    Restore { machine: Box<dyn AnyStateMachine>, at_least: Slot },
 }
 
 /// Result of a [`Job`].
@@ -126,7 +126,7 @@ pub(crate) enum Done {
     /// The reply to a peer.
     Blocks { to: NodeId, message: Message },
     /// The state machine, restored or unchanged.
-    Restored { machine: Box<dyn DynStateMachine>, result: io::Result<Option<Preamble>> },
+    Restored { machine: Box<dyn AnyStateMachine>, result: io::Result<Option<Preamble>> },
 }
 
 /// What the stored checkpoints of a replica are for.
@@ -298,8 +298,8 @@ impl CheckpointSteps {
         let Some(bytes_per_second) = queue.drive else { return };
 
         let steps = self.clone();
-        let thread = std::thread::Builder::new().name("quorate-checkpoint".into());
-        match thread.spawn(move || steps.run(bytes_per_second)) {
+        match quorate_ffi::thread::spawn("quorate-checkpoint", move || steps.run(bytes_per_second))
+        {
             Ok(thread) => {
                 queue.running = true;
                 queue.thread = Some(thread);
@@ -310,7 +310,6 @@ impl CheckpointSteps {
     }
 
     fn run(&self, bytes_per_second: u64) {
-        crate::threads::placement::leave_dedicated_cores();
         loop {
             let maintenance = self.shared.queue().maintenance.clone();
             maintenance.as_ref().map(Maintenance::prepare);
@@ -344,7 +343,7 @@ impl CheckpointSteps {
         if matches!(job, Job::Read { .. } | Job::Export { .. }) {
             if queue.reads >= READS_MAX {
                 if let Job::Export { reply, .. } = job {
-                    let _ = reply.send(Err(Failure::Rejected(Reason::Busy)));
+                    reply.send(Err(Failure::Rejected(Reason::Busy)));
                 }
                 return false;
             }

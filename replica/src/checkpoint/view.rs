@@ -8,11 +8,11 @@
 //! steps the worker remains deterministic.
 
 use super::image::IMAGE_PIECE_BYTES;
-use crate::state::state_machine::catch_io;
+use crate::state::guard::{discard, guard_io};
 use bytes::BytesMut;
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 
 type WriteState = dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send;
 
@@ -38,8 +38,14 @@ impl CheckpointView {
     ///
     /// # Errors
     /// Those of `out` and of the state machine.
-    pub fn write_to(self, out: &mut dyn Write) -> io::Result<()> {
-        self.0.map_or(Ok(()), |write| write(out))
+    pub fn write_to(mut self, out: &mut dyn Write) -> io::Result<()> {
+        self.0.take().map_or(Ok(()), |write| write(out))
+    }
+}
+
+impl Drop for CheckpointView {
+    fn drop(&mut self) {
+        discard(self.0.take());
     }
 }
 
@@ -107,10 +113,10 @@ impl Writing {
         let (to_empty, filled) = channel();
         let mut writer = PieceWriter { piece: Some(piece), to_empty, emptied };
         let run = move || {
-            catch_io(|| write(&mut writer))?;
+            guard_io(|| write(&mut writer))?;
             Ok(writer.piece.take().unwrap_or_default())
         };
-        let thread = thread::Builder::new().name("quorate-view".into()).spawn(run)?;
+        let thread = quorate_ffi::thread::spawn("quorate-view", run)?;
         Ok(Self { to_fill, filled, thread })
     }
 }

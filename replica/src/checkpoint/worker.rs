@@ -6,9 +6,9 @@ use super::{Contents, Done, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Sour
 use crate::checkpoint::view::Pieces;
 use crate::client::outcome::{Failure, Reason};
 use crate::state::durable::Snapshot;
-use crate::state::dynamic::DynStateMachine;
+use crate::state::guard::{discard, guard_io};
 use crate::state::state_digests::StateSample;
-use crate::state::state_machine::catch_io;
+use crate::state::state_machine::AnyStateMachine;
 use crate::status::CheckpointTaken;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::checksum;
@@ -195,7 +195,7 @@ impl Worker {
                 self.shared.queue().reads -= 1;
                 // If it was damaged, the next request for a checkpoint must see that.
                 self.publish_summary();
-                let _ = reply.send(blocks);
+                reply.send(blocks);
                 moved
             }
             Job::Restore { machine, at_least } => {
@@ -433,7 +433,7 @@ impl Worker {
         preamble: Preamble,
         snapshot: Box<dyn Snapshot>,
     ) -> io::Result<(CheckpointTaken, u64)> {
-        let open = catch_io(|| OpenSnapshot::open(preamble, snapshot))?;
+        let open = guard_io(|| OpenSnapshot::open(preamble, snapshot))?;
         let encoder = &self.snapshot.insert(open).encoder;
         Ok((CheckpointTaken { slot: encoder.id().slot, bytes: encoder.bytes() }, encoder.count()))
     }
@@ -444,7 +444,7 @@ impl Worker {
         else {
             return Err(io::Error::other("it was not read for too long, and is gone"));
         };
-        let blocks = catch_io(|| open.blocks(first, bytes_max));
+        let blocks = guard_io(|| open.blocks(first, bytes_max));
         if let Err(error) = &blocks {
             tracing::error!(%error, "the snapshot of the state machine cannot be read");
             self.close_snapshot();
@@ -453,9 +453,7 @@ impl Worker {
     }
 
     fn close_snapshot(&mut self) {
-        let snapshot = self.snapshot.take();
-        // The panic hook has reported a panic of its destructor.
-        let _ = crate::state::state_machine::catch(|| drop(snapshot));
+        discard(self.snapshot.take());
         self.report(Done::SnapshotClosed);
     }
 
@@ -552,7 +550,7 @@ impl Worker {
     }
 
     /// Restores the state machine from the newest checkpoint that is valid and that it accepts.
-    fn restore(&mut self, mut machine: Box<dyn DynStateMachine>, at_least: Slot) {
+    fn restore(&mut self, mut machine: Box<dyn AnyStateMachine>, at_least: Slot) {
         if self.snapshot.is_some() {
             self.close_snapshot();
         }
@@ -577,7 +575,7 @@ impl Worker {
                     continue;
                 }
             }
-            match catch_io(|| self.load(machine.as_mut(), &checkpoint)) {
+            match guard_io(|| self.load(machine.as_mut(), &checkpoint)) {
                 Ok(restored) => {
                     result = Ok(Some(restored));
                     break;
@@ -601,7 +599,7 @@ impl Worker {
 
     fn load(
         &self,
-        machine: &mut dyn DynStateMachine,
+        machine: &mut dyn AnyStateMachine,
         checkpoint: &Checkpoint,
     ) -> io::Result<Preamble> {
         let reader = self.store.reader(checkpoint).map_err(io::Error::other)?;

@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes};
 use quorate_consensus::{Address, Configuration, MemberChange, NodeId, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
 use std::io::{self, Read, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Why a backup is incomplete. What was written cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +32,31 @@ pub const INIT_GRACE: Duration = Duration::from_secs(2);
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Handle {
+    /// Resolves when this replica serves requests: its cluster has a leader, and it has applied
+    /// everything that was acknowledged before the call. If it is
+    /// [regaining its vote](crate::NodeOptions::readmit), it also waits for that.
+    ///
+    /// It waits as long as waiting can help: for the cluster's creation, for a quorum, and for a
+    /// restore of any size. Use [`Handle::with_timeout`] to set a limit. It fails if the replica
+    /// stops, was removed or has diverged, or if its log or its state machine has failed.
+    #[must_use]
+    pub fn ready(&self) -> Pending<()> {
+        let patient = if self.terms.is_explicit { self } else { &self.with_timeout(Duration::MAX) };
+        patient.operate(|reply| Operation::Ready { reply })
+    }
+
+    /// Resolves if the cluster would keep serving without this replica. Ask before each step of a
+    /// rolling restart, and stop only one replica at a time, since the answer reserves nothing.
+    ///
+    /// The answer rests on evidence: the replica commits an empty write, and checks that a quorum
+    /// of the *other* voters has persisted and applied it. If that does not happen within the
+    /// timeout, it fails with [`Reason::QuorumAtRisk`]. It always fails for one of one or two
+    /// voters, and always succeeds for a member that does not vote.
+    #[must_use]
+    pub fn safe_to_stop(&self) -> Pending<()> {
+        self.operate(|reply| Operation::SafeToStop { reply })
+    }
+
     /// Creates a new cluster of the members that this replica was started with. Call it **once**,
     /// at any one of them, when an operator asks for it. Never call it at each start: a replica
     /// that has lost its disk and cannot reach its cluster may then create a second one.
@@ -44,7 +69,11 @@ impl Handle {
     /// future is dropped or the replica stops.
     #[must_use]
     pub fn init(&self) -> Pending<Initialized> {
-        self.init_with(INIT_GRACE, INIT_TIMEOUT)
+        self.init_with(INIT_GRACE, self.explicit_timeout().unwrap_or(INIT_TIMEOUT))
+    }
+
+    fn explicit_timeout(&self) -> Option<Duration> {
+        self.terms.is_explicit.then(|| Duration::from_nanos(self.terms.timeout.0))
     }
 
     /// [`Handle::init`] with other periods. A shorter `grace` is only for addresses that no cluster
@@ -58,12 +87,12 @@ impl Handle {
     /// up as a learner first. Resolves to the new configuration when that is the only one in force.
     /// The member gets no data of the application: [`Handle::change_member`] takes that, too.
     ///
-    /// It waits for as long as that replica is connected, has not failed, and has not caught up.
-    /// Any other obstacle fails it after twice the timeout of this handle, as
-    /// [`Failure::Unknown`] with the leader's reason. The replica may then remain a learner: call
-    /// this again, or remove that member. Dropping the future gives up, too, and so does
-    /// [`Handle::remove_member`] of that replica, at any member. Any other call at this replica
-    /// meanwhile fails with [`Reason::Busy`].
+    /// It waits as long as that replica is connected and catching up. Any other obstacle fails it
+    /// after twice the request timeout, as [`Failure::Unknown`] with the leader's reason.
+    /// [`Handle::with_timeout`] limits the whole call instead. After a failure the replica may
+    /// remain a learner: call this again, or remove that member. Dropping the future also gives up,
+    /// and so does [`Handle::remove_member`] of that replica at any member. Meanwhile, any other
+    /// membership change at this replica fails with [`Reason::Busy`].
     #[must_use]
     pub fn add_member(
         &self,
@@ -126,10 +155,11 @@ impl Handle {
     /// # Panics
     /// Inside an async runtime, since it blocks: use `spawn_blocking` there.
     pub fn backup(&self, out: impl Write) -> Result<CheckpointTaken, BackupError> {
+        let start = Instant::now();
         self.barrier().wait()?;
-        let taken = self.checkpoint().wait()?;
+        let taken = self.remaining(start)?.checkpoint().wait()?;
         let mut blocks =
-            Blocks { handle: self, slot: taken.slot, next: 0, rest: Bytes::new(), out };
+            Blocks { handle: self, start, slot: taken.slot, next: 0, rest: Bytes::new(), out };
         // After a long pause, the blocks may be those of another snapshot of the same slot.
         let verified =
             BlockStream::new(&mut blocks).and_then(|mut it| io::copy(&mut it, &mut io::sink()));
@@ -145,6 +175,13 @@ impl Handle {
         blocks.out.flush()?;
         Ok(taken)
     }
+
+    /// A handle for the next step of an operation that began at `start`.
+    fn remaining(&self, start: Instant) -> Result<Self, Failure> {
+        let Some(timeout) = self.explicit_timeout() else { return Ok(self.clone()) };
+        let left = timeout.checked_sub(start.elapsed());
+        left.map(|left| self.with_timeout(left)).ok_or(Failure::Rejected(Reason::TimedOut))
+    }
 }
 
 fn peer_address(node: impl Into<NodeId>, peer: impl Into<String>) -> Address {
@@ -154,6 +191,7 @@ fn peer_address(node: impl Into<NodeId>, peer: impl Into<String>) -> Address {
 /// Reads the blocks of a checkpoint, and copies them to `out`. Errors contain a [`BackupError`].
 struct Blocks<'a, W> {
     handle: &'a Handle,
+    start: Instant,
     slot: Slot,
     next: u64,
     rest: Bytes,
@@ -162,7 +200,8 @@ struct Blocks<'a, W> {
 
 impl<W: Write> Blocks<'_, W> {
     fn fetch(&mut self) -> Result<(), BackupError> {
-        self.rest = self.handle.checkpoint_blocks(self.slot, self.next).wait()?;
+        self.rest =
+            self.handle.remaining(self.start)?.checkpoint_blocks(self.slot, self.next).wait()?;
         self.next += self.rest.len().div_ceil(BLOCK_BYTES) as u64;
         Ok(self.out.write_all(&self.rest)?)
     }

@@ -10,13 +10,15 @@ use crate::client::subscription::Subscription;
 use crate::client::view::{Reader, View};
 use crate::clock;
 use crate::options::nanos;
-use crate::state::extensions::Views;
 use crate::status::metrics::Page;
 use crate::status::{Availability, CheckpointTaken, Status};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Ballot, Change, NodeId, Slot, batch};
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -25,7 +27,7 @@ use tokio::sync::oneshot;
 #[derive(Clone, Debug)]
 pub struct Handle {
     pub(crate) shared: Arc<Shared>,
-    terms: Terms,
+    pub(super) terms: Terms,
 }
 
 impl Handle {
@@ -39,9 +41,16 @@ impl Handle {
     ///
     /// The timeout counts from when the replica's thread takes the request, and is checked every
     /// 20 ms.
+    ///
+    /// Some operations take longer as the state grows: [`ready`](Self::ready),
+    /// [`checkpoint`](Self::checkpoint), [`backup`](Self::backup), and waiting for a new member to
+    /// catch up. They ignore the default timeout, but honour one that is set here.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { terms: Terms { timeout: nanos(timeout), ..self.terms }, ..self.clone() }
+        Self {
+            terms: Terms { timeout: nanos(timeout), is_explicit: true, ..self.terms },
+            ..self.clone()
+        }
     }
 
     /// A handle for requests on behalf of clients that can turn to another replica, as those of a
@@ -66,6 +75,25 @@ impl Handle {
 
     pub(super) fn operate<T>(&self, ask: impl FnOnce(ReplySender<T>) -> Operation) -> Pending<T> {
         self.submit(|reply| Body::Operation(Box::new(ask(reply))))
+    }
+
+    /// Limits `wait` to this handle's explicit timeout. The replica's thread is the timer, since the
+    /// caller may have no async runtime.
+    pub(super) async fn within_timeout<T>(
+        &self,
+        wait: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut wait = pin!(wait);
+        let mut timer = None;
+        poll_fn(|context| match wait.as_mut().poll(context) {
+            Poll::Pending if self.terms.is_explicit => {
+                let start = || self.operate(|reply| Operation::AwaitTimeout { reply });
+                let expired = Pin::new(timer.get_or_insert_with(start)).poll(context);
+                expired.map(|outcome| outcome.and(Err(Failure::Rejected(Reason::TimedOut))))
+            }
+            outcome => outcome,
+        })
+        .await
     }
 
     pub(super) fn propose_under(
@@ -125,9 +153,9 @@ impl Handle {
     /// are applied in this order, in one slot, with no other command between them.
     /// [`Handle::command_bytes_max`] limits them together, and there must be at least one.
     ///
-    /// Resolves to their replies. Once these exceed 16 MiB, or the [work](crate::Tuning::last_work)
-    /// of a batch is spent, the remaining commands are not executed and have no reply: propose them
-    /// again.
+    /// Resolves to their replies. Once these exceed 16 MiB, or the
+    /// [work](crate::StateMachine::last_work) of a batch is spent, the remaining commands are not
+    /// executed and have no reply: propose them again.
     #[must_use]
     pub fn propose_all(
         &self,
@@ -192,6 +220,8 @@ impl Handle {
     /// without commands. To follow the log, call it again with [`Committed::next`].
     ///
     /// Fails with [`crate::Reason::Trimmed`] if the slot is gone: see [`Handle::retain_log`].
+    /// On a replica that is [unavailable](Availability::Unavailable), a read that finds nothing
+    /// fails too, so that the reader does not mistake an outage for an idle cluster.
     #[must_use]
     pub fn read_log(&self, first: Slot) -> Pending<Committed> {
         self.operate(|reply| Operation::ReadLog { first, reply })
@@ -234,7 +264,7 @@ impl Handle {
 
     /// Sets replicated time back to the clocks of a majority, which ends
     /// [`crate::Problem::TimeAhead`]. Check first that those clocks are right. This replica must be
-    /// leader. [`crate::Timers::set_time_back`] decides what happens to deadlines.
+    /// leader. [`crate::StateMachine::set_time_back`] decides what happens to deadlines.
     ///
     /// Resolves when the leader has taken the request; [`Status::time_skew_ms`] shows the outcome.
     /// A change of the leader may lose it, and repeating it is harmless.
@@ -355,32 +385,34 @@ fn item(bytes: &[u8]) -> Bytes {
 
 /// Concurrent reads and watches.
 impl Handle {
-    /// Freezes the state of the state machine `M`, for a read of any size and type on any thread.
+    /// Freezes the state for a read of any size and type on any thread.
     /// Commands continue while the caller reads. The view is as fresh as a query with this
     /// consistency, and fails as that would.
     ///
-    /// `M` is the type that implements [`Views`], also inside a `Typed` or a `Durable`. If the
-    /// replica has no such views, the reason is [`Reason::QueryFailed`].
+    /// `V` is the type that [`crate::StateMachine::view`] has boxed. If that method is missing or
+    /// returns another type, the reason is [`Reason::QueryFailed`].
     ///
     /// A view keeps what later commands have replaced, in memory or on disk, until it is dropped.
     #[must_use]
-    pub fn view<M: Views>(&self, consistency: Consistency) -> Pending<View<M::View>> {
+    pub fn view<V: Send + 'static>(&self, consistency: Consistency) -> Pending<View<V>> {
         self.submit(|reply| {
             let reply = Reader::View(Box::new(reply));
             Body::Read { queries: Queries { count: 0, items: Bytes::new(), reply }, consistency }
         })
     }
 
-    /// Resolves to the applied slot of this replica, as soon as that is above `slot`. It has no
-    /// time limit, and does not keep an idle replica awake. A watch alternates between this and a
-    /// [view](Handle::view).
-    ///
-    /// A replica that is cut off, or whose state machine has failed, applies nothing.
-    /// [`Handle::availability`] distinguishes that from an idle cluster.
+    /// Resolves to the applied slot of this replica, as soon as that is above `slot`. Without an
+    /// [explicit timeout](Handle::with_timeout) it waits indefinitely, and lets an idle replica
+    /// sleep. A watch alternates between this and a [view](Handle::view).
     ///
     /// # Errors
-    /// If the replica stops.
+    /// If the replica stops or becomes [unavailable](Availability::Unavailable), so that the caller
+    /// does not mistake that for an idle cluster.
     pub async fn applied_after(&self, slot: Slot) -> Result<Slot, Failure> {
+        self.within_timeout(self.wait_until_applied_after(slot)).await
+    }
+
+    async fn wait_until_applied_after(&self, slot: Slot) -> Result<Slot, Failure> {
         loop {
             // The replica stores the slot and then reads the flag. With the opposite order here, at
             // least one of the two sees the other's write. It clears the flag before it notifies,
@@ -393,6 +425,9 @@ impl Handle {
             }
             if self.is_stopped() {
                 return Err(Failure::Rejected(Reason::Stopped));
+            }
+            if self.availability() == Availability::Unavailable {
+                return Err(Failure::Rejected(Reason::Unavailable));
             }
             notified.await;
         }

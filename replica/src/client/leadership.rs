@@ -20,11 +20,15 @@ pub struct Leadership {
 
 impl Handle {
     /// Resolves when this replica leads, and has applied every command of earlier leaders that will
-    /// take effect before its own. It waits without a time limit, and at once if that is so now.
+    /// take effect before its own.
     ///
     /// # Errors
-    /// If the replica stops.
+    /// If the replica stops, or an [explicit timeout](Handle::with_timeout) expires.
     pub async fn leadership(&self) -> Result<Leadership, Failure> {
+        self.within_timeout(self.wait_for_leadership()).await
+    }
+
+    async fn wait_for_leadership(&self) -> Result<Leadership, Failure> {
         let mut states = self.shared.epoch.subscribe();
         loop {
             if let Some(leadership) = self.try_leadership() {

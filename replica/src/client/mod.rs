@@ -6,6 +6,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod commands;
+pub(crate) mod deadlines;
 pub(crate) mod handle;
 pub(crate) mod leadership;
 pub(crate) mod local_client;

@@ -21,6 +21,9 @@ pub struct Initialized {
 pub(crate) enum Operation {
     ReadLog { first: Slot, reply: ReplySender<Committed> },
     Init(Init),
+    Ready { reply: ReplySender<()> },
+    SafeToStop { reply: ReplySender<()> },
+    AwaitTimeout { reply: ReplySender<()> },
     Checkpoint { reply: ReplySender<CheckpointTaken> },
     Rebuild { reply: ReplySender<()> },
     ResetTime { reply: ReplySender<()> },
@@ -38,9 +41,12 @@ impl Operation {
             Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
             Self::Init(init) => init.reply(Err(failure)),
-            Self::Rebuild { reply } | Self::ResetTime { reply } | Self::Limit { reply, .. } => {
-                drop(reply.send(Err(failure)))
-            }
+            Self::Ready { reply }
+            | Self::SafeToStop { reply }
+            | Self::AwaitTimeout { reply }
+            | Self::Rebuild { reply }
+            | Self::ResetTime { reply }
+            | Self::Limit { reply, .. } => drop(reply.send(Err(failure))),
             Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
             Self::Members { reply, .. } => drop(reply.send(Err(failure))),
             Self::Change { reply, .. } => drop(reply.send(Err(failure))),

@@ -33,6 +33,9 @@ pub enum Reason {
     /// The membership change was rejected.
     #[error("{0}")]
     Members(ReconfigurationError),
+    /// A membership change timed out while it was making progress.
+    #[error("the membership change is still in progress; repeat the call to continue it")]
+    InProgress,
     /// The member to replace does not exist.
     #[error("replica {0} is not a member")]
     NotMember(NodeId),
@@ -66,6 +69,17 @@ pub enum Reason {
     /// This replica did not apply the requested slot within the time limit.
     #[error("this replica has not applied slot {0} yet")]
     NotApplied(Slot),
+    /// [`crate::Handle::safe_to_stop`] could not confirm a quorum of other voters.
+    #[error(
+        "stopping this replica would leave no quorum: {needed} other voters must be healthy and \
+         caught up, but only {healthy} could be confirmed. Start, repair or add voters first"
+    )]
+    QuorumAtRisk {
+        /// The other voters that have persisted and applied a new write.
+        healthy: usize,
+        /// The size of a quorum.
+        needed: usize,
+    },
     /// Only a leader that has the clocks of a majority resets the time.
     #[error("this replica is not the leader, or lacks the clocks of a majority: ask the leader")]
     TimeNotReset,
@@ -128,7 +142,7 @@ pub enum Reason {
     #[error("the state machine does not support checkpoints, or not at present")]
     NoCheckpoints,
     /// The checkpoint could not be written.
-    #[error("the checkpoint could not be written: {0}")]
+    #[error("the checkpoint failed: {0}")]
     CheckpointFailed(String),
     /// A checkpoint could not be read for a backup.
     #[error("the checkpoint cannot be read: {0}")]
@@ -148,6 +162,17 @@ pub enum Reason {
     /// This member does not support the version to activate, or is offline.
     #[error("replica {0} has not reported this version of the program: upgrade and start it first")]
     NotUpgraded(NodeId),
+    /// A remote client has reached a replica of another cluster than its own.
+    #[error(
+        "the replica belongs to cluster {found:016x}, but this client uses cluster \
+         {expected:016x}. Check the addresses; after a restore or a recovery, create a new client"
+    )]
+    WrongCluster {
+        /// The client's cluster.
+        expected: u64,
+        /// The replica's cluster.
+        found: u64,
+    },
     /// An error message of a remote replica.
     #[error("{0}")]
     Remote(String),
@@ -183,13 +208,15 @@ impl Committed {
 #[non_exhaustive]
 pub enum LogEvent {
     /// A batch begins, with this stamp of its leader in milliseconds since 1970. A batch without
-    /// commands is a tick. [`crate::Timers::advance`] is called if no earlier stamp was as high.
+    /// commands is a tick. [`crate::StateMachine::advance`] is called if no earlier stamp was as
+    /// high.
     TimeStamp(u64),
     /// A command that took effect.
     Command(Bytes),
     /// The milliseconds by which [`crate::Handle::reset_time`] has set the time back in total.
     TimeSetBack(u64),
-    /// See [`crate::Boundaries::enter_new_cluster`]. A repetition of this cluster ID has no effect.
+    /// See [`crate::StateMachine::enter_new_cluster`]. A repetition of this cluster ID has no
+    /// effect.
     NewCluster(u64),
 }
 

@@ -1,7 +1,7 @@
 //! Replies that clients wait for.
 
 use crate::client::outcome::{Failure, Reason};
-use crate::state::state_machine;
+use crate::state::guard;
 use bytes::Bytes;
 use quorate_consensus::batch;
 use std::future::Future;
@@ -99,7 +99,7 @@ impl<T> Pending<T> {
     fn work_while_waiting(&self, pause: fn()) {
         let Some(work) = &self.work else { return };
         let Outcome::Receiving(receiver) = &self.outcome else { return };
-        while receiver.is_empty() && state_machine::may_block() && work.advance() {
+        while receiver.is_empty() && guard::may_block() && work.advance() {
             if receiver.is_empty() {
                 pause();
             }
@@ -118,7 +118,7 @@ impl<T> Pending<T> {
         self.work_while_waiting(std::thread::yield_now);
         let outcome = match self.outcome {
             Outcome::Known(outcome) => outcome,
-            Outcome::Receiving(_) if !state_machine::may_block() => Err(WOULD_DEADLOCK),
+            Outcome::Receiving(_) if !guard::may_block() => Err(WOULD_DEADLOCK),
             Outcome::Receiving(receiver) => receiver.blocking_recv().unwrap_or(Err(LOST)),
         };
         outcome.and_then(self.finish)
@@ -137,7 +137,7 @@ impl<T> Pending<T> {
         let start = Instant::now();
         self.work_while_waiting(std::hint::spin_loop);
         while let Outcome::Receiving(receiver) = &mut self.outcome
-            && state_machine::may_block()
+            && guard::may_block()
         {
             match receiver.try_recv() {
                 Ok(outcome) => self.outcome = Outcome::Known(outcome),
@@ -159,7 +159,7 @@ impl<T: Unpin> Future for Pending<T> {
         }
         let outcome = match &mut self.outcome {
             Outcome::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
-            Outcome::Receiving(_) if state_machine::is_executing() => Err(WOULD_DEADLOCK),
+            Outcome::Receiving(_) if guard::is_executing() => Err(WOULD_DEADLOCK),
             Outcome::Receiving(receiver) => {
                 ready!(Pin::new(receiver).poll(context)).unwrap_or(Err(LOST))
             }

@@ -100,6 +100,8 @@ pub(crate) struct Terms {
     pub(crate) paused: Nanos,
     /// See [`crate::Handle::for_relay`].
     pub(crate) is_relayed: bool,
+    /// Whether the caller has chosen the timeout with [`crate::Handle::with_timeout`].
+    pub(crate) is_explicit: bool,
 }
 
 /// What a request asks for.
@@ -172,7 +174,19 @@ pub(crate) enum EpochState {
 
 impl Terms {
     pub(crate) fn new(timeout: Nanos) -> Self {
-        Self { arrived_at: Nanos(0), timeout, paused: Nanos(0), is_relayed: false }
+        Self {
+            arrived_at: Nanos(0),
+            timeout,
+            paused: Nanos(0),
+            is_relayed: false,
+            is_explicit: false,
+        }
+    }
+
+    /// The deadline of an operation that takes longer as the state grows. The default timeout would
+    /// fail it only in production, so just an explicit one counts.
+    pub(crate) fn long_deadline(&self) -> Nanos {
+        if self.is_explicit { self.deadline() } else { Nanos(u64::MAX) }
     }
 
     #[inline]
@@ -203,11 +217,13 @@ impl Body {
             Self::Proposal(proposal) => proposal.caller.is_gone(),
             Self::Group { reply, .. } => reply.is_closed(),
             Self::Read { queries, .. } => queries.reply.is_closed(),
-            Self::Operation(_) => false,
+            Self::Operation(operation) => {
+                matches!(&**operation, Operation::Ready { reply } if reply.is_closed())
+            }
         }
     }
 
-    /// Replies with an error. The client may be gone, here as in all replies. A
+    /// Replies with an error. The client may be gone, here as in all replies.
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Proposal(Proposal { caller: Caller::Local { .. }, .. }) => {}
@@ -389,6 +405,7 @@ impl Shared {
     pub(crate) fn publish_availability(&self, availability: Availability) {
         if self.availability.swap(availability as u8, Ordering::Relaxed) != availability as u8 {
             self.notify(Notification::Availability(availability));
+            self.on_applied.notify_waiters();
         }
     }
 

@@ -2,14 +2,14 @@
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
-use crate::state::extensions::AnyView;
+use crate::state::state_machine::AnyView;
 use quorate_consensus::Slot;
 
 /// A frozen state, which commands neither change nor wait for: see [`crate::Handle::view`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct View<V> {
-    /// What [`crate::Views::view`] has returned.
+    /// What [`crate::StateMachine::view`] has returned.
     pub state: V,
     /// The last slot that the state contains.
     pub slot: Slot,
@@ -40,7 +40,7 @@ impl<V: Send + 'static> ViewSender for ReplySender<View<V>> {
 
     fn deliver(self: Box<Self>, outcome: Result<View<AnyView>, Failure>) {
         let mismatch = |_| {
-            let text = format!("the views of this replica are no `{}`", std::any::type_name::<V>());
+            let text = format!("`view` did not return a `{}`", std::any::type_name::<V>());
             Failure::Rejected(Reason::QueryFailed(text))
         };
         let _ = self.send(outcome.and_then(|View { state, slot, time_ms, set_back_ms }| {

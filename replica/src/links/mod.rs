@@ -223,6 +223,12 @@ impl Links {
         self.channels_of(peer).is_some_and(|channels| channels.control_identified)
     }
 
+    /// This replica has just joined its cluster. Its peers may not have had a record to send until
+    /// now, so their time to identify themselves starts here.
+    pub(crate) fn on_joined(&mut self, now: Nanos) {
+        self.channels.iter_mut().for_each(|channels| channels.up_since = now);
+    }
+
     /// Resets connections over which no bootstrap record arrived: their messages are ignored.
     pub(crate) fn reset_unidentified(&mut self, now: Nanos) {
         let is_unidentified = |channels: &&mut Channels| channels.is_unidentified();

@@ -33,6 +33,10 @@ impl crate::StateMachine for Empty {
     fn apply(&mut self, _: &crate::Context, _: &[u8], _: &mut BytesMut) {}
 
     fn query(&self, _: &crate::Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn crate::StateMachine {
+        self
+    }
 }
 
 /// The leader of a one-replica cluster, with its log on an in-memory disk. Slot 1 is committed.

@@ -35,7 +35,7 @@ use crate::client::outcome::Reason;
 use crate::client::request::{Body, Request, Shared, Terms};
 use crate::clock::Clock;
 use crate::options::NodeOptions;
-use crate::state::dynamic::DynStateMachine;
+use crate::state::state_machine::AnyStateMachine;
 use crate::status::stages::Stage;
 use application::Frozen;
 use parts::{Parts, Running};
@@ -97,7 +97,7 @@ impl Node {
         transport: Box<dyn Transport>,
         log: Log,
         recovered: Recovered,
-        machine: Box<dyn DynStateMachine>,
+        machine: Box<dyn AnyStateMachine>,
     ) -> Result<Self, NodeError> {
         let mut parts = Parts::open(options, transport, log, recovered, machine)?;
         let phase = parts.start()?;

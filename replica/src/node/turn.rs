@@ -94,6 +94,7 @@ impl Running<'_> {
         }
         self.parts.was_member |= self.core.configurations().latest().names(self.core.node());
         self.follow_leadership();
+        self.pursue_lifecycle();
         self.pursue_members();
         self.pursue_limit();
         self.preserve_space();
@@ -372,7 +373,16 @@ impl Parts {
             }
         }
 
+        let failure = self.failure();
         let Self { clients, inbox, env, .. } = self;
+        if !seen.has_cluster && failure.is_some() {
+            // It will never join a cluster, and nothing else would end a `ready` without deadline.
+            inbox.reject_where(
+                |_| failure.clone(),
+                &env.shared.quota,
+                &mut clients.sessions.callers,
+            );
+        }
         if seen.has_cluster {
             if env.buggify(Point::EarlyResend) {
                 clients.sessions.local.resend(now);
@@ -381,7 +391,8 @@ impl Parts {
         }
         let is_congested = seen.has_leader && clients.sessions.is_congested();
         inbox.expire(&expiry, is_congested, &env.shared.quota, &mut clients.sessions.callers);
-        clients.log_reads.expire(now);
+        clients.log_reads.expire(&expiry);
+        clients.deadlines.expire(now);
         self.metrics.counters.requests_failed += clients.reads.expire(&expiry);
     }
 

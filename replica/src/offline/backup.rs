@@ -20,7 +20,7 @@ impl Durable {
         let mut preamble = StoredPosition::stored_in(&mut self)?.ok_or_else(is_new)?.preamble;
         preamble.head.contents = Contents::Files;
         let slot = preamble.head.id.slot;
-        let mut snapshot = OpenSnapshot::open(preamble, self.machine.snapshot()?)?;
+        let mut snapshot = OpenSnapshot::open(preamble, self.machine().snapshot()?)?;
 
         let mut next = 0;
         while next < snapshot.encoder.count() {

@@ -6,7 +6,7 @@
 
 use crate::checkpoint::read_preamble;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, ReplicatedState, is_supported};
-use crate::state::state_machine::StateMachine;
+use crate::state::state_machine::AnyStateMachine;
 use quorate_consensus::{BootstrapRecord, NodeId, PROTOCOL_NEWEST, Slot, ValueKind};
 use quorate_pmem_log::{Checkpoint, CheckpointStore, LogError, LogReader, OpenError};
 use std::io::{self, BufReader};
@@ -37,6 +37,14 @@ pub enum ReplayError {
     /// The replica was never a member of a cluster.
     #[error("this replica has not been part of a cluster yet: there is nothing to replay")]
     NotBootstrapped,
+    /// The state machine returned an error.
+    #[error("the state machine failed at slot {slot}: {source}")]
+    StateMachine {
+        /// The slot that was being applied.
+        slot: Slot,
+        /// The state machine's error.
+        source: io::Error,
+    },
     /// The state machine is a [`crate::Durable`].
     #[error("a durable state machine cannot be replayed: open its storage instead")]
     Durable,
@@ -106,7 +114,7 @@ pub struct Replayed {
 }
 
 /// The replicated state of a stopped replica.
-pub struct Replay<M: StateMachine> {
+pub struct Replay<M: AnyStateMachine> {
     log: LogReader,
     cluster: u64,
     /// Newest slot that is known to be chosen.
@@ -119,7 +127,7 @@ pub struct Replay<M: StateMachine> {
     state: ReplicatedState<M>,
 }
 
-impl<M: StateMachine> std::fmt::Debug for Replay<M> {
+impl<M: AnyStateMachine> std::fmt::Debug for Replay<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Replay").field("applied", &self.applied).finish_non_exhaustive()
     }
@@ -209,7 +217,7 @@ impl<'a> Contents<'a> {
     }
 }
 
-impl<M: StateMachine> Replay<M> {
+impl<M: AnyStateMachine> Replay<M> {
     /// Opens the log in `directory` for a replay to slot `to`, by default the newest one that is
     /// known to be chosen. `machine` must be empty and configured like that of the replica.
     ///
@@ -217,7 +225,7 @@ impl<M: StateMachine> Replay<M> {
     /// [`ReplayError`]. Damage on the way to that slot is an error also without `to`, since an
     /// earlier state could be taken for the whole one.
     pub fn open(directory: &Path, mut machine: M, to: Option<Slot>) -> Result<Self, ReplayError> {
-        if (M::EXTENSIONS.calls.as_durable)(&mut machine).is_some() {
+        if machine.as_durable().is_some() {
             return Err(ReplayError::Durable);
         }
         let log = LogReader::open(directory)?;
@@ -281,7 +289,9 @@ impl<M: StateMachine> Replay<M> {
                     return Err(ReplayError::Protocol(entry.slot));
                 }
                 let mut commands = CommandCount::default();
-                self.state.apply(entry.slot, &entry.value, &mut commands);
+                self.state
+                    .apply(entry.slot, &entry.value, &mut commands)
+                    .map_err(|source| ReplayError::StateMachine { slot: entry.slot, source })?;
                 self.applied = entry.slot;
                 each(&Replayed {
                     slot: entry.slot,

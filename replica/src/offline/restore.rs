@@ -24,7 +24,7 @@
 
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Head, Preamble, Source, read_head, read_preamble};
-use crate::state::dynamic::DynStateMachine;
+use crate::state::state_machine::AnyStateMachine;
 use bytes::{Buf, BytesMut};
 use quorate_consensus::{Configuration, Configurations, Incarnation, Member, NodeId, Slot};
 use quorate_pmem_log::{
@@ -149,7 +149,7 @@ fn restore_image(
 /// [`RestoreError::Backup`].
 pub fn check_backup(
     backup: impl Read,
-    machine: &mut dyn DynStateMachine,
+    machine: &mut dyn AnyStateMachine,
 ) -> Result<CheckpointId, RestoreError> {
     let mut image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
     let preamble = read_preamble(&mut image).map_err(RestoreError::Backup)?;

@@ -3,10 +3,13 @@
 //! `docs/decisions/0044-a-state-on-disk-commits-its-position.md` has the argument.
 
 use crate::checkpoint::view::CheckpointView;
-use crate::state::dynamic;
-use crate::state::extensions::{Calls, Extensions, Syncer};
-use crate::state::state_machine::{Context, StateMachine, catch_io};
+use crate::state::capabilities::check_inner;
+use crate::state::guard::guard_io;
+use crate::state::state_machine::{
+    AnyStateMachine, AnyView, CommandFilter, Context, Describer, StateMachine, no_view, wrapped,
+};
 use bytes::BytesMut;
+use std::any::Any;
 use std::cell::OnceCell;
 use std::io::{self, Read, Seek};
 use std::sync::{Arc, OnceLock};
@@ -15,22 +18,21 @@ use std::sync::{Arc, OnceLock};
 ///
 /// It is deterministic like a [`StateMachine`]. Commands change the state within an open
 /// transaction, and [`commit`](Self::commit) ends that about five times a second, and before a
-/// [view](crate::Views). A reply does not wait for the commit of its command, which the log has
+/// [view](Self::view). A reply does not wait for the commit of its command, which the log has
 /// made durable. After a crash the replica applies what followed the last commit, so that each
 /// command takes effect in the storage exactly once.
 ///
-/// Commands that arrive during a commit wait until it returns. [`crate::BackgroundSync`] takes the
+/// Commands that arrive during a commit wait until it returns. [`syncer`](Self::syncer) takes the
 /// disk out of that wait.
 ///
-/// An error of any method but [`query`](Self::query) and [`snapshot`](Self::snapshot) takes this
-/// replica out of service: it drops the state machine, sends no reply that the failed call wrote,
-/// and reports [`crate::Problem::StorageFailed`]. It votes for as long as the logs of its peers
-/// reach it. An invalid command is no such error: it gets an error reply, the same on every
-/// replica.
-pub trait DurableStateMachine: Sized + Send + 'static {
-    /// The further traits that the replica calls. Their changes belong to the open transaction.
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE;
-
+/// An error or a panic in a `&self` method or in [`snapshot`](Self::snapshot) fails only that
+/// request. In any other method it takes this replica out of service: the replica drops the state
+/// machine, sends no reply that the failed call wrote, and reports a [`crate::Problem`]. It keeps
+/// voting. So never return an error for an invalid command, which would repeat on every replica:
+/// write an error reply instead.
+///
+/// Changes made by the optional methods belong to the open transaction.
+pub trait DurableStateMachine: Send + Any {
     /// The bytes of the last [`commit`](Self::commit), or `None` if the storage is new. Called at
     /// the start, and after [`install`](Self::install).
     ///
@@ -53,7 +55,7 @@ pub trait DurableStateMachine: Sized + Send + 'static {
 
     /// Stores `position` and all changes since the last commit, atomically and durably: the log is
     /// trimmed up to it. Nothing of the open transaction may survive a crash before this call.
-    /// With [`crate::BackgroundSync`] it need not be durable yet.
+    /// With [`syncer`](Self::syncer) it need not be durable yet.
     ///
     /// The position is opaque. It contains the applied slot, the sessions and the replies that
     /// their clients have not acknowledged: usually some hundred bytes, and at most 128 MiB.
@@ -78,7 +80,78 @@ pub trait DurableStateMachine: Sized + Send + 'static {
     /// # Errors
     /// If the storage fails. The next start of the replica calls this again.
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()>;
+
+    /// The state machine that this one wraps. **Return `self` unless you are writing a wrapper.**
+    /// All optional methods forward to it by default: see [`StateMachine::inner`].
+    fn inner(&self) -> &dyn DurableStateMachine;
+
+    /// The mutable form of [`inner`](Self::inner). A wrapper that omits it does not start.
+    fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
+        None
+    }
+
+    /// Lets [`commit`](Self::commit) return without waiting for the disk. Called once.
+    ///
+    /// Return a function that makes all earlier commits durable, including those of an earlier
+    /// process. `commit` then only has to be atomic: after a crash, the storage may be at any
+    /// commit since the last sync, and the replica keeps its log from that sync on.
+    ///
+    /// The replica calls the function after [`position`](Self::position) has returned one. It also
+    /// calls it on another thread, concurrently with commands, before it trims the log. An error
+    /// takes the replica out of service, since a retry could succeed without the lost pages
+    /// (fsync(2)).
+    ///
+    /// **If the function needs the storage's write lock,** as with redb, begin each transaction at
+    /// its first change, and never in `commit` or at startup. Otherwise the function would wait
+    /// forever. Commands wait during such a sync, but syncs are rare.
+    fn syncer(&self) -> Option<Syncer> {
+        wrapped(self, self.inner())?.syncer()
+    }
+
+    /// See [`StateMachine::next_deadline_ms`]. It is called after each batch, so cache the value.
+    fn next_deadline_ms(&self) -> Option<u64> {
+        wrapped(self, self.inner())?.next_deadline_ms()
+    }
+
+    /// See [`StateMachine::advance`].
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.inner_mut().map_or(Ok(()), |inner| inner.advance(time_ms))
+    }
+
+    /// See [`StateMachine::set_time_back`].
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.inner_mut().map_or(Ok(()), |inner| inner.set_time_back(by_ms))
+    }
+
+    /// See [`StateMachine::end_batch`].
+    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+        self.inner_mut().map_or(Ok(()), |inner| inner.end_batch(context))
+    }
+
+    /// See [`StateMachine::enter_new_cluster`].
+    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
+        self.inner_mut().map_or(Ok(()), |inner| inner.enter_new_cluster(time_ms))
+    }
+
+    /// See [`StateMachine::view`]. The replica commits the open transaction first, so a read
+    /// transaction sees everything. A view may still be in use during `snapshot` or `install`.
+    fn view(&self) -> io::Result<AnyView> {
+        wrapped(self, self.inner()).map_or_else(no_view, |inner| inner.view())
+    }
+
+    /// See [`StateMachine::describer`].
+    fn describer(&self) -> Option<Describer> {
+        wrapped(self, self.inner())?.describer()
+    }
+
+    /// See [`StateMachine::privileged_commands`].
+    fn privileged_commands(&self) -> Option<CommandFilter> {
+        wrapped(self, self.inner())?.privileged_commands()
+    }
 }
+
+/// Makes earlier commits durable: see [`DurableStateMachine::syncer`].
+pub type Syncer = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
 /// A frozen state: see [`DurableStateMachine::snapshot`]. It is dropped some seconds after its last
 /// reader has finished, or 30 s after that has fallen silent.
@@ -193,96 +266,112 @@ pub fn unpack_files(image: &mut dyn Read) -> ReceivedFiles<'_> {
 }
 
 /// Runs a [`DurableStateMachine`] in a replica. That needs a log that survives a restart.
-pub struct Durable {
-    pub(crate) machine: Box<dyn dynamic::DynDurable>,
-    /// The first error. No method is called after it, and the task that met it has no result.
+pub struct Durable(Adapter);
+
+/// Lets the replica apply commands to both kinds of state machine with the same code.
+struct Adapter {
+    machine: Box<dyn DurableStateMachine>,
+    /// The first error of `apply` or `query`, which [`StateMachine`] cannot return. No method is
+    /// called after it, and the task that met it has no result.
     error: OnceCell<io::Error>,
-    syncer: Option<Syncer>,
-    /// The error of a sync on another thread. It counts as one of the next task.
+    syncer: OnceCell<Option<Syncer>>,
+    /// The error of a sync on another thread. It fails the next task.
     sync_error: Arc<OnceLock<io::Error>>,
 }
 
 impl Durable {
     /// Wraps `machine`, whose storage must be new, or have been used with this replica's directory.
     pub fn new(machine: impl DurableStateMachine) -> Self {
-        let syncer = dynamic::DynDurable::syncer(&machine);
-        Self {
-            machine: Box::new(machine),
-            error: OnceCell::new(),
-            syncer,
-            sync_error: Arc::default(),
-        }
+        Self::from(Box::new(machine) as Box<dyn DurableStateMachine>)
     }
 
-    pub(crate) fn error(&self) -> Option<&io::Error> {
-        self.error.get().or(self.sync_error.get())
+    pub(crate) fn machine(&mut self) -> &mut dyn DurableStateMachine {
+        &mut *self.0.machine
+    }
+
+    pub(crate) fn check_wrappers(&mut self) -> io::Result<()> {
+        let mut next = Some(self.machine());
+        while let Some(layer) = next {
+            check_inner(wrapped(&*layer, layer.inner()).is_some(), layer.inner_mut().is_some())?;
+            next = layer.inner_mut();
+        }
+        Ok(())
     }
 
     /// The stored position, made durable. The last process may not have synced it, and it can
     /// replace the log (rule K14).
     pub(crate) fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let position = self.machine.position()?;
-        if let Some(sync) = self.syncer.as_ref().filter(|_| position.is_some()) {
+        let position = self.machine().position()?;
+        if let Some(sync) = self.0.syncer().filter(|_| position.is_some()) {
             sync()?;
         }
         Ok(position)
     }
 
-    /// [`Durable::call`] for an extension. Its error is kept here, and so is not returned.
-    fn forward(
-        &mut self,
-        method: impl FnOnce(&mut dyn dynamic::DynDurable) -> io::Result<()>,
-    ) -> io::Result<()> {
-        self.call(method);
-        Ok(())
-    }
-
-    /// Removes the error of a query, which concerns only its caller.
+    /// Removes the error of the last command or query.
     pub(crate) fn take_error(&mut self) -> Option<io::Error> {
-        self.error.take()
+        self.0.error.take()
     }
 
-    /// Calls a method, unless an earlier one has failed.
-    pub(crate) fn call(
-        &mut self,
-        method: impl FnOnce(&mut dyn dynamic::DynDurable) -> io::Result<()>,
-    ) {
-        if self.error.get().is_none()
-            && let Err(error) = method(self.machine.as_mut())
-        {
-            self.error = error.into();
-        }
+    /// Fails if a command or a background sync has failed.
+    pub(crate) fn check(&mut self) -> io::Result<()> {
+        let sync_error = self.0.sync_error.get().map(|error| io::Error::other(error.to_string()));
+        self.take_error().or(sync_error).map_or(Ok(()), Err)
+    }
+}
+
+impl From<Box<dyn DurableStateMachine>> for Durable {
+    fn from(machine: Box<dyn DurableStateMachine>) -> Self {
+        Self(Adapter {
+            machine,
+            error: OnceCell::new(),
+            syncer: OnceCell::new(),
+            sync_error: Arc::default(),
+        })
     }
 }
 
 impl std::fmt::Debug for Durable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Durable").field("error", &self.error()).finish_non_exhaustive()
+        f.debug_struct("Durable").finish_non_exhaustive()
     }
 }
 
-impl StateMachine for Durable {
-    const EXTENSIONS: Extensions<Self> = Extensions {
-        calls: Calls {
-            next_deadline_ms: |it| {
-                if it.error().is_some() { None } else { it.machine.next_deadline_ms() }
-            },
-            advance: |it, time_ms| it.forward(|machine| machine.advance(time_ms)),
-            set_time_back: |it, by_ms| it.forward(|machine| machine.set_time_back(by_ms)),
-            end_batch: |it, context| it.forward(|machine| machine.end_batch(context)),
-            enter_new_cluster: |it, time_ms| {
-                it.forward(|machine| machine.enter_new_cluster(time_ms))
-            },
-            view: |it| it.machine.view(),
-            describe: |it| it.machine.describe(),
-            privileged: |it| it.machine.privileged(),
-            as_durable: |it| Some(it),
-            ..Extensions::<Self>::NONE.calls
-        },
-    };
+impl AnyStateMachine for Durable {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.0
+    }
+
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.0
+    }
+
+    fn as_durable(&mut self) -> Option<&mut Durable> {
+        Some(self)
+    }
+}
+
+impl Adapter {
+    fn syncer(&self) -> Option<&Syncer> {
+        self.syncer.get_or_init(|| self.machine.syncer()).as_ref()
+    }
+
+    /// The state machine, or the error of an earlier command in this batch.
+    fn intact(&mut self) -> io::Result<&mut dyn DurableStateMachine> {
+        self.error.take().map_or(Ok(&mut *self.machine), Err)
+    }
+}
+
+impl StateMachine for Adapter {
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        self.call(|machine| machine.apply(context, command, reply));
+        if let Err(error) = self.intact().and_then(|machine| machine.apply(context, command, reply))
+        {
+            self.error = error.into();
+        }
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
@@ -293,13 +382,45 @@ impl StateMachine for Durable {
         }
     }
 
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.machine.next_deadline_ms()
+    }
+
+    fn view(&self) -> io::Result<AnyView> {
+        self.machine.view()
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.intact()?.advance(time_ms)
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.intact()?.set_time_back(by_ms)
+    }
+
+    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+        self.intact()?.end_batch(context)
+    }
+
+    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
+        self.intact()?.enter_new_cluster(time_ms)
+    }
+
+    fn describer(&self) -> Option<Describer> {
+        self.machine.describer()
+    }
+
+    fn privileged_commands(&self) -> Option<CommandFilter> {
+        self.machine.privileged_commands()
+    }
+
     /// The view of a marker, which has no bytes of the state. The log is trimmed behind a marker,
     /// so the commit before it must be durable first (rule K12).
     fn checkpoint(&self) -> Option<CheckpointView> {
-        let Some(sync) = self.syncer.clone() else { return Some(CheckpointView::EMPTY) };
+        let Some(sync) = self.syncer().cloned() else { return Some(CheckpointView::EMPTY) };
         let failed = Arc::clone(&self.sync_error);
         Some(CheckpointView::new(move |_| {
-            catch_io(|| sync())
+            guard_io(|| sync())
                 .map_err(|error| io::Error::other(failed.get_or_init(|| error).to_string()))
         }))
     }

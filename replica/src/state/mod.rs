@@ -1,9 +1,9 @@
 //! The replicated state: the state machine of the application, sessions, time and digests.
 
+pub(crate) mod capabilities;
 pub(crate) mod digests;
 pub(crate) mod durable;
-pub(crate) mod dynamic;
-pub(crate) mod extensions;
+pub(crate) mod guard;
 pub(crate) mod omissions;
 pub(crate) mod parts;
 pub(crate) mod replicated_state;

@@ -6,14 +6,13 @@ use crate::checkpoint::{Contents, Head, Preamble};
 use crate::client::outcome::Reason;
 use crate::client::view::View;
 use crate::state::durable::Durable;
-use crate::state::dynamic::DynStateMachine;
-use crate::state::extensions::AnyView;
+use crate::state::guard::{guard, guard_io};
 use crate::state::omissions::Omissions;
 use crate::state::parts::Parts;
 use crate::state::replies::{
     Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
 };
-use crate::state::state_machine::{Context, REPLY_BYTES_MAX, catch, catch_io};
+use crate::state::state_machine::{AnyStateMachine, AnyView, Context, REPLY_BYTES_MAX};
 use bytes::Bytes;
 use quorate_consensus::batch::{
     CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime,
@@ -26,12 +25,13 @@ use quorate_consensus::{
     prng,
 };
 use quorate_pmem_log::CheckpointId;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Everything that is equal on all replicas that have applied the same slots.
-pub(crate) struct ReplicatedState<M: DynStateMachine + ?Sized> {
+pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     pub(crate) machine: Box<M>,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
@@ -136,7 +136,7 @@ pub(crate) struct AppliedCommands<'a> {
     pub(crate) replies: &'a ReplyPayload,
 }
 
-impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
+impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// The state before the first slot.
     pub(crate) fn new(machine: Box<M>) -> Self {
         Self {
@@ -221,8 +221,13 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         }
     }
 
-    /// Applies the committed value of `slot`.
-    pub(crate) fn apply(&mut self, slot: Slot, value: &Value, outcomes: &mut impl Outcomes) {
+    /// Applies the committed value of `slot`. After an error or a panic, the state is unusable.
+    pub(crate) fn apply(
+        &mut self,
+        slot: Slot,
+        value: &Value,
+        outcomes: &mut impl Outcomes,
+    ) -> io::Result<()> {
         self.extend_digest(slot.0 ^ value.checksum);
         self.position.set(0);
         self.is_compared = false;
@@ -236,21 +241,22 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
                 self.sessions.end_epoch();
             }
             self.apply_configuration(slot, value);
-            return;
+            return Ok(());
         };
 
         let stamp = u64::from_le_bytes(*stamp);
         if stamp > self.time_ms {
             self.time_ms = stamp;
             self.sessions.advance(stamp);
-            self.machine.advance(self.machine_time_ms(stamp));
+            let time_ms = self.machine_time_ms(stamp);
+            self.machine.methods_mut().advance(time_ms)?;
         }
 
         self.room = self.budget;
         let mut commands_before = 0;
         while let Some(group) = take_group(&mut bytes) {
             if group.header.session == CONTROL_SESSION {
-                self.apply_session_commands(slot, &group, outcomes);
+                self.apply_session_commands(slot, &group, outcomes)?;
                 continue;
             }
             let bytes_after = bytes.len();
@@ -264,8 +270,13 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
             // A panic here is not that of the last command.
             self.position.set(0);
             let time_ms = self.machine_time_ms(self.time_ms);
-            self.machine.end_batch(&Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX });
+            self.machine.methods_mut().end_batch(&Context {
+                slot,
+                time_ms,
+                reply_bytes_max: REPLY_BYTES_MAX,
+            })?;
         }
+        Ok(())
     }
 
     fn apply_group(&mut self, place: Place, group: &Group, outcomes: &mut impl Outcomes) {
@@ -311,7 +322,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         let room = if header.is_one_request { self.budget } else { self.room };
         let due = DueCommands { group, duplicates, value, room };
         let Applied { replies, end, spent } =
-            self.replies.apply(&mut *self.machine, &context, due, position);
+            self.replies.apply(self.machine.methods_mut(), &context, due, position);
         if end < header.count {
             self.omissions.note(place(end), false);
         }
@@ -328,7 +339,12 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         }
     }
 
-    fn apply_session_commands(&mut self, slot: Slot, group: &Group, outcomes: &mut impl Outcomes) {
+    fn apply_session_commands(
+        &mut self,
+        slot: Slot,
+        group: &Group,
+        outcomes: &mut impl Outcomes,
+    ) -> io::Result<()> {
         outcomes.before_session_commands(&self.sessions);
         let mut commands = group.commands;
         while let Some(item) = take_item(&mut commands) {
@@ -341,11 +357,12 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
                 && cluster != self.entered
             {
                 self.entered = cluster;
-                self.machine.enter_new_cluster(self.machine_time_ms(self.time_ms));
+                let time_ms = self.machine_time_ms(self.time_ms);
+                self.machine.methods_mut().enter_new_cluster(time_ms)?;
             } else if let Some(ResetTime { set_back_ms }) = ResetTime::decode(item)
                 && set_back_ms > self.set_back_ms
             {
-                self.machine.set_time_back(set_back_ms - self.set_back_ms);
+                self.machine.methods_mut().set_time_back(set_back_ms - self.set_back_ms)?;
                 self.set_back_ms = set_back_ms;
             } else if let Some(limit) = CommandLimit::decode(item)
                 && limit.number > self.limit.number
@@ -353,6 +370,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
                 self.limit = limit;
             }
         }
+        Ok(())
     }
 
     /// The time that the state machine gets for a time stamp. An older stamp counts as the newest.
@@ -375,35 +393,36 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
     ) -> Result<Bytes, Reason> {
         let time_ms = self.machine_time_ms(now_ms);
         let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
-        let ran = catch(|| self.run_queries(&context, queries));
+        let ran = guard(|| self.run_queries(&context, queries));
 
         // Also after a failure: the replies to the next commands use the same buffer.
         let replies = self.replies.take();
         let error = self.machine.as_durable().and_then(Durable::take_error);
-        ran.map_err(|panic| Reason::QueryFailed(format!("it panicked: {panic}")))?;
+        ran.map_err(|fault| Reason::QueryFailed(fault.to_string()))?;
         error.map_or(Ok(replies), |error| Err(Reason::QueryFailed(error.to_string())))
     }
 
     /// Takes a view. The arguments and the errors are those of [`ReplicatedState::query`].
     pub(crate) fn view(&self, applied: Slot, now_ms: u64) -> Result<View<AnyView>, Reason> {
-        let state = catch_io(|| self.machine.view())
+        let state = guard_io(|| self.machine.methods().view())
             .map_err(|error| Reason::QueryFailed(error.to_string()))?;
         let time_ms = self.machine_time_ms(now_ms);
         Ok(View { state, slot: applied, time_ms, set_back_ms: self.set_back_ms })
     }
 
     fn run_queries(&mut self, context: &Context, queries: &[u8]) {
+        let machine = self.machine.methods();
         let mut rest = queries;
         let mut work = Duration::ZERO;
         self.replies.reserve(64);
         for index in 0usize.. {
             if index.is_multiple_of(PREPARED) {
-                self.machine.prepare_queries(next_items(rest, &mut [&[]; PREPARED]));
+                let _ = guard(|| machine.prepare_queries(next_items(rest, &mut [&[]; PREPARED])));
             }
             let has_room = self.replies.has_room_for_query() && work < WORK_BUDGET;
             let Some(query) = take_item(&mut rest).filter(|_| has_room) else { break };
-            self.replies.add(|reply| self.machine.query(context, query, reply));
-            work = work.saturating_add(self.machine.last_work());
+            self.replies.add(|reply| machine.query(context, query, reply));
+            work = work.saturating_add(guard(|| machine.last_work()).unwrap_or_default());
         }
     }
 
@@ -434,6 +453,10 @@ mod tests {
 
         fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
             reply.put_u8(self.0);
+        }
+
+        fn inner(&self) -> &dyn crate::StateMachine {
+            self
         }
     }
 
@@ -484,7 +507,7 @@ mod tests {
             let bytes = Part { total, offset: offset as u32, bytes }.to_batch().into();
             Value { kind: ValueKind::Commands, checksum: 0, bytes }
         };
-        state.apply(Slot(2), &part(0, 20), &mut ());
+        state.apply(Slot(2), &part(0, 20), &mut ()).unwrap();
 
         let voter = Member { node: NodeId(1), incarnation: Incarnation(1) };
         let configuration = Configuration::of_voters(1, vec![voter]);
@@ -495,8 +518,8 @@ mod tests {
 
         // This original would find no session.
         let mut calls = Calls::default();
-        restored.apply(Slot(3), &part(20, resolved.len()), &mut calls);
-        restored.apply(Slot(4), &batch(8, 1), &mut calls);
+        restored.apply(Slot(3), &part(20, resolved.len()), &mut calls).unwrap();
+        restored.apply(Slot(4), &batch(8, 1), &mut calls).unwrap();
         assert_eq!(calls.0, ["applied"]);
     }
 
@@ -511,7 +534,7 @@ mod tests {
         let mut calls = Calls::default();
         for (value, slot) in [batch(7, 1), Value::noop(), batch(7, 2), batch(8, 1)].iter().zip(2..)
         {
-            state.apply(Slot(slot), value, &mut calls);
+            state.apply(Slot(slot), value, &mut calls).unwrap();
         }
         assert_eq!(calls.0, ["applied", "no session", "applied"]);
     }
@@ -525,7 +548,7 @@ mod tests {
         // The second batch is from an earlier leader, and was adopted.
         let counts = [(101, 100), (90, 100), (101, 101)].map(|(stamp_ms, deadline_ms)| {
             let header = GroupHeader { deadline_ms, ..GroupHeader::new(7, 1, 1, 2) };
-            state.apply(Slot(2), &stamped(stamp_ms, header), &mut ());
+            state.apply(Slot(2), &stamped(stamp_ms, header), &mut ()).unwrap();
             state.machine.0
         });
         assert_eq!(counts, [0, 0, 1]);
@@ -541,7 +564,7 @@ mod tests {
         let limits = commands.map(|command| {
             let bytes = [&[0; 8], &command.to_group()[..]].concat();
             let value = Value { kind: ValueKind::Commands, checksum: 0, bytes: bytes.into() };
-            state.apply(Slot(1), &value, &mut Calls::default());
+            state.apply(Slot(1), &value, &mut Calls::default()).unwrap();
             state.limit.bytes
         });
         assert_eq!(limits, [200, 200, 300, 300]);
@@ -557,7 +580,7 @@ mod tests {
         let mut calls = Calls::default();
         let groups = [(7, 1), (7, 1), (7, 3), (8, 1), (7, 2)];
         for ((session, sequence), slot) in groups.into_iter().zip(2..) {
-            state.apply(Slot(slot), &batch(session, sequence), &mut calls);
+            state.apply(Slot(slot), &batch(session, sequence), &mut calls).unwrap();
         }
         assert_eq!(calls.0, ["applied", "duplicate", "gap", "no session", "applied"]);
         assert_eq!((state.machine.0, state.time_ms), (2, 1));

@@ -12,8 +12,8 @@
 //! * If other requests have, it is *deferred*: it keeps its sequence number, and its session sends
 //!   it again. The caller notices only the delay.
 //!
-//! Work ([`crate::Tuning::last_work`]) is unknown in advance in the same way, and is taken from the
-//! same budget.
+//! Work ([`crate::StateMachine::last_work`]) is unknown in advance in the same way, and is taken
+//! from the same budget.
 //!
 //! # Why a request has the budget of a batch
 //!
@@ -22,8 +22,8 @@
 //! executes the batch ahead, without knowing the replies, relies on that (rule S13).
 
 use crate::arena;
-use crate::state::dynamic::DynStateMachine;
-use crate::state::state_machine::Context;
+use crate::state::guard::guard;
+use crate::state::state_machine::{Context, StateMachine};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{Group, put_item, take_item};
 use quorate_consensus::{Payload, ReplyPayload, Value};
@@ -110,9 +110,9 @@ impl Replies {
 
     /// Applies commands. Calls `position` before each one, with the distance of its item from the
     /// end of the group.
-    pub(crate) fn apply<M: DynStateMachine + ?Sized>(
+    pub(crate) fn apply(
         &mut self,
-        machine: &mut M,
+        machine: &mut dyn StateMachine,
         context: &Context,
         DueCommands { group, duplicates, value, room }: DueCommands<'_>,
         position: impl Fn(usize),
@@ -126,7 +126,7 @@ impl Replies {
         let mut work_bytes = 0;
         while index < count && self.items.len() + work_bytes < room {
             if count > 1 && (index as usize).is_multiple_of(PREPARED) {
-                machine.prepare(next_items(commands, &mut [&[]; PREPARED]));
+                let _ = guard(|| machine.prepare(next_items(commands, &mut [&[]; PREPARED])));
             }
             position(commands.len());
             if let Some(command) = take_item(&mut commands)
@@ -139,7 +139,7 @@ impl Replies {
                         machine.apply(context, command, reply);
                     }
                 });
-                work_bytes += bytes_of(machine.last_work());
+                work_bytes += bytes_of(guard(|| machine.last_work()).unwrap_or_default());
             }
             index += 1;
         }

@@ -18,9 +18,8 @@
 
 use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};
-use crate::state::dynamic::DynStateMachine;
-use crate::state::extensions::{Boundaries, Extensions, Timers};
-use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
+use crate::state::guard::guard;
+use crate::state::state_machine::{AnyStateMachine, Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
     BATCH_HEADER_BYTES, CONTROL_SESSION, GROUP_HEADER_BYTES, Group, GroupHeader, put_item,
@@ -43,10 +42,12 @@ fn items<'a>(group: &Group<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     from_fn(move || take_item(&mut rest))
 }
 
-/// The number of commands in a batch that satisfy `is_unresolved`.
-pub(crate) fn count_unresolved(batch: &Value, is_unresolved: fn(&[u8]) -> bool) -> usize {
+/// Whether `is_unresolved` selects any command in `batch`.
+pub(crate) fn has_unresolved(batch: &Value, is_unresolved: fn(&[u8]) -> bool) -> bool {
     let of_clients = groups(batch).filter(|group| group.header.session != CONTROL_SESSION);
-    of_clients.flat_map(|group| items(&group)).filter(|command| is_unresolved(command)).count()
+    of_clients
+        .flat_map(|group| items(&group))
+        .any(|command| guard(|| is_unresolved(command)).unwrap_or(false))
 }
 
 /// The state machine of a dry run.
@@ -54,14 +55,12 @@ struct Recorder {
     position: Position,
     /// The [`Position`] of each command that it has got.
     due: Vec<usize>,
-    /// Something else than a command has changed the state. [`crate::Resolution::resolve`] could
+    /// Something else than a command has changed the state. [`crate::StateMachine::resolve`] could
     /// not know that, so it does not get the commands that follow.
     is_interrupted: bool,
 }
 
 impl StateMachine for Recorder {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.boundaries().timers();
-
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
         if !self.is_interrupted {
             self.due.push(self.position.get());
@@ -69,21 +68,9 @@ impl StateMachine for Recorder {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-}
 
-impl Boundaries for Recorder {
     fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
         self.is_interrupted = true;
-        Ok(())
-    }
-}
-
-impl Timers for Recorder {
-    fn next_deadline_ms(&self) -> Option<u64> {
-        None
-    }
-
-    fn advance(&mut self, _: u64) -> io::Result<()> {
         Ok(())
     }
 
@@ -91,15 +78,17 @@ impl Timers for Recorder {
         self.is_interrupted = true;
         Ok(())
     }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
-impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
+impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// The batch for `slot` with the replacements of the state machine. It grows to at most
     /// [`RESOLVED_BYTES_MAX`]. All earlier slots must be applied.
     pub(crate) fn resolve(&mut self, slot: Slot, batch: &Value) -> Value {
-        let (Some(is_unresolved), Some((stamp, mut rest))) =
-            (self.machine.unresolved(), batch.bytes.split_at_checked(BATCH_HEADER_BYTES))
-        else {
+        let Some((stamp, mut rest)) = batch.bytes.split_at_checked(BATCH_HEADER_BYTES) else {
             return batch.clone();
         };
         let (due, time_ms) = self.dry_run(slot, batch);
@@ -109,10 +98,13 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         let commands: Vec<&[u8]> = due.iter().filter_map(command_at).collect();
 
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
-        let used = batch.bytes.len() + PREFIX_BYTES * count_unresolved(batch, is_unresolved);
-        let replacements =
-            self.machine.resolve(&context, &commands, RESOLVED_BYTES_MAX.saturating_sub(used));
-        let mut replacements = due.into_iter().zip(replacements).peekable();
+        let used = batch.bytes.len() + PREFIX_BYTES * commands.len();
+        let replacements = self.machine.methods_mut().resolve(
+            &context,
+            &commands,
+            RESOLVED_BYTES_MAX.saturating_sub(used),
+        );
+        let mut replacements = due.into_iter().zip(replacements.unwrap_or_default()).peekable();
 
         // The other commands stay in the batch: their senders learn from the log what to repeat.
         let mut bytes = BytesMut::with_capacity(batch.bytes.len());
@@ -136,7 +128,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         }
         if bytes.len() > RESOLVED_BYTES_MAX {
             // It is too long to hold. The commands are applied as they are, which
-            // `crate::Resolution::resolve` obliges a state machine to handle, equally at each
+            // `crate::StateMachine::resolve` obliges a state machine to handle, equally at each
             // replica.
             return batch.clone();
         }
@@ -168,7 +160,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
 
         // The copy borrows the buffers for replies, which are large.
         copy.replies = std::mem::take(&mut self.replies);
-        copy.apply(slot, batch, &mut ());
+        copy.apply(slot, batch, &mut ()).expect("the recorder never fails");
         self.replies = copy.replies;
         (copy.machine.due, self.machine_time_ms(copy.time_ms))
     }
@@ -189,31 +181,32 @@ mod tests {
     }
 
     impl StateMachine for Lists {
-        const EXTENSIONS: Extensions<Self> = Extensions::NONE.resolution();
-
         fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
             self.applied.push(command.to_vec());
             reply.put_bytes(0, command[1].into());
         }
 
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-    }
 
-    impl crate::Resolution for Lists {
-        fn is_unresolved(_: &[u8]) -> bool {
-            true
+        fn inner(&self) -> &dyn StateMachine {
+            self
         }
 
-        fn resolve(&mut self, _: &Context, commands: &[&[u8]], _: usize) -> Vec<Option<Bytes>> {
+        fn resolve(
+            &mut self,
+            _: &Context,
+            commands: &[&[u8]],
+            _: usize,
+        ) -> Option<Vec<Option<Bytes>>> {
             self.passed = commands.iter().map(|command| [command, &b"!"[..]].concat()).collect();
-            self.passed.iter().map(|replacement| Some(replacement.clone().into())).collect()
+            Some(self.passed.iter().map(|replacement| Some(replacement.clone().into())).collect())
         }
     }
 
     fn resolve_and_apply(state: &mut ReplicatedState<Lists>, slot: u64, batch: BytesMut) -> Lists {
         let batch = Value { kind: ValueKind::Commands, checksum: 0, bytes: batch.freeze().into() };
         let resolved = state.resolve(Slot(slot), &batch);
-        state.apply(Slot(slot), &resolved, &mut ());
+        state.apply(Slot(slot), &resolved, &mut ()).unwrap();
         std::mem::take(&mut *state.machine)
     }
 

@@ -29,7 +29,7 @@ const RETRY_DELAY: Nanos = Nanos::from_millis(10_000);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct StateSample {
     pub(crate) slot: Slot,
-    /// See [`crate::Inspection::checkpoint_format`].
+    /// See [`crate::StateMachine::checkpoint_format`].
     pub(crate) format: u32,
     /// The checksum of the state's view.
     pub(crate) digest: u64,

@@ -12,14 +12,14 @@
 
 use super::front_end::FrontEnd;
 use super::handover::{Handover, State};
-use super::placement::Dedicated;
 use super::spin::Spin;
 use crate::client::local_client::LocalClient;
 use crate::clock::Clock;
 use crate::node::Turn;
 use crate::options::nanos;
-use crate::state::state_machine;
+use crate::state::guard;
 use parking_lot::{Mutex, MutexGuard};
+use quorate_ffi::thread::DedicatedCore;
 use quorate_transport::Wake;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -177,10 +177,9 @@ impl Driver {
             start,
         });
         let standby = Arc::clone(&shared);
-        let thread = std::thread::Builder::new().name(format!("{name}-standby"));
         let service = front_end.as_ref().and_then(|front_end| front_end.standby());
-        let standby = thread.spawn(move || {
-            state_machine::mark_replica_thread();
+        let standby = quorate_ffi::thread::spawn(format!("{name}-standby"), move || {
+            guard::mark_replica_thread();
             let service = service.map(Service::new);
             // Without this thread, the next slow task would stop the votes.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| standby.stand_by(service))) {
@@ -190,13 +189,12 @@ impl Driver {
         })?;
 
         let watcher = standby.thread().clone();
-        let thread = std::thread::Builder::new().name(name.into());
         let (placed, placement) = sync_channel(1);
-        let main = thread.spawn(move || {
-            state_machine::mark_replica_thread();
+        let main = quorate_ffi::thread::spawn(name, move || {
+            guard::mark_replica_thread();
             let core = match polling {
                 Polling::Adaptive(_) => Ok(None),
-                Polling::OnCore(core) => Dedicated::claim(core).map(Some),
+                Polling::OnCore(core) => DedicatedCore::claim(core).map(Some),
             };
             let run = || match core {
                 Ok(_claim) => {
@@ -233,9 +231,7 @@ impl Driver {
     pub fn join(&mut self) {
         let (Some(main), Some(standby)) = (self.main.take(), self.standby.take()) else { return };
         let caller = std::thread::current().id();
-        if state_machine::is_executing()
-            || [&main, &standby].iter().any(|it| it.thread().id() == caller)
-        {
+        if guard::is_executing() || [&main, &standby].iter().any(|it| it.thread().id() == caller) {
             return;
         }
         // The panic hook has reported a panic of a thread.

@@ -11,7 +11,6 @@ pub(crate) mod front_end;
 mod handover;
 mod hosted;
 mod parking;
-pub(crate) mod placement;
 pub(crate) mod runner;
 mod spin;
 

@@ -86,9 +86,8 @@ pub struct ReplicaConfig {
     /// [`NodeOptions::dedicated_core`]: the processor on which the replica's thread polls. A
     /// negative number counts from the last processor on which the process may run.
     pub dedicated_core: Option<isize>,
-    /// After the loss of its disk, the replica asks for its vote back without an operator.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub readmit: bool,
+    /// [`NodeOptions::readmit`].
+    pub readmit: Option<bool>,
     /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one.
     pub priority: Option<u8>,
     /// Upper limit for the protocol version, so that the cluster stays compatible with older
@@ -633,6 +632,7 @@ impl Config {
         // The cache and the log tail both serve lagging followers, the cache being the faster tier.
         options.cache_bytes_max = options.window_bytes_max.min(options.log_tail_bytes as usize);
         replace(&mut options.request_timeout, self.client.request_timeout);
+        options.readmit = self.replica.readmit;
         replace(&mut options.priority, self.replica.priority);
 
         options.command_bytes_max = self.value_bytes_max() + COMMAND_OVERHEAD_BYTES;

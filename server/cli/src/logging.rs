@@ -43,8 +43,7 @@ impl Queue {
         let (messages, queue) = sync_channel(QUEUE_LINES);
         let dropped = Arc::<AtomicU64>::default();
         let lost = Arc::clone(&dropped);
-        let thread = std::thread::Builder::new().name("quorate-log".into());
-        thread.spawn(move || write_all(&queue, &lost, output))?;
+        quorate_ffi::thread::spawn("quorate-log", move || write_all(&queue, &lost, output))?;
         Ok(Self { messages, dropped })
     }
 

@@ -4,8 +4,9 @@
 //! building the Redis front end or the script interpreter.
 #![forbid(unsafe_code)]
 
-use quorate::extensions::{Inspection, Resolution, Timers, Tuning};
-use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, NodeId, StateMachine};
+use quorate::{
+    Bytes, BytesMut, CheckpointView, CommandFilter, Context, Describer, NodeId, StateMachine,
+};
 use quorate_store::{DATABASES, Interpreter, Limits, Store};
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -186,9 +187,6 @@ pub fn checkpoint_view(store: &Store) -> CheckpointView {
 }
 
 impl StateMachine for KvMachine {
-    const EXTENSIONS: Extensions<Self> =
-        Extensions::NONE.timers().inspection().resolution().tuning();
-
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.execute(|store| store.apply(context.time_ms, command, reply));
     }
@@ -220,9 +218,7 @@ impl StateMachine for KvMachine {
         }
         Ok(())
     }
-}
 
-impl Timers for KvMachine {
     fn next_deadline_ms(&self) -> Option<u64> {
         self.store.next_deadline_ms()
     }
@@ -236,17 +232,17 @@ impl Timers for KvMachine {
         self.change(|store| store.set_time_back(by_ms));
         Ok(())
     }
-}
 
-impl Inspection for KvMachine {
     fn checkpoint_format(&self) -> Option<u32> {
         Some(quorate_store::IMAGE_FORMAT)
     }
-}
 
-impl Resolution for KvMachine {
-    fn is_unresolved(command: &[u8]) -> bool {
-        quorate_store::is_unresolved(command)
+    fn describer(&self) -> Option<Describer> {
+        Some(|command| quorate_store::command_name(command).to_ascii_uppercase())
+    }
+
+    fn unresolved_commands(&self) -> Option<CommandFilter> {
+        Some(quorate_store::is_unresolved)
     }
 
     fn resolve(
@@ -254,13 +250,11 @@ impl Resolution for KvMachine {
         context: &Context,
         commands: &[&[u8]],
         room: usize,
-    ) -> Vec<Option<Bytes>> {
+    ) -> Option<Vec<Option<Bytes>>> {
         // The store is the same afterwards, so there is nothing to publish.
-        self.store.resolve(context.time_ms, commands, room, &mut *self.interpreter)
+        Some(self.store.resolve(context.time_ms, commands, room, &mut *self.interpreter))
     }
-}
 
-impl Tuning for KvMachine {
     fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
         self.execute(|store| store.apply_shared(context.time_ms, &command, reply));
     }
@@ -275,5 +269,9 @@ impl Tuning for KvMachine {
 
     fn last_work(&self) -> Duration {
         self.last_work.take()
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }

@@ -156,12 +156,8 @@ impl Worker {
         if !cfg!(address_sanitizer) {
             command.env_clear();
         }
-        let child = command
-            .args(arguments)
-            .stdin(file)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()?;
+        command.args(arguments).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
+        let child = quorate_ffi::thread::spawn_child(&mut command)?;
 
         let started = Instant::now();
         let process =

@@ -19,10 +19,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// The timeout of the requests of a membership change. After twice this time without progress the
-/// library states the obstacle, which is in time for [`CHANGE_TIME_MAX`].
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// How long `QUORATE INIT` waits besides its grace period. It is short, so that the request does
 /// not outlast an interrupted `quorate init`, which repeats it.
 const INIT_PATIENCE: Duration = Duration::from_secs(1);
@@ -421,13 +417,13 @@ impl Backend for ReplicaBackend {
     async fn change_members(&self, what: &str) -> Result<u64, AdminError> {
         let change = quorate_cli::admin::members::request::parse(what)
             .map_err(|error| AdminError::InvalidArgument(error.to_string()))?;
-        let pending = self.handle.with_timeout(CHANGE_TIMEOUT).change_member(change);
-        match tokio::time::timeout(CHANGE_TIME_MAX, pending).await {
-            Ok(Ok(configuration)) => Ok(configuration.id),
-            Ok(Err(Failure::Rejected(reason) | Failure::Unknown(reason))) => {
+        let pending = self.handle.with_timeout(CHANGE_TIME_MAX).change_member(change);
+        match pending.await {
+            Ok(configuration) => Ok(configuration.id),
+            Err(Failure::Unknown(Reason::InProgress)) => Err(AdminError::InProgress),
+            Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
                 Err(AdminError::Replica { code: failure_code(&reason), reason })
             }
-            Err(_) => Err(AdminError::InProgress),
         }
     }
 

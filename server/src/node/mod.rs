@@ -8,5 +8,4 @@ pub mod metrics;
 mod pause;
 #[cfg(feature = "rdma")]
 mod rdma_clients;
-mod readmission;
 pub mod serve;

@@ -109,9 +109,6 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let mut initialize = BytesMut::new();
     Command::Initialize { hash_key: [random(), random()], memory_max }.encode(&mut initialize);
     tokio::spawn(super::disk::watch(Arc::clone(&health)));
-    if config.replica.readmit {
-        tokio::spawn(super::readmission::run(handle.clone()));
-    }
     let backend = backend(config, health, broker);
     tokio::spawn(
         backend.clone().run_background(settings.sentinel_name.clone(), initialize.freeze()),
@@ -496,11 +493,24 @@ mod tests {
     impl StateMachine for Nothing {
         fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+        fn inner(&self) -> &dyn StateMachine {
+            self
+        }
     }
 
-    fn start(is_eligible: fn() -> bool) -> Replica {
-        let builder = Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory);
-        builder.leader_eligible(is_eligible).start(Nothing).expect("a replica without peers")
+    struct Broken;
+
+    impl quorate::front_end::FrontEnd for Broken {
+        fn run(&mut self, _: &mut quorate::front_end::LocalClient) {}
+
+        fn poll(&mut self, _: bool) -> bool {
+            panic!("a bug")
+        }
+    }
+
+    fn builder() -> quorate::Builder {
+        Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory)
     }
 
     #[test]
@@ -512,9 +522,11 @@ mod tests {
 
     #[tokio::test]
     async fn serve_fails_when_the_thread_of_its_replica_panicked() {
-        finish(start(|| true), STOP_TIMEOUT).await.expect("a replica that runs can be stopped");
+        finish(builder().start(Nothing).unwrap(), STOP_TIMEOUT)
+            .await
+            .expect("a replica that runs can be stopped");
 
-        let replica = start(|| panic!("a defect"));
+        let replica = builder().front_end(Broken).start(Nothing).unwrap();
         replica.handle().stopped().await;
         let error = finish(replica, STOP_TIMEOUT).await.expect_err("its thread is gone");
         assert!(error.to_string().contains("panicked"), "{error}");

@@ -564,7 +564,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             tls_key: None,
             tls_ca: None,
             dedicated_core: None,
-            readmit: false,
+            readmit: Some(false),
             priority: None,
             protocol_max: None,
         },

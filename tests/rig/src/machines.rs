@@ -13,6 +13,10 @@ impl StateMachine for Nothing {
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 /// Records the applied commands. Clones share the record.
@@ -33,6 +37,10 @@ impl StateMachine for CommandLog {
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 /// Counts commands and replies with their number in decimal digits, without an allocation. Panics
@@ -49,5 +57,9 @@ impl StateMachine for Counter {
 
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         write!(reply, "{}", self.0).unwrap();
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }

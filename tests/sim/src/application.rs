@@ -9,7 +9,7 @@
 use crate::machine::Ledger;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate_replica::{CheckpointView, Context, DynStateMachine};
+use quorate_replica::{CheckpointView, Context, StateMachine};
 use std::hash::{DefaultHasher, Hasher};
 use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,12 +18,12 @@ use std::sync::Arc;
 /// An application under test. All methods must be deterministic.
 pub trait Application: Send + Sync {
     /// Creates the state machine of a new replica.
-    fn machine(&self) -> Box<dyn DynStateMachine>;
+    fn machine(&self) -> Box<dyn StateMachine>;
 
     /// Applies a command to `machine`. Override it to add assertions: a panic fails the run.
     fn apply(
         &self,
-        machine: &mut dyn DynStateMachine,
+        machine: &mut dyn StateMachine,
         context: &Context,
         command: &[u8],
         reply: &mut BytesMut,
@@ -54,7 +54,7 @@ pub(crate) struct Effect {
 
 /// The state machine of one replica.
 pub(crate) struct Instance {
-    machine: Box<dyn DynStateMachine>,
+    machine: Box<dyn StateMachine>,
     application: Arc<dyn Application>,
     /// The serialized state after the last change; `None` if the state machine has no checkpoints.
     image: Option<Vec<u8>>,
@@ -81,7 +81,7 @@ impl Instance {
         reply: &mut BytesMut,
         ledger: &mut Ledger,
     ) {
-        let describe = self.machine.describe();
+        let describe = self.machine.describer().unwrap_or(show_bytes);
         let name = || format!("slot {}, command {}", at.0, describe(command));
         let start = reply.len();
         let applied = attempt(|| {
@@ -151,7 +151,7 @@ impl Instance {
     }
 
     pub(crate) fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
-        self.machine.unresolved()
+        self.machine.unresolved_commands()
     }
 
     /// Resolves commands, and checks that the state is as before.
@@ -162,7 +162,8 @@ impl Instance {
         room: usize,
         ledger: &Mutex<Ledger>,
     ) -> Vec<Option<Bytes>> {
-        let resolved = attempt(|| self.machine.resolve(context, commands, room));
+        let resolved =
+            attempt(|| self.machine.resolve(context, commands, room).unwrap_or_default());
         let problem = match resolved {
             Err(panic) => format!("panic: {panic}"),
             Ok(_) if self.machine.checkpoint().map(serialize) != self.image => {
@@ -183,10 +184,10 @@ impl Instance {
         &mut self,
         name: std::fmt::Arguments<'_>,
         ledger: &Mutex<Ledger>,
-        call: impl FnOnce(&mut dyn DynStateMachine),
+        call: impl FnOnce(&mut dyn StateMachine) -> std::io::Result<()>,
     ) {
         let changed = attempt(|| {
-            call(&mut *self.machine);
+            call(&mut *self.machine).expect("the method succeeds");
             self.save_image();
         });
         if let Err(panic) = changed {
@@ -239,4 +240,9 @@ pub fn attempt<R>(run: impl FnOnce() -> R) -> Result<R, String> {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message").to_owned()
     })
+}
+
+/// The first bytes of a generated command, which contains no secret, and its length.
+pub fn show_bytes(command: &[u8]) -> String {
+    format!("\"{}\" ({} bytes)", command[..command.len().min(40)].escape_ascii(), command.len())
 }

@@ -4,8 +4,7 @@
 use crate::application::{Application, Requests};
 use crate::front_end::{Proposal, item};
 use crate::machine::{
-    APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, SimMachine, answer_from, decode_answer,
-    key_name,
+    APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, answer_from, decode_answer, key_name,
 };
 use crate::random::{Random, mix};
 use crate::service::Epochs;
@@ -269,7 +268,7 @@ impl Clients {
             let what = Request::Read { key, stale };
             // Rule R16: the same checks apply to a read from a view.
             if mix(self.tick).is_multiple_of(8) {
-                let view = handle.view::<SimMachine>(consistency);
+                let view = handle.view(consistency);
                 self.note(client, async move { Ok(answer_from(&view.await?, key)) }, what);
             } else {
                 self.note(client, handle.query(&[key], consistency), what);

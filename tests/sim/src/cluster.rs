@@ -10,11 +10,11 @@ use crate::plan::{Fault, Item, Partition, Victim};
 use crate::shape::{MS, Shape};
 use crate::world::{World, WorldEvent};
 use quorate_pmem_log::{MediumKind, Profile};
-use quorate_replica::{DynStateMachine, Handle};
+use quorate_replica::{Handle, StateMachine};
 use std::time::Duration;
 
 /// Creates the state machine of a process at the replica with this index.
-pub type Machines = Box<dyn FnMut(usize) -> Box<dyn DynStateMachine>>;
+pub type Machines = Box<dyn FnMut(usize) -> Box<dyn StateMachine>>;
 
 /// What happens to a replica for some time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -84,12 +84,12 @@ mod transport;
 mod workers;
 mod world;
 
-pub use application::{Application, Requests, attempt, serialize};
+pub use application::{Application, Requests, attempt, serialize, show_bytes};
 pub use cluster::{Cluster, Machines, Outage};
 pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
-pub use quorate_replica::DynStateMachine;
+pub use quorate_replica::StateMachine;
 pub use run::{Outcome, Remedy, RunKind, run, run_application, run_as, run_disaster, run_recorded};
 pub use seeds::{InvalidSeeds, parse_seeds};
 pub use shrink::shrink;

@@ -4,7 +4,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_linearizability::{KvInput, KvOutput};
-use quorate_replica::{AnyView, CheckpointView, Context, DynStateMachine};
+use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::ops::Range;
@@ -367,7 +367,7 @@ fn split_application(command: &[u8]) -> Option<(&[u8], &[u8])> {
     command.split_at_checked(6).filter(|(head, _)| head[5] == 6)
 }
 
-impl DynStateMachine for SimMachine {
+impl StateMachine for SimMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         let Some(command) = Command::decode(command) else {
             self.ledger.lock().fail(format!("slot {} has an invalid command", context.slot));
@@ -384,7 +384,7 @@ impl DynStateMachine for SimMachine {
         }
     }
 
-    fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
+    fn unresolved_commands(&self) -> Option<fn(&[u8]) -> bool> {
         // A function cannot contain that of the application, so it selects all of its commands.
         self.application.as_ref()?.unresolved()?;
         Some(|command| split_application(command).is_some())
@@ -395,12 +395,14 @@ impl DynStateMachine for SimMachine {
         context: &Context,
         commands: &[&[u8]],
         room: usize,
-    ) -> Vec<Option<Bytes>> {
-        let Some(application) = &mut self.application else { return Vec::new() };
+    ) -> Option<Vec<Option<Bytes>>> {
+        let application = self.application.as_mut().filter(|it| it.unresolved().is_some())?;
         let parts = || commands.iter().map(|command| split_application(command));
         let own: Vec<&[u8]> = parts().flatten().map(|(_, command)| command).collect();
         let mut replacements = application.resolve(context, &own, room, &self.ledger).into_iter();
-        parts().map(|parts| Some([parts?.0, &replacements.next()??].concat().into())).collect()
+        Some(
+            parts().map(|parts| Some([parts?.0, &replacements.next()??].concat().into())).collect(),
+        )
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
@@ -418,7 +420,7 @@ impl DynStateMachine for SimMachine {
         self.lock_deadline_ms().into_iter().chain(application).min()
     }
 
-    fn advance(&mut self, time_ms: u64) {
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
         if let Some(application) = &mut self.application {
             let name = format_args!("`advance` to {time_ms} ms");
             application.change(name, &self.ledger, |machine| machine.advance(time_ms));
@@ -430,9 +432,10 @@ impl DynStateMachine for SimMachine {
             self.state.remove(&LOCK_KEY);
             ledger.locked.remove(&self.epoch);
         }
+        Ok(())
     }
 
-    fn set_time_back(&mut self, by_ms: u64) {
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
         if let Some(application) = &mut self.application {
             let name = format_args!("`set_time_back` by {by_ms} ms");
             application.change(name, &self.ledger, |machine| machine.set_time_back(by_ms));
@@ -440,21 +443,19 @@ impl DynStateMachine for SimMachine {
         if let Some(deadline_ms) = self.lock_deadline_ms() {
             self.state.insert(LOCK_KEY, (deadline_ms - by_ms).to_le_bytes().to_vec());
         }
+        Ok(())
     }
 
-    fn end_batch(&mut self, context: &Context) {
+    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
         if let Some(application) = &mut self.application {
             let name = format_args!("`end_batch` of slot {}", context.slot);
             application.change(name, &self.ledger, |machine| machine.end_batch(context));
         }
-    }
-
-    fn view(&self) -> io::Result<AnyView> {
-        Ok(Box::new(quorate_replica::Views::view(self)?))
+        Ok(())
     }
 
     /// Checks that the state includes all that `recover` or `restore` has promised to keep.
-    fn enter_new_cluster(&mut self, time_ms: u64) {
+    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
         if let Some(application) = &mut self.application {
             let name = format_args!("`enter_new_cluster`");
             application.change(name, &self.ledger, |machine| machine.enter_new_cluster(time_ms));
@@ -474,6 +475,7 @@ impl DynStateMachine for SimMachine {
         } else if let Some(key) = wrong {
             ledger.fail(format!("I13: the new cluster has another value of {}", key_name(key)));
         }
+        Ok(())
     }
 
     fn checkpoint(&self) -> Option<CheckpointView> {
@@ -510,6 +512,14 @@ impl DynStateMachine for SimMachine {
         }
         Ok(())
     }
+
+    fn view(&self) -> io::Result<AnyView> {
+        Ok(Box::new(self.state.clone()))
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 }
 
 fn answer(state: &State, context: &Context, query: &[u8], reply: &mut BytesMut) {
@@ -517,14 +527,6 @@ fn answer(state: &State, context: &Context, query: &[u8], reply: &mut BytesMut) 
     reply.put_u64_le(context.slot.0);
     reply.put_u8(u8::from(held.is_some()));
     reply.put_slice(held.map_or(&[], Vec::as_slice));
-}
-
-impl quorate_replica::Views for SimMachine {
-    type View = State;
-
-    fn view(&self) -> io::Result<State> {
-        Ok(self.state.clone())
-    }
 }
 
 /// What a query for `key` would have answered at the slot of `view`.

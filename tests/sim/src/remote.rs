@@ -253,7 +253,12 @@ impl World {
     fn connect(&mut self, remote: &mut Remote) {
         let node = remote.state.address().parse().expect("an address is an index");
         let listener = self.listener(node);
-        let welcome = listener.as_ref().map(|(_, handle)| ReplicaMessage::welcome(handle, None));
+        let mut welcome =
+            listener.as_ref().map(|(_, handle)| ReplicaMessage::welcome(handle, None));
+        if let Some(ReplicaMessage::Welcome { cluster, .. }) = &mut welcome {
+            // Simulated clients outlive a recovery, so all clusters look alike to them.
+            cluster.id = cluster.id.min(1);
+        }
         match remote.state.on_greeting(welcome.as_ref().ok_or("no greeting")) {
             Ok(()) => {
                 let epoch = listener.map_or(0, |(epoch, _)| epoch);

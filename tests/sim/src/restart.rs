@@ -18,7 +18,7 @@ use crate::world::{World, WorldEvent};
 use parking_lot::Mutex;
 use quorate_consensus::{Incarnation, Member, Slot};
 use quorate_pmem_log::{End, Identity, MediumKind, Recovered, SyncSteps};
-use quorate_replica::{Durable, DynStateMachine, Node};
+use quorate_replica::{AnyStateMachine, Durable, Node};
 use std::sync::Arc;
 
 impl World {
@@ -153,7 +153,7 @@ impl World {
         node: usize,
         machine: SimMachine,
         epoch: u64,
-    ) -> Box<dyn DynStateMachine> {
+    ) -> Box<dyn AnyStateMachine> {
         if !self.has_durable_machines() {
             return Box::new(machine);
         }
@@ -183,8 +183,8 @@ impl World {
         let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
         let ledger = former.map_or(&self.ledger, |former| &former.ledger);
         let machine = SimMachine::new(epoch, Arc::clone(ledger), application);
-        let machine = match &mut self.machines {
-            Some(machines) => machines(node),
+        let machine: Box<dyn AnyStateMachine> = match &mut self.machines {
+            Some(machines) => Box::new(machines(node)),
             None => self.with_storage(node, machine, epoch),
         };
         let mut options =

@@ -12,10 +12,9 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 use quorate_consensus::{Ballot, Slot};
 use quorate_replica::{
-    BackgroundSync, Committed, Context, DurableStateMachine, DynStateMachine, Failure, Leadership,
-    Pending, Reason, ReceivedFiles, Snapshot, SnapshotFile, Views,
+    AnyView, Committed, Context, DurableStateMachine, Failure, Leadership, Pending, Reason,
+    ReceivedFiles, Snapshot, SnapshotFile, StateMachine, Syncer,
 };
-use quorate_replica::{Boundaries, Extensions, Timers};
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::pin::Pin;
@@ -109,9 +108,6 @@ impl Snapshot for Frozen {
 }
 
 impl DurableStateMachine for OnDisk {
-    const EXTENSIONS: Extensions<Self> =
-        Extensions::NONE.timers().boundaries().views().background_sync();
-
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
         let Some(Stored { position, image, .. }) = self.storage.lock().clone() else {
             return Ok(None);
@@ -170,56 +166,46 @@ impl DurableStateMachine for OnDisk {
         *self.storage.lock() = Some(stored);
         self.access()
     }
-}
 
-impl Timers for OnDisk {
     fn next_deadline_ms(&self) -> Option<u64> {
         self.machine.next_deadline_ms()
     }
 
     fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.machine.advance(time_ms);
-        Ok(())
+        self.machine.advance(time_ms)
     }
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
-        self.machine.set_time_back(by_ms);
-        Ok(())
+        self.machine.set_time_back(by_ms)
     }
-}
 
-impl BackgroundSync for OnDisk {
-    fn syncer(&self) -> Box<dyn Fn() -> io::Result<()> + Send + Sync> {
+    fn syncer(&self) -> Option<Syncer> {
         let storage = Arc::clone(&self.storage);
-        Box::new(move || {
+        Some(Arc::new(move || {
             storage.lock().iter_mut().for_each(|stored| stored.synced = None);
             Ok(())
-        })
+        }))
     }
-}
 
-impl Views for OnDisk {
-    type View = <SimMachine as Views>::View;
-
-    fn view(&self) -> io::Result<Self::View> {
+    fn view(&self) -> io::Result<AnyView> {
         let is_committed = self.storage.lock().as_ref().is_none_or(|it| it.image == self.image());
         if !is_committed {
             // A panic would only fail this read.
             self.machine.ledger.lock().fail("R16: a view with an open transaction".into());
         }
-        Views::view(&self.machine)
+        self.machine.view()
     }
-}
 
-impl Boundaries for OnDisk {
     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
-        self.machine.end_batch(context);
-        Ok(())
+        self.machine.end_batch(context)
     }
 
     fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.machine.enter_new_cluster(time_ms);
-        Ok(())
+        self.machine.enter_new_cluster(time_ms)
+    }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
     }
 }
 

@@ -7,7 +7,7 @@ use crate::application::{Application, Requests};
 use crate::random::Random;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_machine::KvMachine;
-use quorate_replica::{Context, DynStateMachine};
+use quorate_replica::{Context, StateMachine};
 use quorate_store::{
     Aborted, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs, PackedItems,
     Script, Setting, Workspace,
@@ -53,13 +53,13 @@ const READS: [&str; 21] = [
 pub(crate) struct KeyValueStore;
 
 impl Application for KeyValueStore {
-    fn machine(&self) -> Box<dyn DynStateMachine> {
+    fn machine(&self) -> Box<dyn StateMachine> {
         Box::new(KvMachine::new(LIMITS).with_interpreter(Commands))
     }
 
     fn apply(
         &self,
-        machine: &mut dyn DynStateMachine,
+        machine: &mut dyn StateMachine,
         context: &Context,
         command: &[u8],
         reply: &mut BytesMut,

@@ -1,6 +1,6 @@
 //! Fixed seeds, regression seeds, and reproducibility.
 
-use quorate_replica::DynStateMachine;
+use quorate_replica::StateMachine;
 use quorate_rig::machines::Counter;
 use quorate_sim::{
     Application, Coverage, CoveredBy, Remedy, Requests, Row, RunKind, run, run_application, run_as,
@@ -42,7 +42,7 @@ fn long_same_seed_gives_the_same_trace_with_shards() {
 struct Counting;
 
 impl Application for Counting {
-    fn machine(&self) -> Box<dyn DynStateMachine> {
+    fn machine(&self) -> Box<dyn StateMachine> {
         Box::new(Counter::default())
     }
 }

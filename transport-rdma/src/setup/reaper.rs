@@ -33,13 +33,12 @@ impl Reaper {
     /// Starts the thread. It calls `waker` after each job.
     pub(crate) fn start(waker: Arc<dyn Wake>) -> io::Result<(Self, ReaperThread)> {
         let (jobs, queue) = channel::<Job>();
-        let thread =
-            std::thread::Builder::new().name("quorate-reaper".into()).spawn(move || {
-                for job in queue {
-                    job();
-                    waker.wake();
-                }
-            })?;
+        let thread = quorate_ffi::thread::spawn("quorate-reaper", move || {
+            for job in queue {
+                job();
+                waker.wake();
+            }
+        })?;
         Ok((Self { jobs, backlog: Arc::new(()) }, ReaperThread(Some(thread))))
     }
 

@@ -51,7 +51,7 @@ impl Tasks {
             drop(running);
             waker.wake();
         };
-        let thread = std::thread::Builder::new().name("quorate-verbs".into()).spawn(run);
+        let thread = quorate_ffi::thread::spawn("quorate-verbs", run);
         thread.map(|_| task).map_err(|error| SetupError::Thread { error })
     }
 }

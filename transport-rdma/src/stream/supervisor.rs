@@ -140,7 +140,7 @@ impl Supervisor {
             refused: 0,
             is_stopped: false,
         };
-        std::thread::Builder::new().name("quorate-streams".into()).spawn(|| supervisor.run())?;
+        quorate_ffi::thread::spawn("quorate-streams", || supervisor.run())?;
         Ok(mailbox)
     }
 

@@ -1,6 +1,6 @@
 //! [`Application`] owns the state machine, and lends it to one task at a time.
 
-use super::task::{Fault, Frozen, Machine, Summary, Task, Work};
+use super::task::{Machine, Summary, Task, Work};
 use crate::checkpoint::view::CheckpointView;
 use crate::node::environment::Environment;
 use crate::node::integrity::divergence::{Agreement, Divergence};
@@ -8,9 +8,10 @@ use crate::node::log::ReplicaLog;
 use crate::node::requests::reads::ReadTask;
 use crate::node::requests::sessions::Outcome;
 use crate::options::{NodeOptions, nanos};
-use crate::state::dynamic::DynStateMachine;
+use crate::state::capabilities::Capabilities;
+use crate::state::guard::Fault;
 use crate::state::replicated_state::{Position, ReplicatedState, is_supported};
-use crate::state::state_machine::Absent;
+use crate::state::state_machine::{Absent, AnyStateMachine, CommandFilter};
 use crate::status::Problem;
 use quorate_consensus::batch::take_item;
 use quorate_consensus::buggify::{Buggify, Point};
@@ -69,12 +70,7 @@ pub(crate) struct Application {
     unattended_since: Option<Nanos>,
     /// Position of the task in its value.
     position: Position,
-    /// Describes a command for the operator.
-    describe: fn(&[u8]) -> String,
-    /// Recognizes commands that remote clients may not send.
-    is_privileged: fn(&[u8]) -> bool,
-    /// See [`crate::Inspection::checkpoint_format`].
-    checkpoint_format: Option<u32>,
+    capabilities: Capabilities,
     /// Committed entries of the log that are applied next.
     replay: VecDeque<Entry>,
     /// Payload bytes that this turn may still apply.
@@ -89,11 +85,12 @@ pub(crate) struct Application {
 }
 
 impl Application {
-    pub(crate) fn new(mut machine: Box<dyn DynStateMachine>, buggify: &Buggify) -> Self {
+    pub(crate) fn new(
+        mut machine: Box<dyn AnyStateMachine>,
+        capabilities: Capabilities,
+        buggify: &Buggify,
+    ) -> Self {
         let is_durable = machine.as_durable().is_some();
-        let describe = machine.describe();
-        let is_privileged = machine.privileged();
-        let checkpoint_format = machine.checkpoint_format();
         let mut state = ReplicatedState::new(machine);
         state.budget = buggify.reply_budget.unwrap_or(state.budget);
         Self {
@@ -110,9 +107,7 @@ impl Application {
             })),
             part_applied_at: None,
             unattended_since: None,
-            describe,
-            is_privileged,
-            checkpoint_format,
+            capabilities,
             replay: VecDeque::new(),
             bytes_left: 0,
             commands_end: 0,
@@ -122,7 +117,7 @@ impl Application {
     }
 
     /// The replicated state, unless a task has it.
-    pub(crate) fn state(&self) -> Option<&ReplicatedState<dyn DynStateMachine>> {
+    pub(crate) fn state(&self) -> Option<&ReplicatedState<dyn AnyStateMachine>> {
         let State::Idle(machine) = &self.state else { return None };
         Some(&machine.state)
     }
@@ -130,7 +125,7 @@ impl Application {
     /// Changes the replicated state, unless a task has it.
     pub(crate) fn change<R>(
         &mut self,
-        change: impl FnOnce(&mut ReplicatedState<dyn DynStateMachine>) -> R,
+        change: impl FnOnce(&mut ReplicatedState<dyn AnyStateMachine>) -> R,
     ) -> Option<R> {
         let State::Idle(machine) = &mut self.state else { return None };
         let changed = change(&mut machine.state);
@@ -139,7 +134,7 @@ impl Application {
     }
 
     /// Hands over the state machine for a restore, unless a task has it.
-    pub(crate) fn take_for_restore(&mut self) -> Option<Box<dyn DynStateMachine>> {
+    pub(crate) fn take_for_restore(&mut self) -> Option<Box<dyn AnyStateMachine>> {
         self.change(|state| mem::replace(&mut state.machine, Box::new(Absent)))
     }
 
@@ -149,12 +144,12 @@ impl Application {
     }
 
     /// Recognizes commands that remote clients may not send.
-    pub(crate) fn privileged(&self) -> fn(&[u8]) -> bool {
-        self.is_privileged
+    pub(crate) fn privileged(&self) -> Option<CommandFilter> {
+        self.capabilities.privileged
     }
 
     pub(crate) fn checkpoint_format(&self) -> Option<u32> {
-        self.checkpoint_format
+        self.capabilities.checkpoint_format
     }
 
     pub(crate) fn is_outdated(&self) -> bool {
@@ -235,7 +230,7 @@ impl Application {
         let Some(value) = value else { return format!("slot {slot}") };
         let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];
         match take_item(&mut item) {
-            Some(command) => format!("slot {slot}, command {}", (self.describe)(command)),
+            Some(command) => format!("slot {slot}, {}", self.capabilities.describe(command)),
             None => format!("slot {slot}"),
         }
     }
@@ -403,18 +398,17 @@ impl Application {
 
     #[cold]
     fn explain(&self, fault: Fault, work: &Work, core: &Paxos, slot: Option<Slot>) -> Problem {
-        match (fault, work) {
-            (Fault::Storage(cause), _) => Problem::StorageFailed { cause },
+        let is_durable = matches!(&self.state, State::Idle(machine) if machine.is_durable);
+        let subject = self.subject(core, slot);
+        let storage_failed = |fault: Fault| Problem::StorageFailed { cause: fault.to_string() };
+        let cause = match (fault, work) {
             // No command is to blame, so the operator must not be advised to skip one.
-            (Fault::Panic(panic), Work::Commit { .. } | Work::Freeze(Frozen::Snapshot(_))) => {
-                Problem::StorageFailed { cause: format!("it panicked: {panic}") }
-            }
-            (Fault::Panic(panic), _) => {
-                let subject = self.subject(core, slot);
-                let cause = format!("the state machine panicked on {subject}: {panic}");
-                Problem::StateMachineFailed { cause }
-            }
-        }
+            (fault, Work::Commit { .. }) => return storage_failed(fault),
+            (fault @ Fault::Error(_), _) if is_durable => return storage_failed(fault),
+            (Fault::Error(error), _) => format!("the state machine failed on {subject}: {error}"),
+            (Fault::Panic(panic), _) => format!("the state machine panicked on {subject}: {panic}"),
+        };
+        Problem::StateMachineFailed { cause }
     }
 
     /// The output of a [`Work::Resolve`].
@@ -432,7 +426,7 @@ impl Application {
     /// The state and its format, if the applied value has started a comparison (rule D4).
     #[inline]
     pub(super) fn take_compared(&mut self) -> Option<(CheckpointView, u32)> {
-        self.machine().compared.take().zip(self.checkpoint_format)
+        self.machine().compared.take().zip(self.capabilities.checkpoint_format)
     }
 
     pub(super) fn on_applied(&mut self, slot: Slot) {

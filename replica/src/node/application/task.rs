@@ -6,10 +6,10 @@ use crate::client::outcome::Reason;
 use crate::clock;
 use crate::node::requests::reads::ReadTask;
 use crate::node::requests::sessions::Outcome;
-use crate::state::durable::{Durable, Snapshot};
-use crate::state::dynamic::DynStateMachine;
+use crate::state::durable::Snapshot;
+use crate::state::guard::{Fault, discard, guard, guard_io};
 use crate::state::replicated_state::ReplicatedState;
-use crate::state::state_machine::{self, Panic, catch};
+use crate::state::state_machine::AnyStateMachine;
 use quorate_consensus::batch::CommandLimit;
 use quorate_consensus::{Slot, Value};
 use std::io;
@@ -17,7 +17,7 @@ use std::time::Instant;
 
 /// The replicated state with the buffers of its tasks.
 pub(super) struct Machine {
-    pub(super) state: ReplicatedState<dyn DynStateMachine>,
+    pub(super) state: ReplicatedState<dyn AnyStateMachine>,
     /// The value to apply. The window cannot lend it, since turns may continue during the task.
     pub(super) value: Value,
     pub(super) outcomes: Vec<Outcome>,
@@ -43,7 +43,7 @@ pub(crate) struct Summary {
     pub(crate) limit: CommandLimit,
     /// Whether the last applied value was a part of a longer batch.
     pub(crate) has_parts: bool,
-    /// The time stamp that reaches [`crate::Timers::next_deadline_ms`].
+    /// The time stamp that reaches [`crate::StateMachine::next_deadline_ms`].
     pub(crate) deadline_ms: Option<u64>,
 }
 
@@ -52,9 +52,12 @@ pub(crate) struct Summary {
 const DEADLINE_LAG_MS_MAX: u64 = 50;
 
 /// A deadline that the state has already passed is due this long after its time: only a later stamp
-/// calls [`crate::Timers::advance`] again. The pause leaves the thread to clients while a state
-/// machine works off many deadlines in steps.
+/// calls [`crate::StateMachine::advance`] again. The pause leaves the thread to clients while a
+/// state machine works off many deadlines in steps.
 const OVERDUE_PAUSE_MS: u64 = 4;
+
+/// If `next_deadline_ms` panics, time advances at this interval, so that timers still fire.
+const UNKNOWN_DEADLINE_MS: u64 = 1_000;
 
 impl Summary {
     /// The replicated time from which on this state is too old for a read: something should have
@@ -63,9 +66,11 @@ impl Summary {
         Some(self.deadline_ms?.saturating_add(DEADLINE_LAG_MS_MAX))
     }
 
-    pub(crate) fn of(state: &ReplicatedState<dyn DynStateMachine>) -> Self {
+    pub(crate) fn of(state: &ReplicatedState<dyn AnyStateMachine>) -> Self {
         let ReplicatedState { time_ms, set_back_ms, digest, entered, limit, .. } = *state;
-        let deadline_ms = state.machine.next_deadline_ms().map(|ms| {
+        let deadline_ms = guard(|| state.machine.methods().next_deadline_ms())
+            .unwrap_or_else(|_| Some(state.machine_time_ms(time_ms) + UNKNOWN_DEADLINE_MS));
+        let deadline_ms = deadline_ms.map(|ms| {
             let stamp_ms = ms.saturating_add(set_back_ms);
             if stamp_ms > time_ms { stamp_ms } else { time_ms.saturating_add(OVERDUE_PAUSE_MS) }
         });
@@ -81,14 +86,6 @@ pub struct Task {
     pub(super) work: Work,
     /// The summary of the state after the work, unless that failed.
     pub(super) result: Result<Summary, Fault>,
-}
-
-/// Why a task has no result.
-pub(super) enum Fault {
-    /// The state machine panicked, with this message.
-    Panic(Panic),
-    /// A method of a durable state machine returned this error.
-    Storage(String),
 }
 
 /// What a task does.
@@ -108,7 +105,7 @@ pub(super) enum Work {
 /// The state at the applied slot, for the checkpoint worker.
 pub(crate) enum Frozen {
     /// What [`crate::StateMachine::checkpoint`] returned.
-    View(Result<Option<CheckpointView>, Panic>),
+    View(Result<Option<CheckpointView>, Fault>),
     /// What [`crate::DurableStateMachine::snapshot`] returned.
     Snapshot(io::Result<Box<dyn Snapshot>>),
 }
@@ -130,17 +127,13 @@ impl Task {
     pub fn run(&mut self) {
         let Machine { state, value, outcomes, reads, clock_start, compared, is_durable } =
             &mut *self.machine;
-        let storage_error = |state: &mut ReplicatedState<dyn DynStateMachine>| match is_durable {
-            true => state.machine.as_durable()?.error().map(ToString::to_string),
-            false => None,
-        };
         let work = || {
             match &mut self.work {
                 Work::Apply(slot) => {
-                    state.apply(*slot, value, outcomes);
+                    state.apply(*slot, value, outcomes)?;
                     if state.is_compared {
                         // A panic here costs only this comparison, as it would a checkpoint.
-                        *compared = catch(|| state.machine.checkpoint()).ok().flatten();
+                        *compared = guard(|| state.machine.methods().checkpoint()).ok().flatten();
                     }
                 }
                 Work::Resolve(slot) => *value = state.resolve(*slot, value),
@@ -156,25 +149,26 @@ impl Task {
                     {
                         let position = position.encode();
                         *bytes = position.len();
-                        durable.call(|machine| machine.commit(&position));
+                        durable.machine().commit(&position)?;
                     }
                 }
-                // This method cannot change the state, which therefore survives its panic.
-                Work::Freeze(Frozen::View(view)) => *view = catch(|| state.machine.checkpoint()),
+                // These two cannot change the state, which therefore survives a panic.
+                Work::Freeze(Frozen::View(view)) => {
+                    *view = guard(|| state.machine.methods().checkpoint())
+                }
                 Work::Freeze(Frozen::Snapshot(snapshot)) => {
-                    if let Some(Durable { machine, .. }) = state.machine.as_durable() {
-                        *snapshot = machine.snapshot();
+                    if let Some(durable) = state.machine.as_durable() {
+                        *snapshot = guard_io(|| durable.machine().snapshot());
                     }
                 }
             }
-            match storage_error(state) {
-                None => Ok(Summary::of(state)),
-                Some(error) => Err(Fault::Storage(error)),
+            if *is_durable && let Some(durable) = state.machine.as_durable() {
+                durable.check()?;
             }
+            Ok(Summary::of(state))
         };
         // After a panic the state machine is dropped, so its state does not matter.
-        self.result =
-            state_machine::enter(|| catch(work)).unwrap_or_else(|it| Err(Fault::Panic(it)));
+        self.result = guard(work).and_then(|result| result.map_err(Fault::Error));
     }
 }
 
@@ -182,7 +176,6 @@ impl Machine {
     /// Drops a state machine that has failed, and rejects the reads that it has not answered.
     pub(super) fn discard(mut self: Box<Self>) {
         self.reads.fail_all(&Reason::StateMachineFailed);
-        // Its destructor may panic, too.
-        let _ = catch(|| drop(self));
+        discard(self);
     }
 }

@@ -1,13 +1,14 @@
 use super::Application;
-use super::task::{Fault, Work};
+use super::task::Work;
 use crate::node::fixtures::{Empty, Leader, seconds};
 use crate::node::integrity::divergence::Divergence;
-use crate::state::state_machine::catch;
+use crate::state::guard::guard;
 use crate::status::Problem;
 use quorate_consensus::{Buggify, Nanos, Slot};
 
 fn application() -> Application {
-    let mut application = Application::new(Box::new(Empty), &Buggify::default());
+    let mut application =
+        Application::new(Box::new(Empty), Default::default(), &Buggify::default());
     application.renew_budget(0);
     application
 }
@@ -37,14 +38,17 @@ fn a_panic_blames_a_slot_only_if_it_happened_in_apply() {
     let problem = |work| {
         let mut application = application();
         let mut task = application.start(work, Nanos(0));
-        task.result = catch(|| panic!("oops")).map_err(Fault::Panic);
+        task.result = guard(|| panic!("oops"));
         application.finish(task, &core, Nanos(0)).err().unwrap()
     };
 
     let cause = "the state machine panicked on slot 1: oops".into();
     assert_eq!(problem(Work::Apply(Slot(1))), Problem::StateMachineFailed { cause });
     let commit = Work::Commit { position: None, bytes: 0 };
-    assert_eq!(problem(commit), Problem::StorageFailed { cause: "it panicked: oops".into() });
+    assert_eq!(
+        problem(commit),
+        Problem::StorageFailed { cause: "the state machine panicked: oops".into() }
+    );
 }
 
 #[test]

@@ -8,8 +8,8 @@ use super::space::{Space, Stage};
 use super::storage::{MembershipSnapshot, Storage, answer};
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{CheckpointSteps, Contents, Head, Job, Preamble, READER_TIMEOUT, Source};
+use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::ReplySender;
 use crate::node::application::Application;
 use crate::node::log::ReplicaLog;
 use crate::options::CheckpointPolicy;
@@ -49,7 +49,7 @@ enum Phase {
 #[derive(Default)]
 pub(super) struct Attempt {
     /// The requests that arrived before its view was taken.
-    pub(super) requests: Vec<ReplySender<CheckpointTaken>>,
+    pub(super) requests: Vec<TimedReply<CheckpointTaken>>,
     /// Set if it marks a durable state machine's position that is ahead of the log.
     pub(super) membership: Option<MembershipSnapshot>,
     /// Its size at the last check, and since when it has had that size.
@@ -101,7 +101,7 @@ pub(crate) struct Checkpoints {
     /// The head of the newest readable checkpoint at startup.
     head: Option<Head>,
     /// Requests for the next checkpoint.
-    requests: Vec<ReplySender<CheckpointTaken>>,
+    requests: Vec<TimedReply<CheckpointTaken>>,
     /// Whether a peer needs a newer checkpoint, or the scrub has found corruption.
     is_wanted: bool,
     /// When a peer last requested blocks.
@@ -291,7 +291,7 @@ impl Checkpoints {
     }
 
     /// Requests a checkpoint, or a snapshot if the state machine is durable.
-    pub(super) fn request(&mut self, reply: ReplySender<CheckpointTaken>) {
+    pub(super) fn request(&mut self, reply: TimedReply<CheckpointTaken>) {
         match &mut self.storage {
             Some(storage) => storage.request_snapshot(reply),
             None => self.requests.push(reply),
@@ -607,7 +607,7 @@ impl Checkpoints {
     }
 
     /// Reads the checkpoint at `slot` for a backup, starting at block `first`.
-    pub(crate) fn export(&mut self, slot: Slot, first: u64, reply: ReplySender, now: Nanos) {
+    pub(crate) fn export(&mut self, slot: Slot, first: u64, reply: TimedReply, now: Nanos) {
         if let Some(storage) = &mut self.storage {
             storage.on_export(now, slot, first);
         }

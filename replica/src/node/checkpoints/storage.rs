@@ -2,8 +2,8 @@
 //! to K14).
 
 use crate::checkpoint::{Preamble, READER_TIMEOUT, StoredPosition};
+use crate::client::deadlines::TimedReply;
 use crate::client::outcome::Failure;
-use crate::client::pending::ReplySender;
 use crate::node::checkpoints::RETRY_DELAY;
 use crate::status::CheckpointTaken;
 use quorate_consensus::{Ballot, Configurations, Nanos, NodeId, Paxos, Slot};
@@ -38,7 +38,7 @@ pub(crate) struct Storage {
     /// A peer has asked for a snapshot in vain.
     is_snapshot_wanted: bool,
     /// Requests for the next snapshot.
-    requests: Vec<ReplySender<CheckpointTaken>>,
+    requests: Vec<TimedReply<CheckpointTaken>>,
     retry_at: Nanos,
 }
 
@@ -73,7 +73,7 @@ enum SnapshotState {
     /// The next task takes it.
     Due,
     /// The worker asks it for its files. These requests preceded it.
-    Opening(Vec<ReplySender<CheckpointTaken>>),
+    Opening(Vec<TimedReply<CheckpointTaken>>),
     Open(OpenSnapshot),
     /// The worker drops it.
     Closing,
@@ -148,7 +148,7 @@ impl Storage {
         is_needed.then(|| (ahead.membership.clone(), ahead.ballot))
     }
 
-    pub(super) fn request_snapshot(&mut self, reply: ReplySender<CheckpointTaken>) {
+    pub(super) fn request_snapshot(&mut self, reply: TimedReply<CheckpointTaken>) {
         self.requests.push(reply);
     }
 
@@ -320,11 +320,11 @@ impl OpenSnapshot {
 }
 
 pub(super) fn answer(
-    requests: &mut Vec<ReplySender<CheckpointTaken>>,
+    requests: &mut Vec<TimedReply<CheckpointTaken>>,
     outcome: &Result<CheckpointTaken, Failure>,
 ) {
     for reply in requests.drain(..) {
-        let _ = reply.send(outcome.clone());
+        reply.send(outcome.clone());
     }
 }
 

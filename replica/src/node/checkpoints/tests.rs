@@ -40,7 +40,7 @@ impl Fixture {
 
     fn request(&mut self) -> oneshot::Receiver<Result<CheckpointTaken, Failure>> {
         let (sender, receiver) = oneshot::channel();
-        self.checkpoints.request(sender);
+        self.checkpoints.request(sender.into());
         receiver
     }
 
@@ -169,7 +169,10 @@ fn a_restore_postpones_the_checkpoint_that_a_peer_needs() {
     test.checkpoints.on_nothing_to_send(NodeId(2), test.now);
     assert!(test.is_due(5, 0));
 
-    test.checkpoints.restore(&mut Application::new(Box::new(Empty), &Buggify::default()), Slot(9));
+    test.checkpoints.restore(
+        &mut Application::new(Box::new(Empty), Default::default(), &Buggify::default()),
+        Slot(9),
+    );
     assert!(!test.is_due(5, 0));
     test.checkpoints.end_restore(None);
     assert!(test.is_due(5, 0));

@@ -1,6 +1,7 @@
 //! The step of a turn that admits requests, and passes each to the part that serves it. Operations
 //! on the membership, the leadership and the limit are carried out here.
 
+use crate::client::deadlines::TimedReply;
 use crate::client::operations::{Initialized, Operation};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
@@ -47,7 +48,7 @@ impl Running<'_> {
                 is_outage: monitor.availability() == Availability::Unavailable,
                 log_shortage: log.shortage(),
                 leads: self.core.own_ballot(),
-                is_privileged: application.privileged(),
+                privileged: application.privileged(),
             };
             let quota = &env.shared.quota;
             if inbox.has_writes() {
@@ -80,18 +81,28 @@ impl Running<'_> {
         }
         match operation {
             Operation::ReadLog { first, reply } => {
-                self.parts.clients.log_reads.push(first, reply, terms.deadline());
+                self.parts.clients.log_reads.push(first, reply, terms);
             }
-            Operation::Checkpoint { reply } => self.request_checkpoint(reply),
+            Operation::Ready { reply } => self.await_ready(reply, terms),
+            Operation::AwaitTimeout { reply } => self.await_timeout(reply, terms),
+            Operation::SafeToStop { reply } => self.await_safe_to_stop(reply, terms),
+            Operation::Checkpoint { reply } => {
+                let reply = self.parts.clients.deadlines.watch(reply, terms.long_deadline());
+                self.request_checkpoint(reply);
+            }
             Operation::Init(init) => {
                 init.reply(Ok(Initialized { cluster: self.record.cluster, is_new: false }));
             }
             Operation::Rebuild { reply } => self.rebuild(reply),
             Operation::ResetTime { reply } => drop(reply.send(self.reset_time())),
             Operation::Blocks { slot, first, reply } => {
+                let reply = self.parts.clients.deadlines.watch(reply, terms.long_deadline());
                 self.parts.checkpoints.export(slot, first, reply, now);
             }
-            Operation::Transfer { to, reply } => self.transfer_leadership(to, reply),
+            Operation::Transfer { to, reply } => {
+                let reply = self.parts.clients.deadlines.watch(reply, terms.deadline());
+                self.transfer_leadership(to, reply);
+            }
             Operation::Members { goal, reply } => self.begin_members(goal, reply, terms),
             Operation::Limit { .. } if self.parts.clients.limit.is_some() => {
                 operation.fail(Failure::Rejected(Reason::Busy));
@@ -146,13 +157,13 @@ impl Running<'_> {
         Ok(())
     }
 
-    fn transfer_leadership(&mut self, to: Option<NodeId>, reply: ReplySender<NodeId>) {
+    fn transfer_leadership(&mut self, to: Option<NodeId>, reply: TimedReply<NodeId>) {
         match self.core.transfer(self.parts.env.now(), to) {
             Ok(_) => self.parts.clients.transfer = Some(reply),
             Err(error) => {
                 tracing::warn!(%error, "leadership transfer rejected");
                 let reason = Reason::NotTransferred(error.to_string());
-                let _ = reply.send(Err(Failure::Rejected(reason)));
+                reply.send(Err(Failure::Rejected(reason)));
             }
         }
     }
@@ -172,12 +183,16 @@ impl Running<'_> {
         Ok(slot)
     }
 
-    fn begin_members(
+    pub(super) fn begin_members(
         &mut self,
         goal: MemberChange,
         reply: ReplySender<Configuration>,
         terms: Terms,
     ) {
+        // The application's request takes priority. The replica retries its own later.
+        if self.parts.clients.lifecycle.cancel_own_change() {
+            self.parts.clients.members = None;
+        }
         if let MemberChange::Remove(node) = goal {
             let adds_it =
                 |it: &mut MembersRequest| it.goal.staying().is_some_and(|at| at.node == node);
@@ -189,10 +204,10 @@ impl Running<'_> {
             return drop(reply.send(Err(Failure::Rejected(Reason::Busy))));
         }
         let barrier = self.begin_barrier(terms);
-        self.parts.clients.members = Some(MembersRequest::new(goal, reply, barrier, terms.timeout));
+        self.parts.clients.members = Some(MembersRequest::new(goal, reply, barrier, terms));
     }
 
-    fn begin_barrier(&mut self, terms: Terms) -> Barrier {
+    pub(super) fn begin_barrier(&mut self, terms: Terms) -> Barrier {
         let (passed, barrier) = oneshot::channel();
         let read = Read {
             queries: Queries { count: 0, items: Bytes::new(), reply: Reader::Replies(passed) },
@@ -308,7 +323,7 @@ impl Running<'_> {
     }
 
     /// Whether `member` is this replica or a connected peer, with the disk that it names.
-    fn is_connected(&self, member: Member) -> bool {
+    pub(super) fn is_connected(&self, member: Member) -> bool {
         let row = match member.node == self.core.node() {
             true => Some(self.core.row(member.node)),
             false if self.core.row_is_current(member.node) => {

@@ -6,7 +6,7 @@
 use crate::arena;
 use crate::node::requests::sessions::{Moment, Sessions};
 use crate::options::COMMAND_BYTES_LIMIT;
-use crate::state::resolution::count_unresolved;
+use crate::state::resolution::has_unresolved;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{BATCH_HEADER_BYTES, Part, take_group};
 use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
@@ -147,7 +147,7 @@ impl Batcher {
         }
 
         let value = Value::new(ValueKind::Commands, bytes);
-        self.was_held = self.is_unresolved.is_some_and(|it| count_unresolved(&value, it) > 0);
+        self.was_held = self.is_unresolved.is_some_and(|it| has_unresolved(&value, it));
         if self.was_held {
             self.held = Some(Held::Waiting(value));
             return Batch { value: None, commands };

@@ -1,8 +1,9 @@
 //! Commands and requests of clients that wait for an outcome.
 
+use crate::client::deadlines::{Deadlines, TimedReply};
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::ReplySender;
 use crate::node::requests::command_limit::LimitRequest;
+use crate::node::requests::lifecycle::Lifecycle;
 use crate::node::requests::log_reads::LogReads;
 use crate::node::requests::members::{DiskTest, MembersRequest};
 use crate::node::requests::reads::Reads;
@@ -21,7 +22,9 @@ pub(crate) struct Clients {
     /// The change of the limit on commands that a caller waits for.
     pub(crate) limit: Option<LimitRequest>,
     /// Reply to the leadership transfer in progress.
-    pub(crate) transfer: Option<ReplySender<NodeId>>,
+    pub(crate) transfer: Option<TimedReply<NodeId>>,
+    pub(crate) deadlines: Deadlines,
+    pub(crate) lifecycle: Lifecycle,
 }
 
 impl Clients {
@@ -34,6 +37,8 @@ impl Clients {
             disk_test: DiskTest::default(),
             limit: None,
             transfer: None,
+            deadlines: Deadlines::default(),
+            lifecycle: Lifecycle::default(),
         }
     }
 
@@ -44,6 +49,8 @@ impl Clients {
             && self.log_reads.is_empty()
             && self.members.is_none()
             && self.limit.is_none()
+            && self.deadlines.is_empty()
+            && self.lifecycle.is_idle()
     }
 
     /// Fails all commands and reads in flight: this replica will apply nothing further.
@@ -56,7 +63,7 @@ impl Clients {
     /// Replies to the leadership transfer in progress, if there is one.
     pub(crate) fn end_transfer(&mut self, outcome: Result<NodeId, &str>) {
         let Some(reply) = self.transfer.take() else { return };
-        let _ = reply.send(
+        reply.send(
             outcome.map_err(|reason| Failure::Rejected(Reason::NotTransferred(reason.into()))),
         );
     }

@@ -9,6 +9,8 @@ use crate::client::operations::{Init, Operation};
 use crate::client::outcome::Reason;
 use crate::client::request::{Body, Quota, Request};
 use crate::node::requests::sessions::{Expiry, Sessions, parse_group};
+use crate::state::guard::guard;
+use crate::state::state_machine::CommandFilter;
 use quorate_consensus::batch::{CONTROL_SESSION, take_item};
 use quorate_consensus::{Ballot, Nanos};
 use std::collections::VecDeque;
@@ -35,7 +37,7 @@ pub(crate) struct Conditions<'a> {
     /// The ballot under which it leads.
     pub(crate) leads: Option<Ballot>,
     /// Recognizes commands that remote clients may not send.
-    pub(crate) is_privileged: fn(&[u8]) -> bool,
+    pub(crate) privileged: Option<CommandFilter>,
 }
 
 impl Conditions<'_> {
@@ -55,7 +57,10 @@ impl Conditions<'_> {
                 let Some(group) = parse_group(bytes) else { return Some(Reason::Malformed) };
                 let mut rest = group.commands;
                 let mut commands = std::iter::from_fn(|| take_item(&mut rest));
-                if group.header.session != CONTROL_SESSION && commands.any(self.is_privileged) {
+                if group.header.session != CONTROL_SESSION
+                    && let Some(is_privileged) = self.privileged
+                    && guard(|| commands.any(is_privileged)).unwrap_or(true)
+                {
                     return Some(Reason::Privileged);
                 }
             }
@@ -81,7 +86,7 @@ impl Conditions<'_> {
         let failure = self.failure.as_ref()?;
         let Body::Operation(operation) = body else { return Some(failure.clone()) };
         let is_permitted = match **operation {
-            Operation::Init(_) => true,
+            Operation::Init(_) | Operation::Ready { .. } | Operation::SafeToStop { .. } => true,
             Operation::Transfer { .. } | Operation::Change { .. } => *failure != Reason::LogFailed,
             Operation::Rebuild { .. } => *failure == Reason::Diverged,
             _ => false,
@@ -208,6 +213,10 @@ impl Inbox {
         let verdict = |Request { terms, body }: &Request| {
             let waited = expiry.now.since(terms.arrived_at + terms.paused);
             let is_late = is_congested && waited.0 >= terms.timeout.0 / 2;
+            // `ready` may have no deadline, so it must also end when its caller has gone.
+            if matches!(body, Body::Operation(_)) && body.is_abandoned() {
+                return Some(Reason::TimedOut);
+            }
             expiry.of(terms, || body.is_abandoned()).or(is_late.then_some(Reason::Busy))
         };
         self.reject_where(verdict, quota, callers);
@@ -253,7 +262,7 @@ mod tests {
         is_outage: false,
         log_shortage: None,
         leads: None,
-        is_privileged: |_| false,
+        privileged: None,
     };
 
     struct Replica {

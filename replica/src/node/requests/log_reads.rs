@@ -4,7 +4,9 @@
 
 use crate::client::outcome::{Committed, Failure, LogEvent, Reason};
 use crate::client::pending::ReplySender;
+use crate::client::request::Terms;
 use crate::node::log::peer_reads::MISS_TIMEOUT;
+use crate::node::requests::sessions::Expiry;
 use crate::state::omissions::Omissions;
 use quorate_consensus::batch::{
     CONTROL_SESSION, NewCluster, Part, ResetTime, take_group, take_item,
@@ -26,7 +28,7 @@ pub(crate) struct LogReads {
 struct LogRead {
     first: Slot,
     reply: ReplySender<Committed>,
-    deadline: Nanos,
+    terms: Terms,
     /// Set when `first` is applied.
     ready: Option<Ready>,
 }
@@ -50,13 +52,13 @@ pub(crate) struct Readable<'a> {
 }
 
 impl LogReads {
-    pub(crate) fn push(&mut self, first: Slot, reply: ReplySender<Committed>, deadline: Nanos) {
+    pub(crate) fn push(&mut self, first: Slot, reply: ReplySender<Committed>, terms: Terms) {
         self.waiting.retain(|read| !read.reply.is_closed());
         if self.waiting.len() >= READS_MAX {
             let _ = reply.send(Err(Failure::Rejected(Reason::Busy)));
             return;
         }
-        self.waiting.push(LogRead { first: first.max(Slot(1)), reply, deadline, ready: None });
+        self.waiting.push(LogRead { first: first.max(Slot(1)), reply, terms, ready: None });
     }
 
     #[inline]
@@ -75,10 +77,13 @@ impl LogReads {
         false
     }
 
-    /// Ends the reads that have timed out: without commands, if there were none.
-    pub(crate) fn expire(&mut self, now: Nanos) {
-        for read in self.waiting.extract_if(.., |read| now >= read.deadline) {
+    /// Ends the reads that have timed out. Finding nothing is a success, except in an outage.
+    pub(crate) fn expire(&mut self, expiry: &Expiry) {
+        let has_ended =
+            |read: &mut LogRead| expiry.of(&read.terms, || read.reply.is_closed()).is_some();
+        for read in self.waiting.extract_if(.., has_ended) {
             let _ = read.reply.send(match read.ready {
+                None if expiry.is_outage => Err(Failure::Rejected(expiry.reason.clone())),
                 None => Ok(Committed { events: Vec::new(), next: read.first }),
                 Some(_) => Err(Failure::Rejected(Reason::TimedOut)),
             });

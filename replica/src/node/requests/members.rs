@@ -7,6 +7,7 @@
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
+use crate::client::request::Terms;
 use bytes::Bytes;
 use quorate_consensus::ReconfigurationError;
 use quorate_consensus::{
@@ -169,6 +170,7 @@ pub(crate) struct MembersRequest {
     progressed_at: Nanos,
     /// The request fails after this time without progress.
     patience: Nanos,
+    deadline: Nanos,
     repeat_at: Nanos,
     /// Why the last step was not proposed.
     obstacle: Reason,
@@ -179,7 +181,7 @@ impl MembersRequest {
         goal: MemberChange,
         reply: ReplySender<Configuration>,
         barrier: Barrier,
-        timeout: Nanos,
+        terms: Terms,
     ) -> Self {
         Self {
             goal,
@@ -189,7 +191,8 @@ impl MembersRequest {
             has_joined: false,
             configuration: 0,
             progressed_at: Nanos(0),
-            patience: Nanos(timeout.0.saturating_mul(2)),
+            patience: Nanos(terms.timeout.0.saturating_mul(2)),
+            deadline: terms.long_deadline(),
             repeat_at: Nanos(0),
             obstacle: Reason::NoLeader,
         }
@@ -256,7 +259,13 @@ impl MembersRequest {
         }
         let outcome = if is_final && self.is_reached(latest) {
             Ok(latest.clone())
-        } else if self.reply.is_closed() || now.since(self.progressed_at) >= self.patience {
+        } else if now >= self.deadline && now.since(self.progressed_at).0 < self.patience.0 / 4 {
+            // There was progress in the second half of the timeout, so no obstacle is to blame.
+            Err(Failure::Unknown(Reason::InProgress))
+        } else if self.reply.is_closed()
+            || now.since(self.progressed_at) >= self.patience
+            || now >= self.deadline
+        {
             Err(Failure::Unknown(self.obstacle))
         } else {
             return Some(self);

@@ -10,6 +10,7 @@ pub(super) mod batcher;
 pub(super) mod clients;
 pub(super) mod command_limit;
 pub(super) mod inbox;
+mod lifecycle;
 pub(super) mod log_reads;
 pub(super) mod members;
 mod proposals;

@@ -10,7 +10,8 @@ use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{Queries, Terms};
 use crate::client::view::{Reader, View};
 use crate::node::requests::sessions::Expiry;
-use crate::state::extensions::AnyView;
+use crate::state::guard::guard;
+use crate::state::state_machine::AnyView;
 use bytes::Bytes;
 use quorate_consensus::{Nanos, ReadReady, Slot};
 use std::collections::{BTreeMap, VecDeque};
@@ -100,7 +101,8 @@ impl ReadTask {
                     self.reply_bytes += outcome.as_ref().map_or(0, Bytes::len);
                     let _ = sender.send(outcome.map_err(fail));
                 }
-                Reader::View(sender) => sender.deliver(view(state).map_err(fail)),
+                // If the caller has gone, this runs the view's destructor.
+                Reader::View(sender) => drop(guard(|| sender.deliver(view(state).map_err(fail)))),
             }
             self.now = clock().unwrap_or(self.now);
         }

@@ -12,6 +12,9 @@ pub enum NodeError {
     /// The options are invalid or inconsistent.
     #[error(transparent)]
     Options(#[from] OptionError),
+    /// The state machine panicked at startup, or is an incomplete wrapper.
+    #[error("the state machine cannot be used: {0}")]
+    StateMachine(std::io::Error),
     /// The transport could not allocate memory.
     #[error("the transport could not allocate memory for its channels")]
     Region(#[from] RegionError),

@@ -29,10 +29,11 @@ use crate::node::{Node, Phase};
 use crate::offline::recovery::interrupted_recovery;
 use crate::offline::restore::NO_CLUSTER;
 use crate::options::{Internals, NodeOptions, OptionError, nanos};
+use crate::state::capabilities::Capabilities;
 use crate::state::digests::Sample;
-use crate::state::dynamic::DynStateMachine;
+use crate::state::guard::guard_io;
 use crate::state::replicated_time::ReplicatedTime;
-use crate::state::state_machine::catch;
+use crate::state::state_machine::AnyStateMachine;
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
@@ -58,7 +59,7 @@ impl Parts {
         transport: Box<dyn Transport>,
         log: Log,
         recovered: Recovered,
-        mut machine: Box<dyn DynStateMachine>,
+        mut machine: Box<dyn AnyStateMachine>,
     ) -> Result<Self, NodeError> {
         options.check_identity()?;
         options.check()?;
@@ -69,7 +70,10 @@ impl Parts {
 
         let links = Links::open(transport, LinkOptions::of(&options))?;
         let waker = links.transport.waker();
-        let checkpoints = open_checkpoints(&options, &log, &recovered, &links, machine.as_mut())?;
+        let capabilities = Capabilities::of(machine.as_mut()).map_err(NodeError::StateMachine)?;
+        let supported = capabilities.has_checkpoints;
+        let checkpoints =
+            open_checkpoints(&options, &log, &recovered, &links, machine.as_mut(), supported)?;
 
         let metrics = Metrics::new();
         let status = report::initial_status(&options, &log, &metrics);
@@ -84,8 +88,8 @@ impl Parts {
             log: ReplicaLog::new(log, recovered, &options),
             monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max)),
             occupation: Occupation::default(),
-            batcher: Batcher::new(machine.unresolved()),
-            application: Application::new(machine, &options.internal.buggify),
+            batcher: Batcher::new(capabilities.unresolved),
+            application: Application::new(machine, capabilities, &options.internal.buggify),
             env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
             links,
             time: ReplicatedTime::default(),
@@ -445,6 +449,7 @@ impl Node {
         let cluster = record.cluster;
         match parts.start_core(record) {
             Ok(phase) => {
+                parts.links.on_joined(parts.env.now());
                 parts.post_to_all(&Message::BootstrapRecord { document });
                 let ended = std::mem::replace(&mut self.phase, phase);
                 // The caller of an act finds the cluster in the status.
@@ -515,10 +520,10 @@ fn open_checkpoints(
     log: &Log,
     recovered: &Recovered,
     links: &Links,
-    machine: &mut dyn DynStateMachine,
+    machine: &mut dyn AnyStateMachine,
+    supported: bool,
 ) -> Result<Checkpoints, NodeError> {
     let is_durable = machine.as_durable().is_some();
-    let supported = machine.checkpoint().is_some();
     let policy = options.checkpoint_policy(log.durability());
     if is_durable && policy.on_demand {
         let message =
@@ -548,9 +553,8 @@ fn open_checkpoints(
     }
 
     // This can be slow, so it must not happen in a turn, which all shards of a host would wait for.
-    let position = machine.as_durable().map(|durable| {
-        catch(|| StoredPosition::stored_in(durable)).map_err(std::io::Error::other).flatten()
-    });
+    let position =
+        machine.as_durable().map(|durable| guard_io(|| StoredPosition::stored_in(durable)));
     let storage = position.transpose().map_err(NodeError::Storage)?.map(Storage::new);
     Ok(Checkpoints::new(steps, policy, supported, log_from, head, storage))
 }

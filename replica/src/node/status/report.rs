@@ -179,6 +179,7 @@ impl Node {
             self.parts.checked_at = Nanos(0);
         }
         self.parts.env.shared.status.set(status);
+        self.parts.clients.lifecycle.on_status_published();
     }
 
     /// The current status.

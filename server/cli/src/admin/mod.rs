@@ -35,7 +35,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a replica works on `QUORATE MEMBERS`. The limit keeps a change from going on long after
 /// its command was interrupted.
-pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
+pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(4);
 /// Maximum length of a reply of one line.
 const LINE_BYTES_MAX: u64 = 4096;
 /// A status is a few kilobytes.

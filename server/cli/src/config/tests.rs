@@ -182,6 +182,7 @@ fn documented_example_parses() {
     defaults.unstable = UnstableConfig::default();
     defaults.client.idle_timeout = None;
     defaults.replica.priority = None;
+    assert_eq!(config.replica.readmit, Some(false), "the default with a durable log");
     let options = |config: &Config| format!("{:?}", config.node_options());
     assert_eq!(options(&config), options(&defaults));
 

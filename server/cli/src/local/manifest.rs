@@ -152,7 +152,7 @@ impl Manifest {
                 tls_key: None,
                 tls_ca: None,
                 dedicated_core: None,
-                readmit: false,
+                readmit: None,
                 priority: None,
                 protocol_max: None,
             },

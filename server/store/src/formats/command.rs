@@ -118,6 +118,16 @@ pub enum Command<'a> {
     DiskLimit(DiskLimit),
 }
 
+/// The lowercase name of an encoded command, without its arguments. Empty for an internal one.
+pub fn command_name(command: &[u8]) -> &'static str {
+    match Command::decode(split_database(command).1) {
+        Ok(Command::Call { operation, .. }) => operation.name,
+        Ok(Command::Transaction { .. }) => "exec",
+        Ok(Command::Eval(_) | Command::Effects { .. }) => "eval",
+        _ => "",
+    }
+}
+
 impl<'a> Command<'a> {
     /// The command of the table with this name in lower case, and the seed 0.
     ///

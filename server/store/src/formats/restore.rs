@@ -20,6 +20,7 @@ use crate::limits::budget::{Limits, TIME_LIMIT_RANGE_MS};
 use crate::store::{MODIFICATIONS_MAX, Settings, Store, entry_bytes};
 use crate::subscriptions::SubscriptionKind;
 use bytes::BytesMut;
+use quorate_ffi::thread::spawn_scoped;
 use std::io::Read;
 use std::sync::Arc;
 use std::thread;
@@ -220,11 +221,15 @@ impl Store {
         let Some((first, others)) = parts.split_first() else { return Ok(Vec::new()) };
         thread::scope(|scope| {
             let others = others.iter().filter(|part| !part.is_empty());
-            let threads: Vec<_> =
-                others.map(|part| scope.spawn(|| self.decode_part(part))).collect();
+            let spawn =
+                |part| spawn_scoped(scope, "quorate-restore", move || self.decode_part(part));
+            let threads: Vec<_> = others.map(|part| spawn(part).map_err(|_| part)).collect();
             let first = self.decode_part(first);
-            let join = |thread: thread::ScopedJoinHandle<'_, _>| {
-                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            let join = |thread: Result<thread::ScopedJoinHandle<'_, _>, &Vec<u8>>| match thread {
+                Ok(thread) => {
+                    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                }
+                Err(part) => self.decode_part(part),
             };
             std::iter::once(first).chain(threads.into_iter().map(join)).collect()
         })

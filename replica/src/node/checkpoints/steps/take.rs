@@ -2,8 +2,8 @@
 
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Contents, Done, Job, Preamble};
+use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::ReplySender;
 use crate::client::request::Notification;
 use crate::node::checkpoints::state::{Attempt, Observation};
 use crate::node::checkpoints::storage::{MembershipSnapshot, answer};
@@ -12,15 +12,15 @@ use crate::node::parts::{Parts, Running};
 use crate::options::nanos;
 use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
-use crate::state::dynamic::DynStateMachine;
-use crate::state::state_machine::{Panic, catch};
+use crate::state::guard::{Fault, discard};
+use crate::state::state_machine::AnyStateMachine;
 use crate::status::{CheckpointTaken, Problem};
 use quorate_consensus::{Message, Nanos, NodeId};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
 use std::io;
 
 impl Running<'_> {
-    pub(crate) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
+    pub(crate) fn request_checkpoint(&mut self, reply: TimedReply<CheckpointTaken>) {
         if self.parts.application.checkpoint_format().is_some() {
             self.parts.divergence.digests.states.want();
         }
@@ -139,7 +139,7 @@ impl Running<'_> {
     }
 
     /// A task has asked the state machine for a view of its state at the applied slot.
-    pub(crate) fn on_view(&mut self, view: Result<Option<CheckpointView>, Panic>) {
+    pub(crate) fn on_view(&mut self, view: Result<Option<CheckpointView>, Fault>) {
         let Parts { checkpoints, divergence, env, .. } = self.parts;
         if divergence.agreement == Agreement::Rebuilding {
             checkpoints.cancel_view();
@@ -148,8 +148,8 @@ impl Running<'_> {
             _ if !checkpoints.needs_view() => {}
             Ok(Some(view)) => self.take_checkpoint(view),
             Ok(None) => checkpoints.on_view_declined(env.now()),
-            Err(panic) => {
-                let what = format!("the state machine panicked: {panic}").into();
+            Err(fault) => {
+                let what = fault.to_string().into();
                 self.on_taken(Err(CheckpointError::Failed { what }));
             }
         }
@@ -249,14 +249,14 @@ impl Running<'_> {
     /// The state machine is back from the worker.
     fn on_restored(
         &mut self,
-        machine: Box<dyn DynStateMachine>,
+        machine: Box<dyn AnyStateMachine>,
         result: io::Result<Option<Preamble>>,
     ) {
         if self.parts.checkpoints.storage().is_some()
             && let Err(error) = result
         {
-            // No method is called after an error, and the destructor may panic.
-            let _ = catch(|| drop(machine));
+            // No method is called after an error.
+            discard(machine);
             self.parts.checkpoints.end_restore(None);
             return self
                 .parts

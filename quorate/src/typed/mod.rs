@@ -13,7 +13,7 @@
 //! have reported that they support it. A program that meets an activated version that it does not
 //! support, for example after a rollback, stops applying commands. For that reason only the process
 //! of a replica may propose an activation, and remote clients get an error
-//! (`Inspection::is_privileged`).
+//! (`StateMachine::privileged_commands`).
 //!
 //! Two alternatives were rejected:
 //!
@@ -22,18 +22,19 @@
 //! * With automatic activation, as for the protocol version of the replicas, an application could
 //!   not return to the old program after it has tried the new one.
 
-use crate::extensions::Inspection;
+mod limits;
+
 use crate::status::PeerStatus;
 use crate::{
-    Bytes, BytesMut, CheckpointView, Consistency, Context, Extensions, Failure, Handle, Pending,
-    Reason, StateMachine,
+    AnyStateMachine, AnyView, Bytes, BytesMut, CheckpointView, CommandFilter, Consistency, Context,
+    Describer, Failure, Handle, Pending, Reason, StateMachine,
 };
 use bytes::{Buf, BufMut};
 use postcard::ser_flavors::Flavor;
-use quorate_replica::Calls;
+use quorate_replica::{Durable, guard, no_view};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 use std::future::Future;
 use std::io::{self, Read};
 use std::marker::PhantomData;
@@ -51,7 +52,7 @@ const EXECUTED: u8 = 0;
 /// The whole reply to a request that does not decode, or is not active.
 const REFUSED: u8 = 1;
 
-/// A replicated state with typed commands and queries. [`Typed`] makes it a [`StateMachine`], and
+/// A replicated state with typed commands and queries. A replica runs it in a [`Typed`], and
 /// [`TypedClient`] sends it requests.
 ///
 /// # Determinism
@@ -59,6 +60,13 @@ const REFUSED: u8 = 1;
 /// Every replica applies the same commands in the same order, and must reach the same state: no
 /// clock (use [`Context::time_ms`]), no random numbers, no iteration in hash order. Keep maps in a
 /// `BTreeMap`: equal states must serialize to equal bytes. The crate `quorate-test` checks this.
+///
+/// # Limits
+///
+/// A command or query is rejected with [`Reason::Undecodable`] if it is nested more than 256 levels
+/// deep, where each enum, struct, tuple, option or collection is a level. Otherwise a few kilobytes
+/// could overflow the stack on every replica. It may also have at most 16 values per encoded byte,
+/// plus 65,536, which matters only for collections of empty values.
 ///
 /// # Checkpoints
 ///
@@ -92,24 +100,21 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// The reply to a query.
     type Answer: Serialize + DeserializeOwned;
 
-    /// The further traits that the replica calls: `Timers`, `Boundaries` and `Views`.
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE;
-
     /// Newest version of the commands that this program supports. A new cluster starts with
     /// version 1.
     const VERSION: u32 = 1;
 
     /// Whether the replicas compare their whole states at checkpoints: see
-    /// `Inspection::checkpoint_format`. If equal states of one [`VERSION`](Self::VERSION) can
+    /// `StateMachine::checkpoint_format`. If equal states of one [`VERSION`](Self::VERSION) can
     /// serialize to different bytes, as with a `HashMap`, this takes healthy replicas out of
     /// service.
     const COMPARES_STATES: bool = false;
 
     /// Applies a committed command.
-    fn apply(&mut self, context: &Context, command: Self::Command) -> Self::Reply;
+    fn apply(&mut self, context: &TypedContext<Self>, command: Self::Command) -> Self::Reply;
 
     /// Runs a read-only query.
-    fn query(&self, context: &Context, query: Self::Query) -> Self::Answer;
+    fn query(&self, context: &TypedContext<Self>, query: Self::Query) -> Self::Answer;
 
     /// The version that introduced a command.
     fn version_of(_command: &Self::Command) -> u32 {
@@ -124,9 +129,69 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     fn from_checkpoint(_version: u32, image: &[u8]) -> io::Result<Self> {
         decode(image)
     }
+
+    /// See [`StateMachine::next_deadline_ms`].
+    fn next_deadline_ms(&self) -> Option<u64> {
+        None
+    }
+
+    /// See [`StateMachine::advance`].
+    fn advance(&mut self, _time_ms: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::set_time_back`].
+    fn set_time_back(&mut self, _by_ms: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::end_batch`].
+    fn end_batch(&mut self, _context: &TypedContext<Self>) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::enter_new_cluster`].
+    fn enter_new_cluster(&mut self, _time_ms: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`StateMachine::view`].
+    fn view(&self) -> io::Result<AnyView> {
+        no_view()
+    }
 }
 
-/// Decodes a value that consists of all of `bytes`.
+/// The [`Context`] of a call to the typed state machine `M`.
+///
+/// The type parameter keeps one state machine from passing its context to another by accident. Such
+/// a wrapper would compile without forwarding the optional items, and the inner state machine would
+/// silently lose its timers and its version. If you do write one, forward **every** item (Clippy's
+/// `missing_trait_methods` checks the methods), and convert with `TypedContext::from(**context)`.
+/// Unit tests create a context with `from` as well.
+pub struct TypedContext<M>(Context, PhantomData<fn() -> M>);
+
+impl<M> From<Context> for TypedContext<M> {
+    fn from(context: Context) -> Self {
+        Self(context, PhantomData)
+    }
+}
+
+impl<M> std::ops::Deref for TypedContext<M> {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        &self.0
+    }
+}
+
+impl<M> Debug for TypedContext<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Decodes all of `bytes`, for [`TypedStateMachine::from_checkpoint`]. A state may be nested more
+/// deeply than a command, so this has no depth limit: never use it for untrusted input.
 ///
 /// # Errors
 /// When the bytes are no such value.
@@ -165,8 +230,12 @@ impl Flavor for Output<'_> {
     }
 }
 
-/// The [`StateMachine`] of a [`TypedStateMachine`].
-pub struct Typed<M> {
+/// Runs a [`TypedStateMachine`] in a replica.
+pub struct Typed<M>(Adapter<M>);
+
+/// Translates between bytes and the types of `M`.
+struct Adapter<M> {
+    describer: Describer,
     machine: M,
     /// The active version: replicated, and part of a checkpoint.
     active: u32,
@@ -176,7 +245,22 @@ impl<M: TypedStateMachine> Typed<M> {
     /// Starts with the state `machine`, which must be the same on every replica.
     #[must_use]
     pub fn new(machine: M) -> Self {
-        Self { machine, active: 1 }
+        let describer =
+            |bytes: &[u8]| Self::decode_command(bytes).map(variant_name).unwrap_or_default();
+        Self(Adapter { describer, machine, active: 1 })
+    }
+
+    /// Sets how the status and the logs name a slow or failing command. By default they show only
+    /// its enum variant and its length, because commands may contain secrets.
+    #[must_use]
+    pub fn describe_with(self, describer: Describer) -> Self {
+        Self(Adapter { describer, ..self.0 })
+    }
+
+    /// The state, for example after [`crate::backup::load`] or a replay.
+    #[must_use]
+    pub fn state(&self) -> &M {
+        &self.0.machine
     }
 
     /// Encodes a command for [`Handle::propose`].
@@ -204,7 +288,7 @@ impl<M: TypedStateMachine> Typed<M> {
     #[must_use]
     pub fn decode_command(bytes: &[u8]) -> Option<M::Command> {
         let (&COMMAND, command) = bytes.split_first()? else { return None };
-        decode(command).ok()
+        limits::decode(command)
     }
 
     /// Decodes the reply to a command of [`Typed::encode_command`].
@@ -214,7 +298,9 @@ impl<M: TypedStateMachine> Typed<M> {
     pub fn decode_reply(bytes: &[u8]) -> Result<M::Reply, Failure> {
         decode_reply(bytes)
     }
+}
 
+impl<M: TypedStateMachine> Adapter<M> {
     /// # Panics
     /// If this program does not support the version. It would reach another state than the other
     /// replicas, so it must not continue.
@@ -229,8 +315,8 @@ impl<M: TypedStateMachine> Typed<M> {
 }
 
 impl<M> Debug for Typed<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Typed").field("active", &self.active).finish_non_exhaustive()
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Typed").field("active", &self.0.active).finish_non_exhaustive()
     }
 }
 
@@ -238,25 +324,46 @@ impl<M> Debug for Typed<M> {
 fn put_reply<T: Serialize>(value: &T, reply: &mut BytesMut) {
     reply.put_u8(EXECUTED);
     // The client reports an incomplete reply as undecodable.
-    let _ = encode(value, reply);
+    let _ = guard(|| encode(value, reply));
 }
 
-impl<M: TypedStateMachine> StateMachine for Typed<M> {
-    const EXTENSIONS: Extensions<Self> = {
-        assert!(!M::EXTENSIONS.calls.has_inspection, "`Typed` inspects its commands itself");
-        let calls = Calls::<Self> {
-            next_deadline_ms: |it| (M::EXTENSIONS.calls.next_deadline_ms)(&it.machine),
-            advance: |it, ms| (M::EXTENSIONS.calls.advance)(&mut it.machine, ms),
-            set_time_back: |it, ms| (M::EXTENSIONS.calls.set_time_back)(&mut it.machine, ms),
-            end_batch: |it, context| (M::EXTENSIONS.calls.end_batch)(&mut it.machine, context),
-            enter_new_cluster: |it, ms| {
-                (M::EXTENSIONS.calls.enter_new_cluster)(&mut it.machine, ms)
-            },
-            view: |it| (M::EXTENSIONS.calls.view)(&it.machine),
-            ..Extensions::NONE.calls
-        };
-        Extensions { calls }.inspection()
-    };
+/// The leading type or variant name in the `Debug` output of `value`, if there is one.
+fn variant_name(value: impl Debug) -> String {
+    /// A derived `Debug` writes the name first, in one piece. Failing then skips the contents.
+    struct FirstPiece(String);
+
+    impl fmt::Write for FirstPiece {
+        fn write_str(&mut self, piece: &str) -> fmt::Result {
+            if piece.starts_with(char::is_uppercase) && piece.chars().all(char::is_alphanumeric) {
+                self.0 = piece.into();
+            }
+            Err(fmt::Error)
+        }
+    }
+
+    let mut name = FirstPiece(String::new());
+    let _ = fmt::write(&mut name, format_args!("{value:?}"));
+    name.0
+}
+
+impl<M: TypedStateMachine> AnyStateMachine for Typed<M> {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.0
+    }
+
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.0
+    }
+
+    fn as_durable(&mut self) -> Option<&mut Durable> {
+        None
+    }
+}
+
+impl<M: TypedStateMachine> StateMachine for Adapter<M> {
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
 
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         if let Some(Ok(version)) = command.strip_prefix(ACTIVATE).map(decode) {
@@ -264,17 +371,18 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
             return put_reply(&(), reply);
         }
         // An older program cannot decode a command that is not active yet. Its reply must be equal.
-        match Self::decode_command(command).filter(|command| M::version_of(command) <= self.active)
-        {
-            Some(command) => put_reply(&self.machine.apply(context, command), reply),
+        let is_active = |command: &M::Command| M::version_of(command) <= self.active;
+        // Decoding runs the application's code, but cannot change the state.
+        match guard(|| Typed::<M>::decode_command(command).filter(is_active)).ok().flatten() {
+            Some(command) => put_reply(&self.machine.apply(&(*context).into(), command), reply),
             None => reply.put_u8(REFUSED),
         }
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        match decode(query) {
-            Ok(query) => put_reply(&self.machine.query(context, query), reply),
-            Err(_) => reply.put_u8(REFUSED),
+        match limits::decode(query) {
+            Some(query) => put_reply(&self.machine.query(&(*context).into(), query), reply),
+            None => reply.put_u8(REFUSED),
         }
     }
 
@@ -308,19 +416,38 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
         self.active = active;
         Ok(())
     }
-}
 
-impl<M: TypedStateMachine> Inspection for Typed<M> {
-    fn describe(bytes: &[u8]) -> String {
-        match Self::decode_command(bytes) {
-            Some(command) => format!("{command:?}"),
-            None => format!("\"{}\"", bytes[..bytes.len().min(40)].escape_ascii()),
-        }
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.machine.next_deadline_ms()
     }
 
-    fn is_privileged(command: &[u8]) -> bool {
+    fn view(&self) -> io::Result<AnyView> {
+        self.machine.view()
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.machine.advance(time_ms)
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.machine.set_time_back(by_ms)
+    }
+
+    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+        self.machine.end_batch(&(*context).into())
+    }
+
+    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
+        self.machine.enter_new_cluster(time_ms)
+    }
+
+    fn describer(&self) -> Option<Describer> {
+        Some(self.describer)
+    }
+
+    fn privileged_commands(&self) -> Option<CommandFilter> {
         // An activation stops every replica that does not support its version.
-        command.starts_with(ACTIVATE)
+        Some(|command| command.starts_with(ACTIVATE))
     }
 
     fn checkpoint_format(&self) -> Option<u32> {
@@ -440,7 +567,7 @@ impl<M> Clone for TypedClient<M> {
 }
 
 impl<M> Debug for TypedClient<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("TypedClient").field(&self.requests).finish()
     }
 }

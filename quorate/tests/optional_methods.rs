@@ -1,13 +1,10 @@
 //! Views, the boundaries in the log, syncs in the background, and what else a watch needs.
 
-use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot};
-use quorate::extensions::{BackgroundSync, Boundaries, Timers, Views};
+use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
 use quorate::log::LogEvent;
 use quorate::options::MediumKind;
 use quorate::status::Problem;
-use quorate::{
-    Builder, Bytes, BytesMut, CheckpointView, Consistency, Context, Extensions, Failure,
-};
+use quorate::{AnyView, Builder, Bytes, BytesMut, CheckpointView, Consistency, Context, Failure};
 use quorate::{Reason, Replica, Slot, StartError, StateMachine};
 use quorate_rig::machines::Counter;
 use quorate_rig::{loopback_addresses, until};
@@ -30,8 +27,6 @@ struct Journal {
 }
 
 impl StateMachine for Journal {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers().boundaries().views();
-
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.events.push(LogEvent::Command(Bytes::copy_from_slice(command)));
         self.deadline_ms = Some(context.time_ms + 30);
@@ -43,9 +38,7 @@ impl StateMachine for Journal {
     fn checkpoint(&self) -> Option<CheckpointView> {
         Some(CheckpointView::new(|_| Err(io::Error::other("no format yet"))))
     }
-}
 
-impl Timers for Journal {
     fn next_deadline_ms(&self) -> Option<u64> {
         self.deadline_ms
     }
@@ -55,20 +48,18 @@ impl Timers for Journal {
         self.deadline_ms.take_if(|at| *at <= time_ms);
         Ok(())
     }
-}
 
-impl Boundaries for Journal {
     fn end_batch(&mut self, _: &Context) -> io::Result<()> {
         self.ends.push(self.events.len());
         Ok(())
     }
-}
 
-impl Views for Journal {
-    type View = Self;
+    fn view(&self) -> io::Result<AnyView> {
+        Ok(Box::new(self.clone()))
+    }
 
-    fn view(&self) -> io::Result<Self> {
-        Ok(self.clone())
+    fn inner(&self) -> &dyn StateMachine {
+        self
     }
 }
 
@@ -110,11 +101,11 @@ async fn a_watch_sees_an_expiry_and_the_log_has_every_call_of_the_state_machine(
 fn a_view_or_a_checkpoint_that_fails_leaves_the_replica_in_service() {
     let replica = alone().start(Counter::default()).inspect(crate::init).unwrap();
     let error = replica.handle().view::<Journal>(Consistency::Linearizable).wait().unwrap_err();
-    assert!(error.to_string().contains("add `.views()`"), "{error}");
+    assert!(error.to_string().contains("does not implement `view`"), "{error}");
 
     let replica = alone().start(Journal::default()).inspect(crate::init).unwrap();
-    let error = replica.handle().view::<Stored>(Consistency::Linearizable).wait().unwrap_err();
-    assert!(error.to_string().contains("are no `u64`"), "{error}");
+    let error = replica.handle().view::<u64>(Consistency::Linearizable).wait().unwrap_err();
+    assert!(error.to_string().contains("did not return a `u64`"), "{error}");
     let error = replica.handle().checkpoint().wait().unwrap_err();
     assert!(error.to_string().contains("no format yet"), "{error}");
     assert_eq!(replica.handle().propose(b"a").wait().unwrap(), "a");
@@ -178,8 +169,6 @@ struct Disk {
 }
 
 impl DurableStateMachine for Stored {
-    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views().background_sync();
-
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
         Ok(None)
     }
@@ -205,24 +194,22 @@ impl DurableStateMachine for Stored {
     fn install(&mut self, _: &mut ReceivedFiles<'_>) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-}
 
-impl Views for Stored {
-    type View = u64;
-
-    fn view(&self) -> io::Result<u64> {
-        Ok(self.committed)
+    fn view(&self) -> io::Result<AnyView> {
+        Ok(Box::new(self.committed))
     }
-}
 
-impl BackgroundSync for Stored {
-    fn syncer(&self) -> Box<dyn Fn() -> io::Result<()> + Send + Sync> {
+    fn syncer(&self) -> Option<Syncer> {
         let disk = Arc::clone(&self.disk);
-        Box::new(move || {
+        Some(Arc::new(move || {
             disk.is_syncing.store(true, Ordering::Relaxed);
             drop(disk.lock.lock());
             Err(io::Error::other("pages were lost"))
-        })
+        }))
+    }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
     }
 }
 
@@ -244,7 +231,7 @@ fn commands_and_views_continue_during_a_sync_and_its_failure_is_that_of_the_stor
     let handle = replica.handle();
     for count in 1..=20 {
         handle.propose(b"").wait().unwrap();
-        assert_eq!(handle.view::<Stored>(Consistency::Linearizable).wait().unwrap().state, count);
+        assert_eq!(handle.view::<u64>(Consistency::Linearizable).wait().unwrap().state, count);
         until("the sync", || count < 10 || disk.is_syncing.load(Ordering::Relaxed));
     }
 
@@ -252,4 +239,21 @@ fn commands_and_views_continue_during_a_sync_and_its_failure_is_that_of_the_stor
     until("the failure", || handle.propose(b"").wait().is_err());
     until("its report", || matches!(handle.status().problem, Some(Problem::StorageFailed { .. })));
     assert_eq!(handle.status().checkpoints.taken, 0);
+}
+
+#[test]
+fn a_wrapper_that_delegates_inner_mechanically_is_noticed() {
+    struct Delegating(Counter);
+
+    impl StateMachine for Delegating {
+        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn inner(&self) -> &dyn StateMachine {
+            self.0.inner()
+        }
+    }
+
+    let builder = Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory);
+    let error = builder.start(Delegating(Default::default())).unwrap_err().to_string();
+    assert!(error.contains("inner_mut"), "{error}");
 }

@@ -1,0 +1,206 @@
+// A thin C++17 layer over quorate.h, which documents the behaviour. It owns the handles, throws
+// quorate::Error, and turns your callbacks' exceptions into errors. Each class converts to its C
+// handle, so any function works with it: `check(quorate_remove_member(queue, 3, 0))`.
+
+#ifndef QUORATE_HPP
+#define QUORATE_HPP
+
+#include <memory>
+#include <stdexcept>
+#include <string>
+#include <string_view>
+
+#include "quorate.h"
+
+namespace quorate {
+
+using Context = quorate_context;
+
+struct Error : std::runtime_error {
+    Error(quorate_code error_code, const char *text) : runtime_error(text), code(error_code) {}
+    quorate_code code;
+};
+
+inline void check(quorate_code code) {
+    if (code != QUORATE_OK) throw Error(code, quorate_last_error());
+}
+
+// Returns a completion's reply, which is valid until the next poll, or throws its error.
+inline std::string_view reply(const quorate_completion &completion) {
+    if (completion.code != QUORATE_OK) throw Error(completion.code, completion.error);
+    return {static_cast<const char *>(completion.reply), completion.reply_size};
+}
+
+inline void write(quorate_writer *out, std::string_view bytes) {
+    check(quorate_write(out, bytes.data(), bytes.size()));
+}
+
+// Reads `size` bytes, or fewer at the end of the checkpoint.
+inline std::string read(quorate_reader *input, size_t size) {
+    std::string bytes(size, '\0');
+    check(quorate_read(input, bytes.data(), bytes.size(), &size));
+    bytes.resize(size);
+    return bytes;
+}
+
+// What InMemory and OnDisk have in common: see quorate_machine. An exception fails the callback,
+// so `apply` must not throw because of an invalid command.
+class StateMachine {
+public:
+    virtual ~StateMachine() = default;
+    virtual std::string apply(const Context &, std::string_view command) = 0;
+    virtual std::string query(const Context &, std::string_view query) const = 0;
+    virtual uint64_t next_deadline_ms() const noexcept { return 0; }
+    virtual void advance(uint64_t /*time_ms*/) {}
+    virtual void set_time_back(uint64_t /*by_ms*/) {}
+    virtual void enter_new_cluster(uint64_t /*time_ms*/) {}
+};
+
+class InMemory : public StateMachine {
+public:
+    virtual void save(quorate_writer *out) const = 0;
+    virtual void restore(quorate_reader *input) = 0;
+};
+
+class OnDisk : public StateMachine {
+public:
+    virtual std::string scratch_directory() const = 0;
+    virtual void commit(std::string_view position) = 0;
+    virtual std::string position() = 0;
+    virtual void snapshot(const char *directory) = 0;
+    virtual void install(const char *directory) = 0;
+    // Leave this empty only if `commit` is durable. It has no default, because forgetting it
+    // would lose data.
+    virtual void sync() = 0;
+};
+
+namespace detail {
+
+template <class T, auto release> class Handle {
+public:
+    operator T *() const { return handle_.get(); }
+
+protected:
+    template <class Create, class... Arguments> void create(Create function, Arguments... with) {
+        T *created = nullptr;
+        check(function(with..., &created));
+        handle_.reset(created);
+    }
+
+private:
+    struct Release {
+        void operator()(T *handle) const { release(handle); }
+    };
+    std::unique_ptr<T, Release> handle_;
+};
+
+template <class Machine, class Body> int guard(void *state, Body body) noexcept {
+    try {
+        body(*static_cast<Machine *>(state));
+        return 0;
+    } catch (const std::exception &error) {
+        return quorate_fail(error.what());
+    } catch (...) {
+        return quorate_fail("unknown exception");
+    }
+}
+
+template <class Machine, auto method, class... Arguments> int call(void *state, Arguments... with) {
+    return guard<Machine>(state, [&](Machine &machine) { (machine.*method)(with...); });
+}
+
+template <class Machine, auto method>
+int execute(void *state, const Context *at, const void *data, size_t size, quorate_writer *out) {
+    return guard<Machine>(state, [&](Machine &machine) {
+        quorate::write(out, (machine.*method)(*at, {static_cast<const char *>(data), size}));
+    });
+}
+
+template <class Machine> quorate_machine table(Machine &machine) {
+    quorate_machine table{};
+    table.size = sizeof table;
+    table.state = &machine;
+    table.apply = execute<Machine, &Machine::apply>;
+    table.query = execute<Machine, &Machine::query>;
+    table.next_deadline_ms = [](void *it) { return static_cast<Machine *>(it)->next_deadline_ms(); };
+    table.advance = call<Machine, &Machine::advance>;
+    table.set_time_back = call<Machine, &Machine::set_time_back>;
+    table.enter_new_cluster = call<Machine, &Machine::enter_new_cluster>;
+    return table;
+}
+
+} // namespace detail
+
+class Options : public detail::Handle<quorate_options, quorate_options_free> {
+public:
+    explicit Options(uint16_t id) { create(quorate_options_new, id); }
+
+    Options &add_member(uint16_t id, const std::string &address) {
+        check(quorate_options_add_member(*this, id, address.c_str()));
+        return *this;
+    }
+
+    Options &set(const std::string &name, const std::string &value) {
+        check(quorate_options_set(*this, name.c_str(), value.c_str()));
+        return *this;
+    }
+};
+
+// The state machine must outlive the replica, so declare it first.
+class Replica : public detail::Handle<quorate_replica, quorate_stop> {
+public:
+    Replica(const quorate_options *options, InMemory &machine) {
+        auto table = detail::table(machine);
+        table.save = detail::call<InMemory, &InMemory::save>;
+        table.restore = detail::call<InMemory, &InMemory::restore>;
+        create(quorate_start, options, &table);
+    }
+
+    Replica(const quorate_options *options, OnDisk &machine) {
+        auto table = detail::table(machine);
+        auto scratch = machine.scratch_directory();
+        table.scratch_directory = scratch.c_str();
+        table.commit = [](void *state, const void *position, size_t size) {
+            std::string_view bytes(static_cast<const char *>(position), size);
+            return detail::call<OnDisk, &OnDisk::commit>(state, bytes);
+        };
+        table.position = [](void *state, quorate_writer *out) {
+            return detail::guard<OnDisk>(state, [&](OnDisk &it) { write(out, it.position()); });
+        };
+        table.snapshot = detail::call<OnDisk, &OnDisk::snapshot>;
+        table.install = detail::call<OnDisk, &OnDisk::install>;
+        table.sync = detail::call<OnDisk, &OnDisk::sync>;
+        create(quorate_start, options, &table);
+    }
+
+    std::string status() const {
+        char *text = nullptr;
+        check(quorate_status(*this, &text));
+        return std::unique_ptr<char, void (*)(char *)>(text, quorate_string_free).get();
+    }
+};
+
+class Queue : public detail::Handle<quorate_queue, quorate_queue_free> {
+public:
+    explicit Queue(const quorate_replica *replica) { create(quorate_queue_new, replica); }
+
+    void propose(std::string_view command, uint64_t user_data = 0) {
+        check(quorate_propose(*this, command.data(), command.size(), user_data));
+    }
+
+    void query(std::string_view text, uint64_t user_data = 0) {
+        check(quorate_query(*this, text.data(), text.size(), user_data));
+    }
+
+    // Blocks until any request completes.
+    quorate_completion wait() {
+        quorate_completion completion;
+        size_t count;
+        check(quorate_poll(*this, &completion, 1, -1, &count));
+        return completion;
+    }
+};
+
+} // namespace quorate
+
+#endif // QUORATE_HPP

@@ -1,0 +1,201 @@
+//! Error codes, and the two directions of the boundary: [`entry`] from C, and [`callback`] into C.
+
+use crate::arguments::c_string;
+use quorate::{Failure, Reason, StartError};
+use std::cell::{Cell, RefCell};
+use std::ffi::{CString, c_char, c_int};
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// The result of a call or a request. These numbers never change, but new ones may be added.
+/// After any error except QUORATE_OUTCOME_UNKNOWN and QUORATE_INTERNAL, the request has had no
+/// effect and never will, so it is safe to retry.
+#[repr(C)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+#[allow(non_camel_case_types, reason = "these are the names in C")]
+pub enum Code {
+    #[default]
+    QUORATE_OK = 0,
+    /// The request may have taken effect, or may still do so. Query the state before you retry.
+    QUORATE_OUTCOME_UNKNOWN = 1,
+    /// An argument or an option is invalid, or the call is not allowed inside a callback.
+    QUORATE_INVALID = 2,
+    /// A file, a socket, a device or a backup cannot be used.
+    QUORATE_IO = 3,
+    /// Too many requests are outstanding. Poll for completions, then retry.
+    QUORATE_BUSY = 4,
+    /// The request exceeds the option `command_bytes_max`.
+    QUORATE_TOO_LARGE = 5,
+    /// The replica could not serve the request in time, for example because there is no quorum.
+    QUORATE_UNAVAILABLE = 6,
+    /// The replica has not joined a cluster yet: see quorate_init().
+    QUORATE_NO_CLUSTER = 7,
+    /// The leadership that the request depends on has ended, or could not be transferred.
+    QUORATE_NOT_LEADER = 8,
+    /// Your `query` callback failed. The replica is unaffected.
+    QUORATE_QUERY_FAILED = 9,
+    /// This replica's log or state machine has failed. Use another replica, and see the status.
+    QUORATE_REPLICA_FAILED = 10,
+    /// The replica was stopped.
+    QUORATE_STOPPED = 11,
+    /// The membership change is not possible, or this replica was removed.
+    QUORATE_MEMBERSHIP = 12,
+    /// Stopping this replica now would leave no quorum.
+    QUORATE_QUORUM_AT_RISK = 13,
+    /// A bug in Quorate. Please report it.
+    QUORATE_INTERNAL = 14,
+}
+
+pub(crate) struct Error {
+    pub(crate) code: Code,
+    pub(crate) message: CString,
+}
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+impl Error {
+    pub(crate) fn new(code: Code, message: impl AsRef<str>) -> Self {
+        Self { code, message: c_string(message.as_ref()) }
+    }
+
+    pub(crate) fn invalid(message: impl AsRef<str>) -> Self {
+        Self::new(Code::QUORATE_INVALID, message)
+    }
+
+    pub(crate) fn file(path: &str, error: io::Error) -> Self {
+        Self::new(Code::QUORATE_IO, format!("{path}: {error}"))
+    }
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        Self::new(Code::QUORATE_IO, error.to_string())
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        use Reason::*;
+        let code = match &failure {
+            Failure::Unknown(_) => Code::QUORATE_OUTCOME_UNKNOWN,
+            Failure::Rejected(reason) => match reason {
+                Busy => Code::QUORATE_BUSY,
+                TooLarge { .. } => Code::QUORATE_TOO_LARGE,
+                NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
+                EpochEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
+                QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
+                LogFailed | StateMachineFailed | Diverged => Code::QUORATE_REPLICA_FAILED,
+                Stopped => Code::QUORATE_STOPPED,
+                Members(_) | NotMember(_) | AlreadyVoter(_) | VoterAbsent(_) => {
+                    Code::QUORATE_MEMBERSHIP
+                }
+                QuorumAtRisk { .. } => Code::QUORATE_QUORUM_AT_RISK,
+                LogFull(_) | CheckpointFailed(_) | CheckpointUnreadable(_) => Code::QUORATE_IO,
+                _ => Code::QUORATE_UNAVAILABLE,
+            },
+        };
+        Self::new(code, failure.to_string())
+    }
+}
+
+impl From<StartError> for Error {
+    fn from(error: StartError) -> Self {
+        match error {
+            // The library's own message names Rust methods.
+            StartError::Options(error) if error.option == "secret" => Self::invalid(
+                "a replica that listens beyond loopback needs the option `secret` (create one \
+                 with `openssl rand -hex 32`) or `trusted_network`",
+            ),
+            StartError::Options(error)
+            | StartError::Node(quorate::errors::NodeError::Options(error)) => {
+                Self::invalid(error.message)
+            }
+            error => {
+                let mut message = error.to_string();
+                let causes =
+                    std::iter::successors(std::error::Error::source(&error), |it| it.source());
+                for cause in causes.map(ToString::to_string) {
+                    if !message.contains(&cause) {
+                        message = format!("{message}: {cause}");
+                    }
+                }
+                Self::new(Code::QUORATE_IO, message)
+            }
+        }
+    }
+}
+
+// Only `try_with` accesses the first two, because C may call us while they are being destroyed,
+// from `atexit` or from a static destructor.
+thread_local! {
+    static LAST_ERROR: RefCell<CString> = RefCell::default();
+    static CALLBACK_ERROR: Cell<Option<String>> = const { Cell::new(None) };
+    static IS_IN_CALLBACK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs the body of an exported function. No panic gets past it.
+#[inline]
+pub(crate) fn entry(body: impl FnOnce() -> Result<()>) -> Code {
+    let panicked = |_| Err(Error::new(Code::QUORATE_INTERNAL, "Quorate panicked: see stderr"));
+    let Err(error) = catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(panicked) else {
+        return Code::QUORATE_OK;
+    };
+    let _ = LAST_ERROR.try_with(|last| last.replace(error.message));
+    error.code
+}
+
+/// The body of a `free` function.
+pub(crate) fn free<T>(value: T) {
+    let _ = catch_unwind(AssertUnwindSafe(|| drop(value)));
+}
+
+pub(crate) fn reject_in_callback() -> Result<()> {
+    if IS_IN_CALLBACK.get() {
+        return Err(Error::invalid("this function cannot be called from a callback"));
+    }
+    Ok(())
+}
+
+/// Calls into C.
+#[inline]
+pub(crate) fn callback<R>(call: impl FnOnce() -> R) -> R {
+    let was_in_callback = IS_IN_CALLBACK.replace(true);
+    let returned = call();
+    IS_IN_CALLBACK.set(was_in_callback);
+    returned
+}
+
+/// Calls a C function that returns 0 on success.
+#[inline]
+pub(crate) fn fallible(name: &str, call: impl FnOnce() -> c_int) -> io::Result<()> {
+    let cause = match callback(call) {
+        0 => return Ok(()),
+        FAILED if let Ok(Some(message)) = CALLBACK_ERROR.try_with(Cell::take) => message,
+        errno @ 1.. => io::Error::from_raw_os_error(errno).to_string(),
+        other => format!("it returned {other}"),
+    };
+    Err(io::Error::other(format!("the `{name}` callback failed: {cause}")))
+}
+
+/// cbindgen:ignore
+const FAILED: c_int = c_int::MIN;
+
+/// Explains the last failed call on this thread. The text is valid until the next call fails on
+/// this thread. It is never NULL. Its wording may change, so decide by the code instead.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_last_error() -> *const c_char {
+    LAST_ERROR.try_with(|last| last.borrow().as_ptr()).unwrap_or(c"".as_ptr())
+}
+
+/// Fails a callback with a message for the status and the logs: `return quorate_fail("why");`.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_fail(message: *const c_char) -> c_int {
+    entry(|| {
+        let message = if message.is_null() { c"no message".as_ptr() } else { message };
+        // SAFETY: the caller passes a string or NULL, and NULL was replaced.
+        let message = unsafe { std::ffi::CStr::from_ptr(message) }.to_string_lossy();
+        let _ = CALLBACK_ERROR.try_with(|error| error.set(Some(message.into())));
+        Ok(())
+    });
+    FAILED
+}

@@ -1,0 +1,20 @@
+//! Quorate's C API. `include/quorate.h` is generated from these sources, so the comments on public
+//! items are written for C programmers. `AUDIT.md` explains why the `unsafe` code is sound.
+
+#![allow(
+    clippy::missing_safety_doc,
+    missing_debug_implementations,
+    unreachable_pub,
+    reason = "only C calls this crate, under the contract at the top of the header"
+)]
+
+mod arguments;
+mod error;
+mod logging;
+mod machine;
+mod options;
+mod queue;
+mod replica;
+mod requests;
+mod snapshot;
+mod streams;

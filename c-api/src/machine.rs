@@ -1,0 +1,409 @@
+//! A table of C callbacks as a [`StateMachine`] or a [`DurableStateMachine`].
+//!
+//! Every `unsafe` call of a callback relies on *the table's contract*: `quorate_start`'s caller
+//! promises that the functions have the declared signatures, and accept `state` on any thread until
+//! `quorate_stop` returns. [`Callbacks`] makes that function wait for the last call, and all other
+//! arguments are borrowed from values that outlive the call.
+
+use crate::arguments::{required, string};
+use crate::error::{Error, Result, callback, fallible};
+use crate::snapshot::Directory;
+use crate::streams::{Reader, Writer, reading, writing};
+use bytes::BufMut;
+use parking_lot::Mutex;
+use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
+use quorate::{Builder, BytesMut, CheckpointView, StateMachine};
+use std::ffi::{c_char, c_int, c_void};
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+
+/// Where and when a command or query runs.
+#[repr(C)]
+pub struct Context {
+    /// The command's position in the log, which it may share with others. For a query, the newest
+    /// applied position.
+    pub slot: u64,
+    /// Milliseconds since 1970. A command gets the same value on every replica.
+    pub time_ms: u64,
+}
+
+/// Your state machine. Zero the struct, set `size`, `state`, `apply` and `query`, and then fill in
+/// either the in-memory group or the on-disk group. quorate_start() rejects an incomplete group.
+///
+/// The callbacks must be deterministic: no clocks, no randomness, no uninitialized padding in a
+/// reply. They run one at a time unless noted, but on changing threads, and concurrently with the
+/// rest of your program. So read the state with quorate_query(), not directly.
+///
+/// A callback returns 0, an errno value, or the result of quorate_fail(). If `query`, `save`,
+/// `freeze` or `snapshot` fails, only that request or checkpoint fails. Any other failure takes the
+/// replica out of service until it restarts. So `apply` must not fail because of an invalid
+/// command, which would stop every replica: write an error reply and return 0.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Machine {
+    /// sizeof(quorate_machine).
+    pub size: usize,
+    /// The first argument of the callbacks. It must stay valid until quorate_stop() returns.
+    pub state: *mut c_void,
+    /// Applies a committed command, exactly once, and writes the reply. `command` is neither
+    /// aligned nor NUL-terminated.
+    pub apply: Option<
+        unsafe extern "C" fn(
+            state: *mut c_void,
+            context: &Context,
+            command: *const c_void,
+            size: usize,
+            reply: &mut Writer,
+        ) -> c_int,
+    >,
+    /// Answers a query without changing the state. Commands wait meanwhile.
+    pub query: Option<
+        unsafe extern "C" fn(
+            state: *mut c_void,
+            context: &Context,
+            query: *const c_void,
+            size: usize,
+            reply: &mut Writer,
+        ) -> c_int,
+    >,
+
+    /// In memory: serializes the whole state for a checkpoint. Without `freeze`, commands wait
+    /// meanwhile, and the output is buffered in memory. Each start must begin with an empty state.
+    /// The replica also calls this or `freeze` at startup, and discards the result.
+    pub save: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
+    /// In memory: replaces the whole state with what `save` wrote, here or on another replica.
+    pub restore: Option<unsafe extern "C" fn(state: *mut c_void, input: &mut Reader) -> c_int>,
+    /// In memory, optional: stores a cheap immutable copy of the state in `frozen`. `save` then
+    /// gets that copy instead of `state`, and runs concurrently with the other callbacks.
+    pub freeze: Option<unsafe extern "C" fn(state: *mut c_void, frozen: &mut *mut c_void) -> c_int>,
+    /// Required with `freeze`: frees the copy, saved or not, concurrently with the other callbacks.
+    pub release: Option<unsafe extern "C" fn(frozen: *mut c_void)>,
+
+    /// On disk: a directory for temporary snapshots, which no other replica uses. It must be on
+    /// your database's file system, and outside both the database and the log's `directory`.
+    pub scratch_directory: *const c_char,
+    /// On disk: stores `position` and all changes since the last commit, atomically. Until then,
+    /// `query` must see those changes, but a crash must lose them. This runs about five times a
+    /// second. It must also be durable, unless you provide `sync`.
+    pub commit: Option<
+        unsafe extern "C" fn(state: *mut c_void, position: *const c_void, size: usize) -> c_int,
+    >,
+    /// On disk: writes the last committed position, or nothing if the database is new.
+    pub position: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
+    /// On disk: creates `directory` with a copy of the last commit, including its position.
+    /// Commands wait meanwhile, so prefer hard links. The library deletes the directory later.
+    pub snapshot:
+        Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
+    /// On disk: discards uncommitted changes, and replaces the database with the snapshot in
+    /// `directory`, atomically and durably. The files are already synced, and you may move them.
+    /// The library then deletes whatever is left at that path.
+    pub install:
+        Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
+    /// On disk, optional: makes all earlier commits durable, before the log is trimmed. It runs
+    /// concurrently with every other callback except `install`.
+    pub sync: Option<unsafe extern "C" fn(state: *mut c_void) -> c_int>,
+
+    /// Optional: the next time at which the state changes without a command, such as a lease's
+    /// expiry, in milliseconds since 1970. Return 0 if there is none.
+    pub next_deadline_ms: Option<unsafe extern "C" fn(state: *mut c_void) -> u64>,
+    /// Required with `next_deadline_ms`: time has advanced. This runs at each deadline, and before
+    /// each batch of commands with a new timestamp.
+    pub advance: Option<unsafe extern "C" fn(state: *mut c_void, time_ms: u64) -> c_int>,
+    /// Optional: quorate_reset_time() has set time back. Subtract `by_ms` from stored deadlines.
+    pub set_time_back: Option<unsafe extern "C" fn(state: *mut c_void, by_ms: u64) -> c_int>,
+    /// Optional: the state continues in a cluster that was restored from a backup. If you hand out
+    /// unique numbers, skip those that the old cluster may have used after the backup.
+    pub enter_new_cluster: Option<unsafe extern "C" fn(state: *mut c_void, time_ms: u64) -> c_int>,
+}
+
+impl Machine {
+    /// Returns whether the state is on disk. Fails if a callback is missing or would be ignored.
+    fn check(&self) -> Result<bool> {
+        let in_memory = self.save.is_some() || self.restore.is_some() || self.freeze.is_some();
+        let on_disk = self.commit.is_some()
+            || self.position.is_some()
+            || self.snapshot.is_some()
+            || self.install.is_some()
+            || self.sync.is_some();
+        if in_memory == on_disk {
+            return Err(Error::invalid(
+                "set either `save` and `restore` for a state in memory, or `commit`, `position`, \
+                 `snapshot` and `install` for a state on disk, but not both groups",
+            ));
+        }
+        for (name, is_needed, is_set) in [
+            ("apply", true, self.apply.is_some()),
+            ("query", true, self.query.is_some()),
+            ("save", in_memory, self.save.is_some()),
+            ("restore", in_memory, self.restore.is_some()),
+            ("freeze", self.release.is_some(), self.freeze.is_some()),
+            ("release", self.freeze.is_some(), self.release.is_some()),
+            ("commit", on_disk, self.commit.is_some()),
+            ("position", on_disk, self.position.is_some()),
+            ("snapshot", on_disk, self.snapshot.is_some()),
+            ("install", on_disk, self.install.is_some()),
+            ("advance", self.next_deadline_ms.is_some(), self.advance.is_some()),
+        ] {
+            if is_needed && !is_set {
+                return Err(Error::invalid(format!(
+                    "the state machine needs the `{name}` callback"
+                )));
+            }
+        }
+        Ok(on_disk)
+    }
+}
+
+/// Starts a replica. `in_use` is dropped once no callback can run any more.
+///
+/// # Safety
+/// `machine` is NULL, or points to a table that is as long as its `size` says, and that meets the
+/// table's contract.
+pub(crate) unsafe fn start(
+    builder: Builder,
+    machine: *const Machine,
+    in_use: mpsc::Sender<()>,
+) -> Result<quorate::Replica> {
+    // SAFETY: the table begins with its size in every version of the header.
+    let size = required(unsafe { machine.cast::<usize>().as_ref() }, "machine")?;
+    if *size != size_of::<Machine>() {
+        return Err(Error::invalid(
+            "set `size` to sizeof(quorate_machine), using the header of this library version",
+        ));
+    }
+    // SAFETY: the pointer is not NULL, and the table has our size.
+    let table = unsafe { *machine };
+    let callbacks = Arc::new(Callbacks { table, installing: Mutex::new(()), _in_use: in_use });
+    if !table.check()? {
+        return Ok(builder.start(InMemory { callbacks })?);
+    }
+    // SAFETY: the field is a string or NULL.
+    let scratch = unsafe { string(table.scratch_directory, "scratch_directory") }?;
+    let scratch = std::fs::create_dir_all(scratch)
+        .and_then(|()| std::fs::canonicalize(scratch))
+        .map_err(|error| Error::file(scratch, error))?;
+    Ok(builder.start(Durable::new(OnDisk { callbacks, scratch }))?)
+}
+
+/// A checked table. Everything that can call it holds a reference.
+struct Callbacks {
+    table: Machine,
+    /// Keeps `sync` from running while `install` replaces the database.
+    installing: Mutex<()>,
+    _in_use: mpsc::Sender<()>,
+}
+
+// SAFETY: the table's contract allows calls on any thread.
+unsafe impl Send for Callbacks {}
+// SAFETY: the replica calls its state machine on one thread at a time. Other threads call only
+// `sync`, and `save` and `release` on a frozen copy, which are documented as concurrent.
+unsafe impl Sync for Callbacks {}
+
+fn checked<F>(callback: Option<F>) -> F {
+    callback.expect("`Machine::check` requires this callback")
+}
+
+type Execute =
+    unsafe extern "C" fn(*mut c_void, &Context, *const c_void, usize, &mut Writer) -> c_int;
+type OnTime = unsafe extern "C" fn(*mut c_void, u64) -> c_int;
+
+impl Callbacks {
+    #[inline]
+    fn execute(
+        &self,
+        name: &str,
+        function: Option<Execute>,
+        context: &quorate::Context,
+        request: &[u8],
+        reply: &mut BytesMut,
+    ) -> io::Result<()> {
+        let context = Context { slot: context.slot.0, time_ms: context.time_ms };
+        let (data, size) = (request.as_ptr().cast(), request.len());
+        // SAFETY: the table's contract.
+        writing(name, &mut reply.writer(), |out| unsafe {
+            checked(function)(self.table.state, &context, data, size, out)
+        })
+    }
+
+    fn on_time(&self, name: &str, function: Option<OnTime>, ms: u64) -> io::Result<()> {
+        let Some(function) = function else { return Ok(()) };
+        // SAFETY: the table's contract.
+        fallible(name, || unsafe { function(self.table.state, ms) })
+    }
+
+    fn next_deadline_ms(&self) -> Option<u64> {
+        let function = self.table.next_deadline_ms?;
+        // SAFETY: the table's contract.
+        Some(callback(|| unsafe { function(self.table.state) })).filter(|ms| *ms != 0)
+    }
+}
+
+/// The methods that both traits have.
+macro_rules! time_methods {
+    () => {
+        fn next_deadline_ms(&self) -> Option<u64> {
+            self.callbacks.next_deadline_ms()
+        }
+
+        fn advance(&mut self, ms: u64) -> io::Result<()> {
+            self.callbacks.on_time("advance", self.callbacks.table.advance, ms)
+        }
+
+        fn set_time_back(&mut self, ms: u64) -> io::Result<()> {
+            self.callbacks.on_time("set_time_back", self.callbacks.table.set_time_back, ms)
+        }
+
+        fn enter_new_cluster(&mut self, ms: u64) -> io::Result<()> {
+            self.callbacks.on_time("enter_new_cluster", self.callbacks.table.enter_new_cluster, ms)
+        }
+    };
+}
+
+struct InMemory {
+    callbacks: Arc<Callbacks>,
+}
+
+/// Fails a method that has no `Result`. The replica's guard catches the error. The callback has
+/// already returned, so this crosses no C frame.
+fn or_unwind<T>(outcome: io::Result<T>) -> T {
+    outcome.unwrap_or_else(|error| std::panic::resume_unwind(Box::new(error)))
+}
+
+impl StateMachine for InMemory {
+    time_methods!();
+
+    fn apply(&mut self, context: &quorate::Context, command: &[u8], reply: &mut BytesMut) {
+        let callbacks = &self.callbacks;
+        or_unwind(callbacks.execute("apply", callbacks.table.apply, context, command, reply));
+    }
+
+    fn query(&self, context: &quorate::Context, query: &[u8], reply: &mut BytesMut) {
+        let callbacks = &self.callbacks;
+        or_unwind(callbacks.execute("query", callbacks.table.query, context, query, reply));
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
+
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let Machine { state, save, freeze, .. } = self.callbacks.table;
+        let Some(freeze) = freeze else {
+            let mut image = Vec::new();
+            // SAFETY: the table's contract.
+            or_unwind(writing("save", &mut image, |out| unsafe { checked(save)(state, out) }));
+            return Some(CheckpointView::new(move |out| out.write_all(&image)));
+        };
+        let mut copy = std::ptr::null_mut();
+        // SAFETY: the table's contract.
+        or_unwind(fallible("freeze", || unsafe { freeze(state, &mut copy) }));
+        let frozen = Frozen { callbacks: Arc::clone(&self.callbacks), copy };
+        Some(CheckpointView::new(move |out| frozen.save(out)))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        let Machine { state, restore, .. } = self.callbacks.table;
+        // SAFETY: the table's contract.
+        reading("restore", image, |input| unsafe { checked(restore)(state, input) })
+    }
+}
+
+/// The result of a successful `freeze`.
+struct Frozen {
+    callbacks: Arc<Callbacks>,
+    copy: *mut c_void,
+}
+
+// SAFETY: the table's contract allows another thread to save and release the copy.
+unsafe impl Send for Frozen {}
+
+impl Frozen {
+    fn save(self, out: &mut dyn Write) -> io::Result<()> {
+        // SAFETY: the table's contract. The copy is not released before `self` is dropped.
+        writing("save", out, |out| unsafe { checked(self.callbacks.table.save)(self.copy, out) })
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        // SAFETY: the table's contract. `self` is the copy's only owner.
+        callback(|| unsafe { checked(self.callbacks.table.release)(self.copy) });
+    }
+}
+
+struct OnDisk {
+    callbacks: Arc<Callbacks>,
+    scratch: PathBuf,
+}
+
+impl DurableStateMachine for OnDisk {
+    time_methods!();
+
+    fn apply(
+        &mut self,
+        context: &quorate::Context,
+        command: &[u8],
+        reply: &mut BytesMut,
+    ) -> io::Result<()> {
+        self.callbacks.execute("apply", self.callbacks.table.apply, context, command, reply)
+    }
+
+    fn query(
+        &self,
+        context: &quorate::Context,
+        query: &[u8],
+        reply: &mut BytesMut,
+    ) -> io::Result<()> {
+        self.callbacks.execute("query", self.callbacks.table.query, context, query, reply)
+    }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
+    }
+
+    fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let Machine { state, position, .. } = self.callbacks.table;
+        let mut bytes = Vec::new();
+        // SAFETY: the table's contract.
+        writing("position", &mut bytes, |out| unsafe { checked(position)(state, out) })?;
+        Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
+    }
+
+    fn commit(&mut self, position: &[u8]) -> io::Result<()> {
+        let Machine { state, commit, .. } = self.callbacks.table;
+        // SAFETY: the table's contract.
+        fallible("commit", || unsafe {
+            checked(commit)(state, position.as_ptr().cast(), position.len())
+        })
+    }
+
+    fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        let Machine { state, snapshot, .. } = self.callbacks.table;
+        let directory = Directory::reserve(self.scratch.join("quorate-outgoing"))?;
+        let path = directory.c_path()?;
+        // SAFETY: the table's contract.
+        fallible("snapshot", || unsafe { checked(snapshot)(state, path.as_ptr()) })?;
+        Ok(Box::new(directory))
+    }
+
+    fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
+        let Machine { state, install, .. } = self.callbacks.table;
+        let directory = Directory::reserve(self.scratch.join("quorate-incoming"))?;
+        directory.receive(files)?;
+        let path = directory.c_path()?;
+        let _installing = self.callbacks.installing.lock();
+        // SAFETY: the table's contract.
+        fallible("install", || unsafe { checked(install)(state, path.as_ptr()) })
+    }
+
+    fn syncer(&self) -> Option<Syncer> {
+        let sync = self.callbacks.table.sync?;
+        let callbacks = Arc::clone(&self.callbacks);
+        Some(Arc::new(move || {
+            let _not_installing = callbacks.installing.lock();
+            // SAFETY: the table's contract.
+            fallible("sync", || unsafe { sync(callbacks.table.state) })
+        }))
+    }
+}

@@ -1,0 +1,129 @@
+//! Starting, inspecting and stopping a replica.
+
+use crate::arguments::{c_string, output, required, string};
+use crate::error::{Code, Error, entry, free, reject_in_callback};
+use crate::machine::{self, Machine};
+use crate::options::Options;
+use quorate::Handle;
+use std::ffi::{CString, c_char};
+use std::fs::File;
+use std::mem::MaybeUninit;
+use std::sync::mpsc;
+
+/// A running replica.
+pub struct Replica {
+    pub(crate) running: quorate::Replica,
+    /// Dropped after the replica has stopped.
+    _last_callback: LastCallback,
+}
+
+/// Dropping this waits until no thread can call the state machine any more.
+struct LastCallback(mpsc::Receiver<()>);
+
+impl Drop for LastCallback {
+    fn drop(&mut self) {
+        let _ = self.0.recv();
+    }
+}
+
+/// Starts a replica on its own threads. It copies `options` and `machine`, and does not wait for
+/// the cluster: see quorate_init() and quorate_ready(). If it fails, no further callback runs.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_start(
+    options: Option<&Options>,
+    machine: *const Machine,
+    replica: Option<&mut MaybeUninit<Option<Box<Replica>>>>,
+) -> Code {
+    entry(|| {
+        let replica = output(replica, "replica")?;
+        let builder = required(options, "options")?.builder();
+        reject_in_callback()?;
+        let (in_use, released) = mpsc::channel();
+        let _last_callback = LastCallback(released);
+        // SAFETY: the caller passes a table as the header describes it, or NULL.
+        let running = unsafe { machine::start(builder, machine, in_use) }?;
+        *replica = Some(Box::new(Replica { running, _last_callback }));
+        Ok(())
+    })
+}
+
+/// Stops and frees the replica. It waits for running callbacks, and none of the state machine's
+/// runs afterwards. Its queues stay valid, and their outstanding requests complete with an error.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_stop(replica: *mut Replica) -> Code {
+    entry(|| {
+        if !replica.is_null() {
+            reject_in_callback()?;
+            // SAFETY: the pointer comes from `quorate_start`, and the caller gives it up.
+            drop(unsafe { Box::from_raw(replica) });
+        }
+        Ok(())
+    })
+}
+
+/// Writes the backup file `path` into the options' empty `directory`, and blocks until that is
+/// durable. Then start all replicas and call quorate_init(), which creates a new cluster with that
+/// state. The other replicas may be empty. Every on-disk state machine must start empty.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_restore(options: Option<&Options>, path: *const c_char) -> Code {
+    entry(|| {
+        let builder = required(options, "options")?.builder();
+        // SAFETY: the caller passes a string or NULL.
+        let path = unsafe { string(path, "path") }?;
+        builder.restore(File::open(path).map_err(|error| Error::file(path, error))?)?;
+        Ok(())
+    })
+}
+
+/// Stores the leader's ID in `id`, or 0 if none is known. Any replica accepts commands.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_leader(
+    replica: Option<&Replica>,
+    id: Option<&mut MaybeUninit<u16>>,
+) -> Code {
+    entry(|| {
+        let id = output(id, "id")?;
+        *id = required(replica, "replica")?.running.handle().leader().map_or(0, |it| it.0);
+        Ok(())
+    })
+}
+
+fn report(
+    replica: Option<&Replica>,
+    text: Option<&mut MaybeUninit<*mut c_char>>,
+    render: fn(&Handle) -> String,
+) -> Code {
+    entry(|| {
+        let text = output(text, "text")?;
+        *text = c_string(&render(&required(replica, "replica")?.running.handle())).into_raw();
+        Ok(())
+    })
+}
+
+/// Stores one line of JSON in `text`: role, members, progress, each link's transport, and
+/// "unhealthy_reason", which is empty if all is well. Free it with quorate_string_free().
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_status(
+    replica: Option<&Replica>,
+    text: Option<&mut MaybeUninit<*mut c_char>>,
+) -> Code {
+    report(replica, text, |it| serde_json::to_string(&it.status()).expect("a status serializes"))
+}
+
+/// Stores the metrics in `text`, in Prometheus's text format. Free it with quorate_string_free().
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_metrics(
+    replica: Option<&Replica>,
+    text: Option<&mut MaybeUninit<*mut c_char>>,
+) -> Code {
+    report(replica, text, Handle::metrics)
+}
+
+/// Frees a string from quorate_status() or quorate_metrics(). Its length must be unchanged.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_string_free(text: *mut c_char) {
+    if !text.is_null() {
+        // SAFETY: the pointer comes from `CString::into_raw`, and the caller gives it up.
+        free(unsafe { CString::from_raw(text) });
+    }
+}

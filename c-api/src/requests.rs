@@ -1,0 +1,306 @@
+//! The functions that start a request on a [`Queue`].
+
+use crate::arguments::{bytes, required, string};
+use crate::error::{Code, Error, Result, entry};
+use crate::options::{check_address, check_id};
+use crate::queue::{Event, Queue, Request, Success};
+use quorate::backup::BackupError;
+use quorate::status::{Availability, Notification};
+use quorate::{Consistency, Failure, Handle, NodeId, Reason};
+use std::ffi::{c_char, c_void};
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
+use std::sync::Arc;
+
+#[inline]
+fn submit(
+    queue: Option<&Queue>,
+    user_data: u64,
+    start: impl FnOnce(&Handle) -> Result<Request>,
+) -> Code {
+    entry(|| required(queue, "queue")?.submit(user_data, start))
+}
+
+/// A request whose completion has a number instead of a reply.
+fn with_value<T: 'static, E: Into<Error>>(
+    outcome: impl Future<Output = std::result::Result<T, E>> + Send + 'static,
+    value: fn(T) -> u64,
+) -> Result<Request> {
+    Ok(Request::Other(Box::pin(async move {
+        Ok(Success { value: value(outcome.await.map_err(E::into)?), ..Success::default() })
+    })))
+}
+
+/// Creates a cluster of the members in the options, which must all be running. It waits up to 30 s
+/// for them. `value` is 1 if it created the cluster, and 0 if that already existed.
+///
+/// Call this once, on any one replica, when an operator asks for it. Never call it at every start:
+/// replicas that have lost their disks could then create a second cluster.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_init(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.init(), |it| it.is_new.into()))
+}
+
+/// Completes when this replica has caught up and serves requests. By default it waits as long as
+/// that takes, and fails only if the replica has failed, was stopped or was removed.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_ready(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.ready(), |()| 0))
+}
+
+/// Proposes a command, on any replica. It completes with the reply of `apply` once a majority has
+/// logged it. Commands that one thread proposes are applied in that order. The library retries
+/// across leader changes, and never applies a command twice.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_propose(
+    queue: Option<&Queue>,
+    command: *const c_void,
+    size: usize,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes `size` readable bytes or NULL.
+        Ok(Request::Command(handle.propose(unsafe { payload(handle, command, size, "command") }?)))
+    })
+}
+
+/// Runs a linearizable query: it sees every command that completed anywhere before this call.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_query(
+    queue: Option<&Queue>,
+    query: *const c_void,
+    size: usize,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes `size` readable bytes or NULL.
+        let query = unsafe { payload(handle, query, size, "query") }?;
+        Ok(Request::Reply(handle.query(query, Consistency::Linearizable)))
+    })
+}
+
+/// Runs a query on this replica's current state, which may be out of date. It needs no quorum.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_query_stale(
+    queue: Option<&Queue>,
+    query: *const c_void,
+    size: usize,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes `size` readable bytes or NULL.
+        let query = unsafe { payload(handle, query, size, "query") }?;
+        Ok(Request::Reply(handle.query(query, Consistency::Stale)))
+    })
+}
+
+/// Like [`bytes`], but rejects an oversized request before anything copies it.
+///
+/// # Safety
+/// As for [`bytes`].
+unsafe fn payload<'a>(
+    handle: &Handle,
+    data: *const c_void,
+    length: usize,
+    name: &str,
+) -> Result<&'a [u8]> {
+    let limit = handle.command_bytes_max();
+    if length > limit {
+        return Err(Failure::Rejected(Reason::TooLarge { length, limit }).into());
+    }
+    // SAFETY: the caller has the same obligation.
+    unsafe { bytes(data, length, name) }
+}
+
+/// Completes when this replica has applied every command that completed before this call.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_barrier(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| Ok(Request::Reply(handle.barrier())))
+}
+
+/// Completes when this replica is the leader, without any timeout. `value` is a fencing token:
+/// every later leader of this cluster gets a larger one.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_await_leadership(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| {
+        let handle = handle.clone();
+        with_value(async move { handle.leadership().await }, |it| it.ballot().pack())
+    })
+}
+
+/// Like quorate_propose(), but the command takes effect before any command of a later leader, or
+/// never. `token` comes from quorate_await_leadership().
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_propose_as_leader(
+    queue: Option<&Queue>,
+    token: u64,
+    command: *const c_void,
+    size: usize,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes `size` readable bytes or NULL.
+        let command = unsafe { payload(handle, command, size, "command") }?;
+        let leadership = handle.try_leadership().filter(|it| it.ballot().pack() == token);
+        Ok(Request::Reply(
+            leadership.ok_or(Failure::Rejected(Reason::EpochEnded))?.propose(command),
+        ))
+    })
+}
+
+/// On the leader, hands leadership to replica `id`, or to the best candidate if `id` is 0.
+/// `value` is the new leader.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_transfer_leadership(
+    queue: Option<&Queue>,
+    id: u16,
+    user_data: u64,
+) -> Code {
+    let to = (id != 0).then_some(NodeId(id));
+    submit(queue, user_data, |handle| with_value(handle.transfer(to), |it| it.0.into()))
+}
+
+/// Makes replica `id` a voter. It must be running at `address` with an empty directory. By default
+/// this waits as long as that replica is catching up. If it fails, the replica may remain a
+/// learner: call this again, or remove it.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_add_member(
+    queue: Option<&Queue>,
+    id: u16,
+    address: *const c_char,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes a string or NULL.
+        let address = check_address(unsafe { string(address, "address") }?)?;
+        with_value(handle.add_member(check_id(id)?, address), |_| 0)
+    })
+}
+
+/// Like quorate_add_member(), and removes `old_id` in the same step. With equal IDs, it gives a
+/// replica that has lost its disk its vote back.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_replace_member(
+    queue: Option<&Queue>,
+    old_id: u16,
+    id: u16,
+    address: *const c_char,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes a string or NULL.
+        let address = check_address(unsafe { string(address, "address") }?)?;
+        with_value(handle.replace_member(check_id(old_id)?, check_id(id)?, address), |_| 0)
+    })
+}
+
+/// Removes replica `id` from the cluster, if it is a member. Stop it afterwards.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_remove_member(queue: Option<&Queue>, id: u16, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.remove_member(check_id(id)?), |_| 0))
+}
+
+/// Succeeds once a quorum of the other voters has shown that it can commit a write. Otherwise it
+/// fails at the timeout with QUORATE_QUORUM_AT_RISK. Ask before each step of a rolling restart.
+/// It reserves nothing, so stop one replica at a time. It always fails with one or two voters.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_safe_to_stop(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.safe_to_stop(), |()| 0))
+}
+
+/// On the leader, sets replicated time back to the replicas' clocks. Use it only if the status
+/// reports that time is ahead, and after correcting the clocks.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_reset_time(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.reset_time(), |()| 0))
+}
+
+/// Writes a backup with every command that completed before this call, while commands continue.
+/// It replaces `path` atomically and durably, with mode 0600. By default it waits as long as that
+/// takes. `value` is the backup's last slot. A queue runs one backup at a time.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_backup(
+    queue: Option<&Queue>,
+    path: *const c_char,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes a string or NULL.
+        let path = unsafe { string(path, "path") }?.to_owned();
+        let permit =
+            Arc::clone(&required(queue, "queue")?.backups).try_acquire_owned().map_err(|_| {
+                Error::new(Code::QUORATE_BUSY, "this queue is already writing a backup")
+            })?;
+        let (sender, outcome) = tokio::sync::oneshot::channel();
+        let handle = handle.clone();
+        quorate_ffi::thread::spawn("quorate-backup", move || {
+            let outcome = write_backup(&handle, &path).map_err(|error| match error {
+                // The file is unchanged, even if the replica still finishes its checkpoint.
+                BackupError::Replica(Failure::Rejected(why) | Failure::Unknown(why)) => {
+                    Failure::Rejected(why).into()
+                }
+                error => Error::file(&path, std::io::Error::other(error)),
+            });
+            drop(permit);
+            let _ = sender.send(outcome);
+        })?;
+        let panicked = |_| Error::new(Code::QUORATE_INTERNAL, "the backup panicked: see stderr");
+        with_value(async move { outcome.await.map_err(panicked)? }, |slot| slot)
+    })
+}
+
+fn write_backup(handle: &Handle, path: &str) -> std::result::Result<u64, BackupError> {
+    let path = std::path::absolute(path)?;
+    // The rename would replace a device or a pipe instead of writing to it.
+    if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
+        return Err(std::io::Error::other("it is not a regular file").into());
+    }
+    let partial = path.with_added_extension(format!("{:x}.partial", quorate::random()));
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
+    let outcome = handle.backup(&file).and_then(|taken| {
+        file.sync_all()?;
+        fs::rename(&partial, &path)?;
+        File::open(path.with_file_name("."))?.sync_all()?;
+        Ok(taken.slot.0)
+    });
+    outcome.inspect_err(|_| drop(fs::remove_file(&partial)))
+}
+
+/// Completes with the next quorate_event since the queue was created, without any timeout. Call it
+/// again after each completion.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_next_event(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| {
+        let (events, handle) = (Arc::clone(&required(queue, "queue")?.events), handle.clone());
+        Ok(Request::Other(Box::pin(async move {
+            let mut events = events.lock().await;
+            loop {
+                let notification = tokio::select! {
+                    biased;
+                    () = handle.stopped() => return Err(Failure::Rejected(Reason::Stopped).into()),
+                    Some(notification) = events.recv() => notification,
+                };
+                if let Some((event, value)) = event_of(notification) {
+                    return Ok(Success { event, value, ..Success::default() });
+                }
+            }
+        })))
+    })
+}
+
+fn event_of(notification: Notification) -> Option<(Event, u64)> {
+    use Event::*;
+    Some(match notification {
+        Notification::Leading(ballot) | Notification::Following(ballot) => {
+            (QUORATE_EVENT_LEADER, ballot.node.0.into())
+        }
+        Notification::SteppedDown(_) | Notification::Leaderless => (QUORATE_EVENT_LEADER, 0),
+        Notification::Configured { id, finalized: true } => (QUORATE_EVENT_MEMBERS, id),
+        Notification::Availability(now) => {
+            (QUORATE_EVENT_SERVING, (now == Availability::Serving).into())
+        }
+        Notification::Restored(slot) => (QUORATE_EVENT_RESTORED, slot.0),
+        Notification::Missed(_) => (QUORATE_EVENT_MISSED, 0),
+        _ => return None,
+    })
+}

@@ -1,0 +1,117 @@
+//! Snapshots as directories, which is the form that RocksDB and most other C libraries use.
+
+use quorate::durable::{ReceivedFiles, Snapshot, SnapshotFile};
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Component, Path, PathBuf};
+
+/// A path in the scratch directory. Whatever is there is deleted when this is dropped.
+pub(crate) struct Directory(PathBuf);
+
+impl Directory {
+    /// Deletes what a crash may have left at `path`, and does not create anything.
+    pub(crate) fn reserve(path: PathBuf) -> io::Result<Self> {
+        if path.try_exists()? {
+            fs::remove_dir_all(&path)?;
+        }
+        Ok(Self(path))
+    }
+
+    pub(crate) fn c_path(&self) -> io::Result<CString> {
+        Ok(CString::new(self.0.as_os_str().as_bytes())?)
+    }
+
+    /// Creates the directory with the received files. Its contents are durable when this returns.
+    pub(crate) fn receive(&self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
+        fs::create_dir(&self.0)?;
+        let mut directories = vec![self.0.clone()];
+        while let Some(name) = files.next_file()? {
+            // A backup can come from anywhere.
+            if !Path::new(&name).components().all(|part| matches!(part, Component::Normal(_))) {
+                return Err(io::Error::other(format!("the snapshot has the unsafe path {name:?}")));
+            }
+            let path = self.0.join(&name);
+            if name.ends_with('/') {
+                fs::create_dir(&path)?;
+                directories.push(path);
+            } else {
+                let mut file = File::create_new(path)?;
+                io::copy(files, &mut file)?;
+                file.sync_all()?;
+            }
+        }
+        directories.into_iter().try_for_each(|directory| File::open(directory)?.sync_all())
+    }
+
+    /// Lists everything below `prefix`. A subdirectory is an empty file whose name ends in a slash.
+    fn list(&self, prefix: &str, files: &mut Vec<SnapshotFile>) -> io::Result<()> {
+        for entry in fs::read_dir(self.0.join(prefix))? {
+            let entry = entry?;
+            let (path, metadata) = (entry.path(), entry.metadata()?);
+            match entry.file_name().to_str() {
+                Some(name) if metadata.is_dir() => {
+                    let name = format!("{prefix}{name}/");
+                    files.push(SnapshotFile::new(&name, io::empty()));
+                    self.list(&name, files)?;
+                }
+                Some(name) if metadata.is_file() => {
+                    let file = ClosedFile { path, size: metadata.len(), offset: 0 };
+                    files.push(SnapshotFile::new(format!("{prefix}{name}"), file));
+                }
+                _ => {
+                    let problem = "is not a regular file or a directory with a UTF-8 name";
+                    return Err(io::Error::other(format!("{} {problem}", path.display())));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Snapshot for Directory {
+    fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
+        if !self.0.is_dir() {
+            return Err(io::Error::other("the `snapshot` callback did not create its directory"));
+        }
+        let mut files = Vec::new();
+        self.list("", &mut files).map(|()| files)
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // The next `reserve` retries, and reports the error.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// A file that is open only during a read. A database can have more files than the process has
+/// descriptors.
+struct ClosedFile {
+    path: PathBuf,
+    size: u64,
+    offset: u64,
+}
+
+impl Read for ClosedFile {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = File::open(&self.path)?.read_at(into, self.offset)?;
+        self.offset += count as u64;
+        Ok(count)
+    }
+}
+
+impl Seek for ClosedFile {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let offset = match to {
+            SeekFrom::Start(offset) => Some(offset),
+            SeekFrom::End(delta) => self.size.checked_add_signed(delta),
+            SeekFrom::Current(delta) => self.offset.checked_add_signed(delta),
+        };
+        self.offset = offset.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.offset)
+    }
+}

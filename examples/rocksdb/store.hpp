@@ -1,0 +1,111 @@
+// RocksDB as a replicated state machine. docs/tutorials/rocksdb.md explains it.
+
+#pragma once
+
+#include <fcntl.h>
+#include <unistd.h>
+
+#include <cstdio>
+#include <filesystem>
+#include <system_error>
+
+#include <quorate.hpp>
+#include <rocksdb/db.h>
+#include <rocksdb/utilities/checkpoint.h>
+#include <rocksdb/utilities/write_batch_with_index.h>
+
+// Removes the first word from `text` and returns it.
+inline std::string_view take_word(std::string_view &text, char separator = ' ') {
+    auto word = text.substr(0, text.find(separator));
+    text.remove_prefix(std::min(text.size(), word.size() + 1));
+    return word;
+}
+
+class Store final : public quorate::OnDisk {
+public:
+    explicit Store(const std::string &home) : home_(home), path_(home + "/db") {
+        std::filesystem::create_directories(path_);
+        sync_home();
+        open();
+    }
+
+    std::string apply(const quorate::Context &, std::string_view command) override {
+        auto verb = take_word(command);
+        auto key = take_word(command);
+        if (key.empty()) return "error: the key is missing";
+        if (verb == "put") check(batch_.Put(key, command));
+        else if (verb == "append") check(batch_.Put(key, get(key).append(command)));
+        else if (verb == "delete") check(batch_.Delete(key));
+        else return "error: unknown command";
+        return "ok";
+    }
+
+    std::string query(const quorate::Context &, std::string_view key) const override {
+        return get(take_word(key));
+    }
+
+    void commit(std::string_view position) override {
+        rocksdb::WriteOptions options;
+        options.disableWAL = true;
+        check(batch_.Put(POSITION, position));
+        check(db_->Write(options, batch_.GetWriteBatch()));
+        batch_.Clear();
+    }
+
+    void sync() override { check(db_->Flush({})); }
+
+    std::string position() override { return get(POSITION); }
+
+    std::string scratch_directory() const override { return home_ + "/scratch"; }
+
+    void snapshot(const char *directory) override {
+        rocksdb::Checkpoint *checkpoint;
+        check(rocksdb::Checkpoint::Create(db_.get(), &checkpoint));
+        check(std::unique_ptr<rocksdb::Checkpoint>(checkpoint)->CreateCheckpoint(directory));
+    }
+
+    void install(const char *directory) override {
+        batch_.Clear();
+        db_.reset();
+        if (renameat2(AT_FDCWD, directory, AT_FDCWD, path_.c_str(), RENAME_EXCHANGE) != 0)
+            throw std::system_error(errno, std::generic_category(), "cannot replace " + path_);
+        sync_home();
+        open();
+    }
+
+private:
+    // A user's key never contains a space.
+    static constexpr char POSITION[] = " position";
+
+    static void check(const rocksdb::Status &status) {
+        if (!status.ok()) throw std::runtime_error(status.ToString());
+    }
+
+    void open() {
+        rocksdb::Options options;
+        options.create_if_missing = true;
+        rocksdb::DB *db;
+        check(rocksdb::DB::Open(options, path_, &db));
+        db_.reset(db);
+    }
+
+    void sync_home() const {
+        int fd = ::open(home_.c_str(), O_RDONLY | O_CLOEXEC);
+        int error = fd < 0 || fsync(fd) != 0 ? errno : 0;
+        if (fd >= 0) close(fd);
+        if (error) throw std::system_error(error, std::generic_category(), "cannot sync " + home_);
+    }
+
+    // Sees uncommitted changes too. A missing key has an empty value.
+    std::string get(std::string_view key) const {
+        std::string value;
+        auto status = batch_.GetFromBatchAndDB(db_.get(), rocksdb::ReadOptions(), key, &value);
+        if (!status.IsNotFound()) check(status);
+        return value;
+    }
+
+    std::string home_, path_;
+    std::unique_ptr<rocksdb::DB> db_;
+    // The changes since the last commit. RocksDB's lookup method is not const.
+    mutable rocksdb::WriteBatchWithIndex batch_{rocksdb::BytewiseComparator(), 0, true};
+};

@@ -1,0 +1,416 @@
+//! A panic and an error in every method of a state machine.
+//!
+//! The state machines run inside wrappers that forward only what they must. Each test checks that
+//! the faulty method was reached, so they also show that a wrapper cannot disable a method.
+
+use quorate::durable::{
+    Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
+};
+use quorate::options::MediumKind;
+use quorate::{
+    AnyView, Builder, Bytes, BytesMut, CheckpointView, Client, CommandFilter, Consistency, Context,
+    Describer, Failure, Handle, Reason, Replica, StartError, StateMachine,
+};
+use quorate_rig::until;
+use std::io::{self, Cursor, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+/// A state machine of either kind, of which one method always fails.
+#[derive(Clone, Default, Debug)]
+struct Faulty {
+    method: &'static str,
+    panics: bool,
+    is_durable: bool,
+    has_failed: Arc<AtomicBool>,
+    time_ms: u64,
+    position: Option<Vec<u8>>,
+}
+
+impl Faulty {
+    fn call(&self, method: &str) -> io::Result<()> {
+        if method != self.method {
+            return Ok(());
+        }
+        self.has_failed.store(true, SeqCst);
+        if self.panics {
+            // Unlike `panic!`, this spends no time on a backtrace.
+            std::panic::resume_unwind(Box::new("injected"));
+        }
+        Err(io::Error::other("injected"))
+    }
+
+    fn start(&self, builder: Builder) -> Result<Replica, StartError> {
+        let machine = Wrapper::<_>(self.clone());
+        let replica = if self.is_durable {
+            builder.start(Durable::new(machine))
+        } else {
+            builder.start(machine)
+        };
+        replica.inspect(crate::init)
+    }
+}
+
+impl StateMachine for Faulty {
+    fn inner(&self) -> &dyn StateMachine {
+        self
+    }
+
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
+        self.call("apply").unwrap();
+    }
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {
+        self.call("query").unwrap();
+    }
+
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.call("next_deadline_ms").unwrap();
+        Some(self.time_ms + 20)
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.time_ms = time_ms;
+        self.call("advance")
+    }
+
+    fn set_time_back(&mut self, _: u64) -> io::Result<()> {
+        self.call("set_time_back")
+    }
+
+    fn end_batch(&mut self, _: &Context) -> io::Result<()> {
+        self.call("end_batch")
+    }
+
+    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+        self.call("enter_new_cluster")
+    }
+
+    fn view(&self) -> io::Result<AnyView> {
+        self.call("view").map(|()| Box::new(()) as AnyView)
+    }
+
+    fn describer(&self) -> Option<Describer> {
+        self.call("describer").unwrap();
+        Some(|_| panic!("in the describer"))
+    }
+
+    fn privileged_commands(&self) -> Option<CommandFilter> {
+        self.call("privileged_commands").unwrap();
+        Some(|command| command[0] == b'!')
+    }
+
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        self.call("checkpoint").unwrap();
+        let this = self.clone();
+        Some(CheckpointView::new(move |_| this.call("write")))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        self.call("restore")
+    }
+
+    fn checkpoint_format(&self) -> Option<u32> {
+        self.call("checkpoint_format").unwrap();
+        None
+    }
+
+    fn unresolved_commands(&self) -> Option<CommandFilter> {
+        self.call("unresolved_commands").unwrap();
+        Some(|command| command[0] == b'a')
+    }
+
+    fn resolve(&mut self, _: &Context, _: &[&[u8]], _: usize) -> Option<Vec<Option<Bytes>>> {
+        self.call("resolve").unwrap();
+        None
+    }
+
+    fn prepare(&self, _: &[&[u8]]) {
+        self.call("prepare").unwrap();
+    }
+
+    fn prepare_queries(&self, _: &[&[u8]]) {
+        self.call("prepare_queries").unwrap();
+    }
+
+    fn last_work(&self) -> Duration {
+        self.call("last_work").unwrap();
+        Duration::ZERO
+    }
+}
+
+impl DurableStateMachine for Faulty {
+    fn inner(&self) -> &dyn DurableStateMachine {
+        self
+    }
+
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) -> io::Result<()> {
+        self.call("apply")
+    }
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) -> io::Result<()> {
+        self.call("query")
+    }
+
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.call("next_deadline_ms").unwrap();
+        Some(self.time_ms + 20)
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.time_ms = time_ms;
+        self.call("advance")
+    }
+
+    fn set_time_back(&mut self, _: u64) -> io::Result<()> {
+        self.call("set_time_back")
+    }
+
+    fn end_batch(&mut self, _: &Context) -> io::Result<()> {
+        self.call("end_batch")
+    }
+
+    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+        self.call("enter_new_cluster")
+    }
+
+    fn view(&self) -> io::Result<AnyView> {
+        self.call("view").map(|()| Box::new(()) as AnyView)
+    }
+
+    fn describer(&self) -> Option<Describer> {
+        self.call("describer").unwrap();
+        Some(|_| panic!("in the describer"))
+    }
+
+    fn privileged_commands(&self) -> Option<CommandFilter> {
+        self.call("privileged_commands").unwrap();
+        Some(|command| command[0] == b'!')
+    }
+
+    fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+        self.call("position").map(|()| self.position.clone())
+    }
+
+    fn commit(&mut self, position: &[u8]) -> io::Result<()> {
+        self.call("commit").map(|()| self.position = Some(position.into()))
+    }
+
+    fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        self.call("snapshot").map(|()| Box::new(self.clone()) as _)
+    }
+
+    fn syncer(&self) -> Option<Syncer> {
+        self.call("syncer").unwrap();
+        let this = self.clone();
+        Some(Arc::new(move || this.call("sync")))
+    }
+
+    fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
+        files.next_file()?;
+        files.read_to_end(self.position.insert(Vec::new()))?;
+        self.call("install")
+    }
+}
+
+impl Snapshot for Faulty {
+    fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
+        self.call("files").map(|()| {
+            vec![SnapshotFile::new("position", Cursor::new(self.position.clone().unwrap()))]
+        })
+    }
+}
+
+struct Wrapper<M, const HAS_INNER_MUT: bool = true, const HAS_CHECKPOINT: bool = true>(M);
+
+impl<M: StateMachine, const HAS_INNER_MUT: bool, const HAS_CHECKPOINT: bool> StateMachine
+    for Wrapper<M, HAS_INNER_MUT, HAS_CHECKPOINT>
+{
+    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
+        self.0.apply(context, command, reply);
+    }
+
+    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
+        self.0.query(context, query, reply);
+    }
+
+    fn inner(&self) -> &dyn StateMachine {
+        &self.0
+    }
+
+    fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
+        HAS_INNER_MUT.then_some(&mut self.0)
+    }
+
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        self.0.checkpoint().filter(|_| HAS_CHECKPOINT)
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        self.0.restore(image)
+    }
+
+    fn checkpoint_format(&self) -> Option<u32> {
+        self.0.checkpoint_format()
+    }
+}
+
+impl<M: DurableStateMachine, const HAS_INNER_MUT: bool> DurableStateMachine
+    for Wrapper<M, HAS_INNER_MUT>
+{
+    fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+        self.0.position()
+    }
+
+    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) -> io::Result<()> {
+        self.0.apply(context, command, reply)
+    }
+
+    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> io::Result<()> {
+        self.0.query(context, query, reply)
+    }
+
+    fn commit(&mut self, position: &[u8]) -> io::Result<()> {
+        self.0.commit(position)
+    }
+
+    fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        self.0.snapshot()
+    }
+
+    fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
+        self.0.install(files)
+    }
+
+    fn inner(&self) -> &dyn DurableStateMachine {
+        &self.0
+    }
+
+    fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
+        HAS_INNER_MUT.then_some(&mut self.0)
+    }
+}
+
+fn builder(directory: &tempfile::TempDir) -> Builder {
+    let builder = Replica::builder(1).member(1, "127.0.0.1:0").directory(directory.path());
+    builder
+        .segment_bytes(1 << 20)
+        .leader_eligible(|| std::panic::resume_unwind(Box::new(())))
+        .adjust(|options| options.request_timeout = Duration::from_secs(60))
+}
+
+/// Runs `test` with a panic and with an error in each of the named methods of each kind.
+fn for_each_fault(in_memory: &'static str, durable: &'static str, test: impl Fn(&Faulty, Builder)) {
+    for (is_durable, methods) in [(false, in_memory), (true, durable)] {
+        for (method, panics) in methods.split(' ').flat_map(|it| [(it, true), (it, false)]) {
+            let machine = Faulty { method, panics, is_durable, ..Faulty::default() };
+            println!("{machine:?}");
+            let directory = tempfile::tempdir().unwrap();
+            test(&machine, builder(&directory));
+            assert!(machine.has_failed.load(SeqCst), "the method was never called");
+        }
+    }
+}
+
+/// Sends each kind of request, and returns the failures.
+fn exercise(handle: &Handle) -> Vec<Failure> {
+    let outcomes = [
+        // The filter of unresolved commands panics on the empty one.
+        handle.propose_all(["", "a"]).wait().err(),
+        handle.query(b"", Consistency::Linearizable).wait().err(),
+        handle.view::<()>(Consistency::Linearizable).wait().err(),
+        handle.checkpoint().wait().err(),
+    ];
+    outcomes.into_iter().flatten().collect()
+}
+
+fn assert_out_of_service(replica: &Replica) {
+    until("the report", || replica.status().unhealthy_reason().contains("injected"));
+    until("the failure", || replica.handle().propose(b"a").wait().is_err());
+    assert_eq!(replica.ready().wait(), Err(Failure::Rejected(Reason::StateMachineFailed)));
+    assert!(replica.is_running());
+}
+
+#[test]
+fn a_failed_hint_fails_nothing() {
+    let hints = "next_deadline_ms prepare prepare_queries last_work";
+    for_each_fault(hints, "next_deadline_ms", |machine, builder| {
+        assert_eq!(exercise(&machine.start(builder).unwrap().handle()), []);
+    });
+}
+
+#[test]
+fn a_call_that_cannot_change_the_state_fails_only_its_request() {
+    for_each_fault(
+        "query view checkpoint write",
+        "query view snapshot files",
+        |machine, builder| {
+            let replica = machine.start(builder).unwrap();
+            let failures = exercise(&replica.handle());
+            assert!(
+                matches!(&failures[..], [it] if it.to_string().contains("injected")),
+                "{failures:?}"
+            );
+            replica.handle().propose(b"a").wait().unwrap();
+        },
+    );
+}
+
+#[test]
+fn a_call_that_can_change_the_state_takes_the_replica_out_of_service() {
+    let durable = "apply advance end_batch commit sync";
+    for_each_fault("apply advance end_batch resolve", durable, |machine, builder| {
+        let replica = machine.start(builder.adjust(|it| it.checkpoint_slots = 2)).unwrap();
+        exercise(&replica.handle());
+        assert_out_of_service(&replica);
+    });
+}
+
+#[test]
+fn a_failed_restore_takes_the_replica_out_of_service() {
+    for_each_fault("restore enter_new_cluster", "install enter_new_cluster", |machine, target| {
+        let directory = tempfile::tempdir().unwrap();
+        let source = Faulty { method: "", ..machine.clone() }.start(builder(&directory)).unwrap();
+        let mut backup = Vec::new();
+        source.handle().backup(&mut backup).unwrap();
+        target.restore(&backup[..]).unwrap();
+        assert_out_of_service(&machine.start(target).unwrap());
+    });
+}
+
+#[test]
+fn a_failure_at_startup_is_an_error() {
+    let in_memory = "describer privileged_commands unresolved_commands checkpoint_format";
+    for_each_fault(
+        in_memory,
+        "describer privileged_commands position syncer",
+        |machine, builder| {
+            let error = machine.start(builder).unwrap_err().to_string();
+            assert!(error.contains("injected"), "{error}");
+        },
+    );
+}
+
+#[test]
+fn an_incomplete_wrapper_does_not_start() {
+    let directory = tempfile::tempdir().unwrap();
+    let without_inner_mut = || Wrapper::<_>(Wrapper::<_, false>(Faulty::default()));
+    for (started, advice) in [
+        (builder(&directory).start(without_inner_mut()), "inner_mut"),
+        (builder(&directory).start(Durable::new(without_inner_mut())), "inner_mut"),
+        (builder(&directory).start(Wrapper::<_, true, false>(Faulty::default())), "`checkpoint`"),
+    ] {
+        assert!(started.unwrap_err().to_string().contains(advice));
+    }
+}
+
+#[test]
+fn a_privileged_command_or_a_panic_in_the_filter_fails_only_that_command() {
+    let builder = Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory);
+    let replica = Faulty::default().start(builder.clients("127.0.0.1:0")).unwrap();
+    let client = Client::connect([replica.clients_address().unwrap().to_string()]).unwrap();
+    let pending = ["a", "!", "b", "", "c"].map(|command| client.propose(command.as_bytes()));
+    let refused = || Some(Failure::Rejected(Reason::Privileged));
+    assert_eq!(pending.map(|it| it.wait().err()), [None, refused(), None, refused(), None]);
+}
