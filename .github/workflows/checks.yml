@@ -48,3 +48,17 @@ jobs:
       # A new advisory is no fault of a change, so only the nightly run fails on one.
       - if: env.SCOPE == 'all' && matrix.job == 'lint'
         run: target/tools/conda/bin/cargo-deny --locked check advisories
+  # Emulation does not test weak memory ordering, so this runs on real Arm cores.
+  arm:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get -qq update && apt-get -qq install -y libibverbs-dev librdmacm-dev
+      - run: git config --global safe.directory "$PWD"
+      - run: .ci/aarch64
+      - run: cargo test --workspace --locked
+      - run: cargo test --release --locked -p quorate-transport-rdma --all-features -- --ignored --skip long_

@@ -8,7 +8,10 @@ permissions:
   contents: read
 jobs:
   package:
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     # The program then needs no newer C library than that of Debian 12.
     container: rust:1.95-bookworm
     steps:
@@ -18,9 +21,12 @@ jobs:
           cp "$(deploy/build-deb | tail -n 1)" files
           tar -czf "files/quorate-$(uname -m)-linux.tar.gz" LICENSE-* -C target/dist quorate
       - uses: actions/upload-artifact@v4
-        with: {name: package, path: files}
+        with: {name: "package-${{ runner.arch }}", path: files}
   kubernetes:
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     steps:
       - uses: actions/checkout@v4
       - run: |
@@ -29,4 +35,4 @@ jobs:
           docker build --tag "$image" --file deploy/Containerfile .
           docker save --output files/image.tar "$image"
       - uses: actions/upload-artifact@v4
-        with: {name: kubernetes, path: files}
+        with: {name: "kubernetes-${{ runner.arch }}", path: files}

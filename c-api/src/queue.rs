@@ -98,8 +98,8 @@ pub struct Queue {
 
 struct Requests {
     handle: Handle,
-    /// Commands with the same timeout, oldest first. Only the oldest has a waker, because waking each
-    /// one would cost about as much as replicating it.
+    /// Commands with the same timeout, oldest first. Only the oldest has a waker, because waking
+    /// each one would cost about as much as replicating it.
     commands: VecDeque<(u64, Pending)>,
     commands_waker: Waker,
     slots: Vec<Slot>,

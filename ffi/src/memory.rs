@@ -78,7 +78,7 @@ impl SharedMemory {
     #[inline]
     pub fn copy_out(&self, offset: usize, into: &mut [u8]) {
         self.check(offset, into.len());
-        if !cfg!(target_arch = "x86_64") {
+        if !CAN_COPY_RACING {
             return self.copy_words_out(offset, into);
         }
         let from = self.map.as_ptr().wrapping_add(offset);
@@ -95,7 +95,7 @@ impl SharedMemory {
     pub fn append_out(&self, offset: usize, length: usize, into: &mut BytesMut) {
         self.check(offset, length);
         let start = into.len();
-        if !cfg!(target_arch = "x86_64") {
+        if !CAN_COPY_RACING {
             into.resize(start + length, 0);
             return self.copy_words_out(offset, &mut into[start..]);
         }
@@ -116,7 +116,7 @@ impl SharedMemory {
     pub fn copy_in(&self, offset: usize, from: &[u8]) {
         self.check(offset, from.len());
         let _unmoved = writers(self.address()).read();
-        if !cfg!(target_arch = "x86_64") {
+        if !CAN_COPY_RACING {
             return self.copy_words_in(offset, from);
         }
         let to = self.map.as_mut_ptr().wrapping_add(offset);
@@ -314,22 +314,37 @@ pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
         );
     }
 
-    #[cfg(target_arch = "aarch64")]
-    // SAFETY: the loop reads `length` bytes from `from` and writes them to `to`, both valid by the
-    // caller's promise. Only the four named registers change.
+    #[cfg(all(target_arch = "aarch64", not(address_sanitizer)))]
+    // SAFETY: the three loops copy 32, 8 and 1 bytes at a time, each only while that many remain of
+    // `length`, for which the caller promises both ranges. Normal memory permits unaligned
+    // accesses. Only the named registers and the flags change.
     unsafe {
         core::arch::asm!(
-            "cbz {length}, 3f",
-            "2: ldrb {byte:w}, [{from}], #1",
-            "strb {byte:w}, [{to}], #1",
+            "2: cmp {length}, #32",
+            "b.lo 3f",
+            "ldp {low:q}, {high:q}, [{from}], #32",
+            "stp {low:q}, {high:q}, [{to}], #32",
+            "sub {length}, {length}, #32",
+            "b 2b",
+            "3: cmp {length}, #8",
+            "b.lo 4f",
+            "ldr {word}, [{from}], #8",
+            "str {word}, [{to}], #8",
+            "sub {length}, {length}, #8",
+            "b 3b",
+            "4: cbz {length}, 5f",
+            "ldrb {word:w}, [{from}], #1",
+            "strb {word:w}, [{to}], #1",
             "sub {length}, {length}, #1",
-            "cbnz {length}, 2b",
-            "3:",
+            "b 4b",
+            "5:",
             length = inout(reg) length => _,
             from = inout(reg) from => _,
             to = inout(reg) to => _,
-            byte = out(reg) _,
-            options(nostack, preserves_flags),
+            word = out(reg) _,
+            low = out(vreg) _,
+            high = out(vreg) _,
+            options(nostack),
         );
     }
 

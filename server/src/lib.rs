@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`node`] | `quorate serve`: one replica, with its front end and its metrics |
 //! | [`backup`] | `quorate backup`, and the replica's side of it |
+//! | [`mod@bench`] | the process that `quorate bench` runs on each host |
 //! | [`offline`] | commands for the directory of a stopped replica |
 //!
 //! The command line, the configuration and the other commands are in [`quorate_cli`].
@@ -23,6 +24,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+pub mod bench;
 pub mod node;
 pub mod offline;
 mod progress;

@@ -53,8 +53,9 @@ fn chain(error: &anyhow::Error) -> String {
 }
 
 fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
-    // `doctor` ends connections on purpose, and prints what matters.
-    let quiet = matches!(cli.command, Command::Doctor(_)) && cli.log == "info";
+    // These commands end connections on purpose, and print what matters.
+    let quiet =
+        matches!(cli.command, Command::Doctor(_) | Command::BenchAgent) && cli.log == "info";
     logging::start(if quiet { "error" } else { &cli.log }, cli.log_format)?;
     match &cli.command {
         Command::Cluster(args) => cluster::run(args, &cli.log),
@@ -81,6 +82,8 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Command::Replay(args) => replay::run(args),
         Command::Transfer(args) => transfer::run(args),
         Command::Doctor(args) => Ok(ExitCode::from(u8::from(!doctor::examine(args)?.is_sound))),
+        Command::Bench(args) => quorate_cli::bench::run(args),
+        Command::BenchAgent => quorate_server::bench::run(),
         Command::Completions { shell } => {
             command_docs::print_completions(*shell);
             Ok(ExitCode::SUCCESS)

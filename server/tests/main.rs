@@ -8,6 +8,7 @@ mod process_addresses;
 mod process_audit;
 mod process_backup;
 mod process_bad_input;
+mod process_bench;
 mod process_cards;
 mod process_checkpoint;
 mod process_clients;

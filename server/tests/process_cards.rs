@@ -9,7 +9,7 @@ use quorate_cards::{Card, Cards};
 use quorate_cli::config::{Config, TransportKind};
 use quorate_linearizability::History;
 use quorate_support::server::Process;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Longest interruption of the service, whatever a card does.
@@ -199,30 +199,14 @@ fn erdma_carries_the_messages_too() {
 
 #[test]
 #[ignore = "slow"]
-fn doctor_measures_the_connection_between_two_hosts() {
-    let (cluster, _cards) = prepare("irdma");
-    let address = cluster.ports.peer(1);
-    let file = cluster.root.path().join("report");
-    let doctor = |node: usize, option: &str| {
-        let environment = cluster.replicas[node].environment.iter().cloned();
-        let mut command = Command::new(QUORATE);
-        command.args(["doctor", "--quick", "--transport", "rdma", option, &address]);
-        if option == "--peer" {
-            command.arg("--report").arg(&file);
-        }
-        command.envs(environment).stdout(Stdio::piped()).spawn().expect("it starts")
-    };
-    let answering = doctor(0, "--listen");
-    let measuring = doctor(1, "--peer").wait_with_output().expect("it ends");
-    let text = String::from_utf8(measuring.stdout).expect("UTF-8");
-    println!("{text}");
-    assert!(measuring.status.success(), "{text}");
-    assert!(text.contains("connection: writes travel by rdma"), "{text}");
-    assert_eq!(text.matches("rdma: irdma0 port 1: active").count(), 2, "one for each host: {text}");
-    assert_eq!(std::fs::read_to_string(&file).expect("a report"), text);
-    assert!(text.contains("during writes; memory changed after 0 of them"), "{text}");
-    let answered = answering.wait_with_output().expect("it ends");
-    assert!(answered.status.success(), "{answered:?}");
+fn doctor_fails_if_rdma_is_requested_and_would_fall_back() {
+    for (name, code) in [("mana", 0), ("efa", 1)] {
+        let (cluster, _cards) = prepare(name);
+        let mut doctor = Command::new(QUORATE);
+        doctor.args(["doctor", "--quick", "--transport", "rdma"]);
+        let output = doctor.envs(cluster.replicas[0].environment.clone()).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+    }
 }
 
 /// A fault that only hardware has.

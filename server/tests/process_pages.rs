@@ -23,7 +23,7 @@ const MISSING: [&str; 11] = [
     "helm ",
     "cargo publish ",
     "etcdctl",
-    "-- hosts ",
+    "bench 10.0.0.1 ",
     "soft-roce ",
     "apt ",
     "cargo install ",

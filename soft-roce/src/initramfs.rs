@@ -95,7 +95,7 @@ fn copy_module(module: &Path, root: &Path) -> Result<String> {
 
     let out = File::create(root.join(plain))?;
     let status = Command::new(program).arg("-dc").arg(module).stdout(out).status();
-    if !status.with_context(|| format!("cannot run {program}"))?.success() {
+    if !status.with_context(|| format!("install {program} to decompress the modules"))?.success() {
         bail!("{program} cannot decompress {}", module.display());
     }
     Ok(plain.to_owned())
@@ -106,7 +106,8 @@ fn copy_module(module: &Path, root: &Path) -> Result<String> {
 fn archive(busybox: &Path, tree: &Path, target: &Path) -> Result<()> {
     let out = File::create(target).with_context(|| format!("cannot write {}", target.display()))?;
     let status = Command::new(busybox)
-        .args(["sh", "-c", "find . | cpio -o -H newc"])
+        .args(["sh", "-c", "find . | \"$0\" cpio -o -H newc"])
+        .arg(busybox)
         .current_dir(tree)
         .stdin(Stdio::null())
         .stdout(out)

@@ -1,5 +1,4 @@
-//! The kernel of the virtual machines: Debian's, unpacked into the user's cache and never
-//! installed.
+//! Finds a kernel for the virtual machines. Nothing is installed, so none of this needs root.
 
 use crate::programs;
 use anyhow::{Context, Result, bail};
@@ -8,15 +7,23 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// Debian 12 keeps its modules in the first directory, and Debian 13 in the second.
+const MODULE_DIRECTORIES: [&str; 2] = ["lib/modules", "usr/lib/modules"];
+
+/// The necessary modules that minimal and cloud kernels tend to lack.
+pub const ESSENTIAL_MODULES: [&str; 4] = ["rdma_rxe", "9pnet_virtio", "9p", "nd_e820"];
+
 /// The series that `QUORATE_LINUX` selects, such as `6.12`, instead of Debian's default one.
 fn series() -> Option<String> {
     std::env::var("QUORATE_LINUX").ok().filter(|series| !series.is_empty())
 }
 
-/// Meta package of the selected kernel. The cloud kernel does not support Soft-RoCE.
-#[must_use]
-pub fn meta_package() -> String {
-    series().map_or("linux-image-amd64".into(), |series| format!("linux-image-{series}-amd64"))
+/// The meta packages to try: Debian's, then Ubuntu's. Debian's cloud kernel has no Soft-RoCE.
+fn meta_packages() -> Vec<String> {
+    match series() {
+        Some(series) => vec![format!("linux-image-{series}-amd64")],
+        None => vec!["linux-image-amd64".into(), "linux-image-generic".into()],
+    }
 }
 
 /// The directory with the kernels of the selected series.
@@ -46,86 +53,150 @@ pub fn cache() -> Result<PathBuf> {
     Ok(cache.join("quorate").join("soft-roce"))
 }
 
-/// The latest kernel in the cache.
-#[must_use]
-pub fn find() -> Option<Kernel> {
-    let mut names: Vec<_> = fs::read_dir(kernels().ok()?)
-        .ok()?
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(|path| path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("linux-")))
-        .collect();
-    names.sort();
-    names.iter().rev().find_map(|root| open(root))
-}
-
-fn open(root: &Path) -> Option<Kernel> {
-    let first = |root: PathBuf, prefix: &str| {
-        let entries = fs::read_dir(root).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-        entries.into_iter().find(|path| {
-            path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix))
-        })
-    };
-    let boot = root.join("boot");
-    let image = first(boot.clone(), "vmlinux-").or_else(|| first(boot, "vmlinuz-"))?;
-    let modules = first(root.join("lib/modules"), "")?;
-    modules.join("modules.dep").exists().then_some(Kernel { image, modules })
-}
-
-/// Downloads Debian's kernel package (70 MB) and unpacks it into the cache (400 MB).
+/// Returns the kernel that `QUORATE_KERNEL` names, or else one from [`fetch`], or else the host's
+/// if it is readable and has the necessary modules.
 ///
 /// # Errors
-/// apt has no such package, or the cache cannot be written.
-pub fn fetch() -> Result<Kernel> {
-    if std::env::consts::ARCH != "x86_64" {
-        bail!("virtual machines require x86_64, but this machine is {}", std::env::consts::ARCH);
+/// If the named kernel is not usable.
+pub fn find() -> Result<Option<Kernel>> {
+    if let Some(path) = std::env::var_os("QUORATE_KERNEL").filter(|path| !path.is_empty()) {
+        let kernel = named(Path::new(&path));
+        return kernel.map(Some).with_context(|| format!("QUORATE_KERNEL={}", path.display()));
     }
+    let packages = kernels().map(|cache| entries(&cache, "linux-")).unwrap_or_default();
+    let cached = packages.iter().flat_map(|root| kernels_in(root)).next();
+    Ok(cached.or_else(|| installed().filter(|_| series().is_none())))
+}
 
-    let depends =
-        programs::run(Command::new("apt-cache").args(["depends", "--important", &meta_package()]))?;
-    let mut words = depends.split_whitespace().skip_while(|word| *word != "Depends:");
-    let package = words.nth(1).context("apt has no kernel package: run apt-get update as root")?;
+/// The running kernel, or another one that is installed on the host.
+fn installed() -> Option<Kernel> {
+    let running = rustix::system::uname().release().to_string_lossy().into_owned();
+    let is_complete = |kernel: &Kernel| kernel.modules(&ESSENTIAL_MODULES).is_ok();
+    kernels_in(Path::new("/"))
+        .into_iter()
+        .filter(is_complete)
+        .min_by_key(|kernel| kernel.release() != running)
+}
 
+/// `path` is a kernel image, or the root of an unpacked package or another system.
+fn named(path: &Path) -> Result<Kernel> {
+    let path = path.canonicalize()?;
+    let kernel = if path.is_dir() {
+        kernels_in(&path)
+            .into_iter()
+            .next()
+            .context("it has no readable boot/vmlinuz-RELEASE with lib/modules/RELEASE")?
+    } else {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let by_name = name.strip_prefix("vmlinux-").map(String::from);
+        let release =
+            release_of(&fs::read(&path)?).or(by_name).context("it is not a kernel image")?;
+        let places = path.ancestors().flat_map(|root| MODULE_DIRECTORIES.map(|it| root.join(it)));
+        let modules = places.map(|it| it.join(&release)).find(|it| it.is_dir());
+        let modules =
+            modules.with_context(|| format!("no directory above it has lib/modules/{release}"))?;
+        Kernel { image: path, modules }
+    };
+    kernel.index_modules()?;
+    Ok(kernel)
+}
+
+/// Reads `kernel_version` from the header of a `bzImage` (Documentation/arch/x86/boot.rst).
+fn release_of(image: &[u8]) -> Option<String> {
+    let header = image.get(0x202..0x210)?.strip_prefix(b"HdrS")?;
+    let text = image.get(0x200 + usize::from(u16::from_le_bytes([header[8], header[9]]))..)?;
+    String::from_utf8(text.split(|byte| *byte == b' ').next()?.to_vec()).ok()
+}
+
+/// The entries of `directory` whose names start with `prefix`, highest version first.
+fn entries(directory: &Path, prefix: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(directory).into_iter().flatten().flatten();
+    let matching = all.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    let mut paths = Vec::from_iter(matching.map(|entry| entry.path()));
+    paths.sort_by_cached_key(|path| {
+        let name = path.to_string_lossy().into_owned();
+        let numbers = name.split(|it: char| !it.is_ascii_digit()).flat_map(str::parse::<u64>);
+        std::cmp::Reverse((Vec::from_iter(numbers), name))
+    });
+    paths
+}
+
+/// The readable kernels of the system at `root`. Ubuntu lets only root read its images.
+fn kernels_in(root: &Path) -> Vec<Kernel> {
+    let with_image = |modules: PathBuf| {
+        let release = modules.file_name()?.display();
+        let in_boot =
+            ["vmlinux", "vmlinuz"].map(|name| root.join(format!("boot/{name}-{release}")));
+        // Fedora and Arch keep the image with the modules.
+        let mut images = in_boot.into_iter().chain([modules.join("vmlinuz")]);
+        Some(Kernel { image: images.find(|image| fs::File::open(image).is_ok())?, modules })
+    };
+    MODULE_DIRECTORIES
+        .iter()
+        .flat_map(|it| entries(&root.join(it), ""))
+        .filter_map(with_image)
+        .collect()
+}
+
+/// Downloads the distribution's kernel package (about 100 MB) and unpacks it into the user's cache.
+///
+/// # Errors
+/// If apt has no such package, or the cache cannot be written.
+pub fn fetch() -> Result<()> {
     let cache = kernels()?;
-    fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
-
+    fs::create_dir_all(&cache)
+        .with_context(|| format!("cannot create {}: set XDG_CACHE_HOME", cache.display()))?;
+    eprintln!("Downloading a kernel into {}. This happens once.", cache.display());
     // Unpack in a temporary directory, so that other processes find only complete kernels.
     let work = tempfile::Builder::new().prefix("unpacking-").tempdir_in(&cache)?;
-    programs::run(
-        Command::new("apt-get").current_dir(work.path()).args(["-qq", "download", package]),
-    )?;
-
-    let files = fs::read_dir(work.path())?.filter_map(|entry| Some(entry.ok()?.path()));
-    let file = files.into_iter().find(|path| path.extension().is_some_and(|e| e == "deb"));
-    let file = file.with_context(|| format!("apt-get download {package} did not create a file"))?;
-    let name = file.file_stem().context("a package without a name")?.to_string_lossy().into_owned();
     let tree = work.path().join("tree");
-    programs::run(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&tree))?;
-
-    let release = package.trim_start_matches("linux-image-");
-    programs::run(
-        Command::new(programs::locate("depmod").context("depmod is missing: install kmod")?)
-            .arg("-b")
-            .arg(&tree)
-            .arg(release),
-    )?;
-
-    let boot = tree.join("boot");
-    if let Err(error) = unpack_image(
-        &boot.join(format!("vmlinuz-{release}")),
-        &boot.join(format!("vmlinux-{release}")),
-    ) {
-        // The compressed image boots as well.
-        eprintln!("cannot decompress the kernel, which will boot more slowly: {error:#}");
+    let packages = download(work.path())?;
+    for package in &packages {
+        programs::run(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
     }
 
-    let target = cache.join(&name);
-    if let Err(error) = fs::rename(&tree, &target) {
-        // Another process may have created the same kernel meanwhile.
-        if !target.exists() {
-            return Err(error).with_context(|| format!("cannot create {}", target.display()));
+    let kernel = named(&tree).context("the kernel package is not usable")?;
+    let uncompressed = tree.join(format!("boot/vmlinux-{}", kernel.release()));
+    if let Err(error) = unpack_image(&kernel.image, &uncompressed) {
+        eprintln!("Note: the kernel stays compressed, and boots a little more slowly: {error:#}");
+    }
+    let target = cache.join(packages.last().and_then(|it| it.file_stem()).unwrap_or_default());
+    // Another process may have fetched the same kernel meanwhile.
+    fs::rename(&tree, &target)
+        .or_else(|error| if target.exists() { Ok(()) } else { Err(error) })?;
+    Ok(())
+}
+
+/// Downloads the kernel's packages into `directory`. It uses private package lists, because the
+/// system's may be missing or stale, and only root can update them.
+fn download(directory: &Path) -> Result<Vec<PathBuf>> {
+    fs::create_dir_all(directory.join("lists/partial"))?;
+    let apt = |program, arguments: &[&str]| {
+        let mut command = Command::new(program);
+        command.arg("-o").arg(format!("Dir::State::Lists={}/lists", directory.display()));
+        command.arg("-o").arg(format!("Dir::Cache={}/lists", directory.display()));
+        programs::run(command.current_dir(directory).args(arguments))
+    };
+    // An unrelated source may fail, so this error matters only if no kernel is found.
+    let updated = apt("apt-get", &["-qq", "update"]);
+    let dependencies = |package: &str, prefix: &str| -> Vec<String> {
+        let text = apt("apt-cache", &["depends", "--important", package]).unwrap_or_default();
+        let names = text.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
+        names.filter(|name| name.starts_with(prefix)).map(String::from).collect()
+    };
+    for meta in meta_packages() {
+        let Some(image) = dependencies(&meta, "linux-image-").pop() else { continue };
+        // Ubuntu, and Debian after 13, split a kernel into several packages.
+        let parts =
+            [(&meta, "linux-modules-"), (&image, "linux-modules-"), (&image, "linux-binary-")];
+        let parts = parts.map(|(package, prefix)| dependencies(package, prefix)).concat();
+        for package in parts.iter().chain([&image]) {
+            apt("apt-get", &["-qq", "download", package])?;
         }
+        return Ok(entries(directory, "linux-"));
     }
-    open(&target).with_context(|| format!("{package} does not contain a kernel with modules"))
+    updated?;
+    bail!("apt finds no {}: check the network, or set QUORATE_KERNEL", meta_packages().join(" or "))
 }
 
 /// Decompresses the kernel within a `bzImage`. In an emulator its own loader does this slowly.
@@ -135,6 +206,7 @@ fn unpack_image(image: &Path, target: &Path) -> Result<()> {
     let bytes = fs::read(image).with_context(|| format!("cannot read {}", image.display()))?;
     let (payload, program) = payload(&bytes).context("no compressed kernel in the image")?;
 
+    programs::locate(program).with_context(|| format!("{program} is not installed"))?;
     let compressed = target.with_extension("compressed");
     fs::write(&compressed, payload)?;
 
@@ -179,6 +251,21 @@ fn payload(image: &[u8]) -> Option<(&[u8], &'static str)> {
 }
 
 impl Kernel {
+    /// Creates `modules.dep`, which an unpacked package lacks.
+    fn index_modules(&self) -> Result<()> {
+        if self.modules.join("modules.dep").exists() {
+            return Ok(());
+        }
+        // Each build of depmod knows only one layout, so it gets a root with both.
+        let root = tempfile::tempdir()?;
+        for directory in MODULE_DIRECTORIES.map(|it| root.path().join(it)) {
+            fs::create_dir_all(&directory)?;
+            std::os::unix::fs::symlink(&self.modules, directory.join(self.release()))?;
+        }
+        let depmod = programs::locate("depmod").context("depmod is missing: install kmod")?;
+        programs::run(Command::new(depmod).arg("-b").arg(root.path()).arg(self.release())).map(drop)
+    }
+
     /// Kernel release, as in `uname -r`.
     #[must_use]
     pub fn release(&self) -> String {
@@ -260,5 +347,25 @@ mod tests {
         assert_eq!(order(&["a"]).unwrap(), all);
         assert_eq!(order(&["b_2", "a", "z"]).unwrap(), all, "duplicates or built-in modules");
         assert!(order(&["nothing"]).is_err());
+    }
+
+    #[test]
+    fn a_kernel_is_found_in_each_layout() {
+        for (image, modules) in [
+            ("boot/vmlinuz-6.1", "lib/modules/6.1"),
+            ("boot/vmlinuz-6.1", "usr/lib/modules/6.1"),
+            ("usr/lib/modules/6.1/vmlinuz", "usr/lib/modules/6.1"),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let root = directory.path().canonicalize().unwrap();
+            let expected = Kernel { image: root.join(image), modules: root.join(modules) };
+            fs::create_dir(root.join("boot")).unwrap();
+            fs::create_dir_all(&expected.modules).unwrap();
+            fs::write(expected.modules.join("modules.dep"), "").unwrap();
+            let header = [&[0; 0x202][..], b"HdrS", &[0; 8], b"\x10\x006.1 (builder)"].concat();
+            fs::write(&expected.image, header).unwrap();
+            assert_eq!(named(&root).unwrap(), expected);
+            assert_eq!(named(&expected.image).unwrap(), expected);
+        }
     }
 }

@@ -32,10 +32,11 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 const MTU: u32 = 4500;
 
 /// Modules of every machine, in load order.
-const MODULES: [&str; 6] =
-    ["virtio_pci", "virtio_console", "9p", "9pnet_virtio", "overlay", "crc32c_generic"];
+const MODULES: [&str; 5] = ["virtio_pci", "virtio_console", "9p", "9pnet_virtio", "overlay"];
+/// ext4 and rxe request these at run time. Recent kernels neither have nor need them.
+const CHECKSUM_MODULES: [&str; 2] = ["crc32c_generic", "crc32_generic"];
 const NETWORK_MODULES: [&str; 1] = ["virtio_net"];
-const DEVICE_MODULES: [&str; 5] = ["crc32_generic", "dummy", "rdma_rxe", "ib_uverbs", "rdma_ucm"];
+const DEVICE_MODULES: [&str; 4] = ["dummy", "rdma_rxe", "ib_uverbs", "rdma_ucm"];
 const DISK_MODULES: [&str; 2] = ["virtio_blk", "ext4"];
 const PMEM_MODULES: [&str; 4] = ["ext4", "nd_e820", "nfit", "nd_pmem"];
 
@@ -161,12 +162,12 @@ impl Builder {
             bail!("the size of persistent memory must be a multiple of 16 MiB, not {mebibytes}");
         }
 
-        let found = requirements::check();
+        let found = requirements::check()?;
         if !found.complete() {
             bail!(found.summary());
         }
         if matches!(self.pmem, Some(Pmem::Kept { .. })) && programs::locate("ndctl").is_none() {
-            bail!("persistent memory in a file requires ndctl: apt-get install ndctl");
+            bail!("persistent memory in a file requires ndctl: install that package");
         }
 
         let kernel = found.kernel.context("no kernel")?;
@@ -189,7 +190,8 @@ impl Builder {
         self.fill_share(&share, &kernel)?;
 
         let initramfs = root.path().join("initramfs");
-        let modules = kernel.modules(&self.modules())?;
+        let checksums = CHECKSUM_MODULES.into_iter().filter(|name| kernel.modules(&[name]).is_ok());
+        let modules = kernel.modules(&Vec::from_iter(checksums.chain(self.modules())))?;
         initramfs::build(initramfs::MAIN_SCRIPT, &modules, &initramfs)?;
 
         let mut hosts = Vec::new();

@@ -1,7 +1,7 @@
 //! Soft-RoCE and emulated persistent memory on any Linux machine.
 //!
-//! A [`Lab`] always boots virtual machines with Debian's kernel. Only `quorate-soft-roce run` uses
-//! the running kernel, if that supports Soft-RoCE.
+//! A [`Lab`] always boots virtual machines with a [`kernel`] of their own. The commands `run` and
+//! `demo` use the running kernel instead if it has Soft-RoCE.
 //!
 //! The machines see the files of this one read-only, so that every program built here runs in
 //! them; their changes stay in memory. Use one virtual machine to run several processes on one RDMA

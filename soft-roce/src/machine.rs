@@ -371,7 +371,7 @@ const PROBE_FILE: &str = "kvm-probe";
 /// # Errors
 /// No virtual machine can be started.
 pub fn accelerator(kernel: &Kernel) -> Result<Accelerator> {
-    if !Path::new("/dev/kvm").exists() {
+    if std::fs::File::options().write(true).open("/dev/kvm").is_err() {
         return Ok(Accelerator::Tcg);
     }
     let cached = crate::kernel::cache()?.join(PROBE_FILE);
@@ -386,6 +386,7 @@ pub fn accelerator(kernel: &Kernel) -> Result<Accelerator> {
     let found = if probe(kernel)? { Accelerator::Kvm } else { Accelerator::Tcg };
     let name = if found == Accelerator::Kvm { "kvm" } else { "tcg" };
     // Without this file only the next start takes longer.
+    let _ = std::fs::create_dir_all(crate::kernel::cache()?);
     let _ = std::fs::write(&cached, format!("{} {name}\n", boot.trim()));
     Ok(found)
 }

@@ -1,6 +1,7 @@
 //! `quorate-soft-roce`: runs programs with Soft-RoCE and emulated persistent memory.
 #![forbid(unsafe_code)]
 
+mod demo;
 mod faults;
 mod run;
 
@@ -11,6 +12,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Run programs with Soft-RoCE and emulated persistent memory on any Linux machine.
+///
+/// Virtual machines boot this host's kernel, or a packaged one that is downloaded once. To choose
+/// another, set QUORATE_KERNEL to its image or its unpacked package.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-soft-roce", version)]
 struct Cli {
@@ -20,6 +24,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Show RDMA at work: start three replicas, write, kill the leader, read everything back, and
+    /// print the kernel's counters. Fails if any replication traffic uses TCP.
+    Demo(demo::DemoArgs),
     /// List the requirements and report which are missing. Exit code 0: virtual machines can run.
     Check {
         /// Install missing packages (as root) and download a kernel into the user's cache.
@@ -132,6 +139,7 @@ fn variable(text: &str) -> Result<(String, String)> {
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Check { install } => check(install),
+        Command::Demo(args) => demo::run(&args),
         Command::Run(args) => run::run(&args),
         Command::Agent => quorate_soft_roce::agent::run().map(|()| ExitCode::SUCCESS),
     };
@@ -142,35 +150,30 @@ fn main() -> ExitCode {
 }
 
 fn check(install: bool) -> Result<ExitCode> {
-    let mut found = requirements::check();
     if install {
-        requirements::install(&found)?;
-        found = requirements::check();
+        requirements::install_packages()?;
+        requirements::provide_kernel()?;
     }
-
+    let found = requirements::check()?;
     for (name, path) in &found.present {
         println!("found    {name:<28} {path}");
     }
-    for missing in &found.missing {
-        let state = if missing.optional { "optional" } else { "MISSING " };
-        println!("{state} {:<28} {}", missing.name, missing.purpose);
-    }
 
     match quorate_soft_roce::rxe::existing() {
-        Some(device) => println!("This kernel has an RDMA device: {device}."),
-        None => println!("This kernel has no RDMA device."),
+        Some(device) => println!("This kernel has a Soft-RoCE device: {device}."),
+        None => println!("This kernel has no Soft-RoCE device."),
     }
 
-    let packages = found.packages();
-    if !packages.is_empty() {
-        println!("To install them manually: apt-get install {}", packages.join(" "));
+    if !found.missing_for_tests.is_empty() {
+        println!("Only the tests also need: {}", found.missing_for_tests.join(" "));
     }
     if !found.complete() {
-        println!("Virtual machines cannot run: {}", found.summary());
+        println!("Virtual machines cannot run.\n{}", found.summary());
         return Ok(ExitCode::FAILURE);
     }
 
     if let Some(kernel) = &found.kernel {
+        kernel.modules(&quorate_soft_roce::kernel::ESSENTIAL_MODULES)?;
         let accelerator = quorate_soft_roce::accelerator(kernel)?;
         println!("Virtual machines can run: Linux {}, {accelerator:?}.", kernel.release());
     }

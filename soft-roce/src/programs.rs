@@ -4,13 +4,17 @@ use anyhow::{Context, Result, bail};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Finds a program by name, or a file by absolute path.
+/// Finds a program or a shared library by name, or a file by absolute path.
 #[must_use]
 pub fn locate(name: &str) -> Option<PathBuf> {
     if name.starts_with('/') {
         return Some(PathBuf::from(name)).filter(|path| path.exists());
     }
 
+    if name.contains(".so") {
+        let directories = ["/usr/lib/x86_64-linux-gnu", "/usr/lib64", "/usr/lib", "/usr/local/lib"];
+        return directories.iter().map(|it| Path::new(it).join(name)).find(|path| path.exists());
+    }
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     // On Debian, PATH of normal users lacks the sbin directories, which are readable nevertheless.
     let directories = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
@@ -19,13 +23,14 @@ pub fn locate(name: &str) -> Option<PathBuf> {
 }
 
 /// Runs a program and returns its standard output. The error contains its standard error.
-pub(crate) fn run(command: &mut Command) -> Result<String> {
+pub fn run(command: &mut Command) -> Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     command.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C").stdin(Stdio::null());
     let output = command.output().with_context(|| format!("cannot run {name}"))?;
 
     if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
+        let reason = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
+        let stderr = String::from_utf8_lossy(reason);
         let arguments: Vec<_> = command.get_args().map(|a| a.to_string_lossy()).collect();
         bail!("{name} {} failed: {}", arguments.join(" "), stderr.trim());
     }

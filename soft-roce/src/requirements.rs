@@ -1,187 +1,145 @@
-//! Requirements of virtual machines, and the Debian packages that satisfy them.
+//! What virtual machines need, and how to install it.
 
 use crate::kernel::{self, Kernel};
 use crate::programs::{locate, run};
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
+use std::collections::BTreeSet;
 use std::process::Command;
-
-/// A requirement.
-#[derive(Clone, Copy, Debug)]
-struct Requirement {
-    /// Name of a program, or absolute path of a file.
-    name: &'static str,
-    /// Debian package that contains it.
-    package: &'static str,
-    /// What it is used for.
-    purpose: &'static str,
-    /// Whether only some commands and tests use it.
-    optional: bool,
-}
-
-const fn required(name: &'static str, package: &'static str, purpose: &'static str) -> Requirement {
-    Requirement { name, package, purpose, optional: false }
-}
-
-const fn optional(name: &'static str, package: &'static str, purpose: &'static str) -> Requirement {
-    Requirement { name, package, purpose, optional: true }
-}
 
 /// The emulator that runs the virtual machines.
 pub const EMULATOR: &str = "qemu-system-x86_64";
 
-const REQUIREMENTS: [Requirement; 17] = [
-    required(EMULATOR, "qemu-system-x86", "runs the virtual machines"),
-    required("busybox", "busybox-static", "the first program in a virtual machine"),
-    required("setpriv", "util-linux", "ends the emulator when its parent dies"),
-    required("dpkg-deb", "dpkg", "unpacks the kernel"),
-    required("depmod", "kmod", "orders the kernel's modules"),
-    required("modprobe", "kmod", "loads modules in the virtual machine"),
-    required("ip", "iproute2", "sets up the network in the virtual machine"),
-    required("rdma", "iproute2", "creates the Soft-RoCE device"),
-    required("mke2fs", "e2fsprogs", "makes the file systems of the virtual machine"),
-    required("/etc/libibverbs.d/rxe.driver", "ibverbs-providers", "verbs on Soft-RoCE"),
-    required("/usr/lib/x86_64-linux-gnu/librdmacm.so.1", "librdmacm1", "connections by address"),
-    optional("ibv_rc_pingpong", "ibverbs-utils", "tries the device (tests)"),
-    optional("ib_write_lat", "perftest", "measures the device (tests)"),
-    optional("ndctl", "ndctl", "--pmem-file"),
-    optional("redis-benchmark", "redis-tools", "load on a cluster (tests)"),
-    optional("/lib/systemd/systemd", "systemd", "runs the shipped unit (tests)"),
-    optional("nft", "nftables", "the drill of the RDMA tutorial (tests)"),
+/// The known package managers, with their commands to install a package.
+const MANAGERS: [(&str, &str); 3] = [("apt-get", "install"), ("dnf", "install"), ("pacman", "-S")];
+
+/// A program or a file, and its package for each of the [`MANAGERS`].
+const REQUIRED: [(&str, [&str; 3]); 12] = [
+    (EMULATOR, ["qemu-system-x86"; 3]),
+    ("busybox", ["busybox-static", "busybox", "busybox"]),
+    ("setpriv", ["util-linux"; 3]),
+    ("depmod", ["kmod"; 3]),
+    ("modprobe", ["kmod"; 3]),
+    ("xz", ["xz-utils", "xz", "xz"]),
+    ("ip", ["iproute2", "iproute", "iproute2"]),
+    ("rdma", ["iproute2", "iproute", "iproute2"]),
+    ("ss", ["iproute2", "iproute", "iproute2"]),
+    ("mke2fs", ["e2fsprogs"; 3]),
+    ("/etc/libibverbs.d/rxe.driver", ["ibverbs-providers", "libibverbs", "rdma-core"]),
+    ("librdmacm.so.1", ["librdmacm1", "librdmacm", "rdma-core"]),
 ];
 
-/// A missing requirement.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Missing {
-    /// Name.
-    pub name: String,
-    /// Debian package that contains it. `None` for the kernel, which is unpacked and not installed.
-    pub package: Option<&'static str>,
-    /// What it is used for.
-    pub purpose: &'static str,
-    /// Whether virtual machines run without it.
-    pub optional: bool,
-}
+/// What this repository's tests also need, with the Debian packages.
+const FOR_TESTS: [(&str, &str); 7] = [
+    ("sshd", "openssh-server"),
+    ("ibv_rc_pingpong", "ibverbs-utils"),
+    ("ib_write_lat", "perftest"),
+    ("ndctl", "ndctl"),
+    ("redis-benchmark", "redis-tools"),
+    ("/lib/systemd/systemd", "systemd"),
+    ("nft", "nftables"),
+];
 
-/// Result of the check.
+/// The result of [`check`].
 #[derive(Debug)]
 pub struct Found {
     /// The kernel to boot.
     pub kernel: Option<Kernel>,
-    /// Missing requirements.
-    pub missing: Vec<Missing>,
-    /// Satisfied requirements: name and path.
-    pub present: Vec<(String, String)>,
+    /// The name and the path of each requirement that is met.
+    pub present: Vec<(&'static str, String)>,
+    /// The Debian packages that are missing for this repository's tests.
+    pub missing_for_tests: Vec<&'static str>,
+    missing: Vec<(&'static str, [&'static str; 3])>,
 }
 
 impl Found {
     /// Whether virtual machines can run.
     #[must_use]
     pub fn complete(&self) -> bool {
-        self.missing.iter().all(|missing| missing.optional)
+        self.missing.is_empty() && self.kernel.is_some()
     }
 
-    /// Summary of the missing requirements, with the command that installs them.
+    /// Says what is missing, and how to get it.
     #[must_use]
     pub fn summary(&self) -> String {
-        let names: Vec<_> = self.missing.iter().map(|missing| missing.name.as_str()).collect();
-        format!(
-            "missing: {}. Run: cargo run -p quorate-soft-roce -- check --install",
-            names.join(", ")
-        )
+        let manager = MANAGERS.iter().position(|(program, _)| locate(program).is_some());
+        let mut lines = Vec::new();
+        if !self.missing.is_empty() {
+            let names = Vec::from_iter(self.missing.iter().map(|(name, _)| *name)).join(", ");
+            lines.push(format!("missing: {names}. Install these packages, or their equivalents:"));
+            for (index, (program, verb)) in MANAGERS.iter().enumerate() {
+                if manager.is_none_or(|manager| manager == index) {
+                    lines.push(format!(
+                        "  sudo {program} {verb} {}",
+                        self.packages(index).join(" ")
+                    ));
+                }
+            }
+        }
+        if self.kernel.is_none() {
+            lines.push(String::from(if manager == Some(0) {
+"There is no kernel yet. `demo`, `run` and `check --install` download one, without root."
+} else {
+                "There is no readable kernel with the modules rdma_rxe, 9p, 9pnet_virtio and \
+                 nd_e820. Install one (Fedora: kernel and kernel-modules-extra; Arch: linux), or \
+                 set QUORATE_KERNEL to a kernel image or an unpacked kernel package."
+}));
+        }
+        lines.join("\n")
     }
 
-    /// The packages that contain the missing requirements, without duplicates.
-    #[must_use]
-    pub fn packages(&self) -> Vec<&'static str> {
-        let mut packages: Vec<_> = self.missing.iter().filter_map(|m| m.package).collect();
-        packages.sort_unstable();
-        packages.dedup();
-        packages
+    fn packages(&self, manager: usize) -> Vec<&'static str> {
+        Vec::from_iter(BTreeSet::from_iter(self.missing.iter().map(|(_, names)| names[manager])))
     }
 }
 
 /// Checks all requirements.
-#[must_use]
-pub fn check() -> Found {
-    let mut found = Found { kernel: kernel::find(), missing: Vec::new(), present: Vec::new() };
-    for requirement in REQUIREMENTS {
-        match locate(requirement.name) {
-            Some(path) => {
-                found.present.push((requirement.name.into(), path.display().to_string()));
-            }
-            None => found.missing.push(Missing {
-                name: requirement.name.into(),
-                package: Some(requirement.package),
-                purpose: requirement.purpose,
-                optional: requirement.optional,
-            }),
-        }
-    }
-
-    match &found.kernel {
-        Some(kernel) => found.present.push(("kernel".into(), kernel.image.display().to_string())),
-        None => found.missing.push(Missing {
-            name: format!("a kernel with Soft-RoCE ({}, unpacked)", kernel::meta_package()),
-            package: None,
-            purpose: "boots in the virtual machine",
-            optional: false,
-        }),
-    }
-    found
-}
-
-/// Installs missing packages, and unpacks a kernel into the user's cache.
 ///
 /// # Errors
-/// Packages are missing and this process does not run as root, or apt fails.
-pub fn install(found: &Found) -> Result<()> {
-    let packages = found.packages();
-    if locate("apt-get").is_none() {
-        bail!("automatic installation requires apt-get (Debian, Ubuntu)");
-    }
-    if !packages.is_empty() && !rustix::process::geteuid().is_root() {
-        bail!("installation requires root. Run: sudo apt-get install {}", packages.join(" "));
-    }
+/// If this is not an x86-64 machine, or `QUORATE_KERNEL` is wrong.
+pub fn check() -> Result<Found> {
+    ensure!(
+        cfg!(target_arch = "x86_64"),
+        "virtual machines need an x86-64 host. Create a Soft-RoCE device in this kernel instead: \
+         sudo rdma link add rxe0 type rxe netdev eth0"
+    );
+    let kernel = kernel::find()?;
+    let paths = REQUIRED.iter().filter_map(|(name, _)| Some((*name, locate(name)?)));
+    let paths = paths.chain(kernel.as_ref().map(|kernel| ("kernel", kernel.image.clone())));
+    Ok(Found {
+        present: paths.map(|(name, path)| (name, path.display().to_string())).collect(),
+        missing: REQUIRED.into_iter().filter(|(name, _)| locate(name).is_none()).collect(),
+        missing_for_tests: FOR_TESTS
+            .iter()
+            .filter(|(name, _)| locate(name).is_none())
+            .map(|it| it.1)
+            .collect(),
+        kernel,
+    })
+}
 
-    if packages.is_empty() && found.kernel.is_some() {
-        return Ok(());
-    }
-
-    if rustix::process::geteuid().is_root() {
+/// Installs the missing packages, if this process is root and has apt.
+///
+/// # Errors
+/// If apt fails.
+pub fn install_packages() -> Result<()> {
+    let found = check()?;
+    let packages = [found.packages(0), found.missing_for_tests].concat();
+    if !packages.is_empty() && rustix::process::geteuid().is_root() && locate("apt-get").is_some() {
         run(Command::new("apt-get").args(["-qq", "update"]))?;
-    }
-    if !packages.is_empty() {
         let install = ["-qq", "install", "--yes", "--no-install-recommends"];
         run(Command::new("apt-get").args(install).args(&packages))?;
-    }
-    if found.kernel.is_none() {
-        kernel::fetch()?;
     }
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn missing_requirements_and_their_packages() {
-        let missing = |name: &str, package, optional| Missing {
-            name: name.into(),
-            package,
-            purpose: "",
-            optional,
-        };
-
-        let mut found = Found { kernel: None, missing: Vec::new(), present: Vec::new() };
-        assert!(found.complete());
-        found.missing.push(missing("ndctl", Some("ndctl"), true));
-        assert!(found.complete(), "ndctl is optional");
-        found.missing.push(missing("ip", Some("iproute2"), false));
-        found.missing.push(missing("rdma", Some("iproute2"), false));
-        assert!(!found.complete());
-        assert_eq!(found.packages(), ["iproute2", "ndctl"]);
-        let summary = found.summary();
-        assert!(summary.starts_with("missing: ndctl, ip, rdma. Run: "), "{summary}");
+/// Downloads a kernel, if nothing else is missing and there is apt.
+///
+/// # Errors
+/// See [`kernel::fetch`].
+pub fn provide_kernel() -> Result<()> {
+    let found = check()?;
+    if found.kernel.is_none() && found.missing.is_empty() && locate("apt-get").is_some() {
+        kernel::fetch()?;
     }
+    Ok(())
 }

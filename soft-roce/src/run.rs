@@ -18,7 +18,7 @@ pub(crate) const OWN_FAILURE: u8 = 125;
 /// Exit code of a command that exceeded the time limit, as for timeout(1).
 const TIMED_OUT: u8 = 124;
 /// Exit code of a command that was interrupted by Ctrl-C, as in a shell.
-const INTERRUPTED: u8 = 130;
+pub(crate) const INTERRUPTED: u8 = 130;
 /// SIGKILL: the status of a command whose host lost power.
 const KILLED: i32 = 9;
 /// Prefixes of the environment variables that are passed to the command.
@@ -106,7 +106,7 @@ fn log(args: &RunArgs, message: &str) {
     }
 }
 
-fn catch_interrupts() -> Result<Arc<AtomicBool>> {
+pub(crate) fn catch_interrupts() -> Result<Arc<AtomicBool>> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&interrupted);
     ctrlc::set_handler(move || seen.store(true, Ordering::Relaxed))
@@ -118,7 +118,7 @@ fn catch_interrupts() -> Result<Arc<AtomicBool>> {
 fn in_machines(args: &RunArgs) -> Result<ExitCode> {
     let interrupted = catch_interrupts()?;
     if args.install {
-        requirements::install(&requirements::check())?;
+        requirements::install_packages()?;
     }
 
     // Validate the faults before anything boots.
@@ -176,6 +176,12 @@ fn boot(args: &RunArgs, interrupted: &AtomicBool) -> Result<Option<Lab>> {
         Accelerator::Tcg => builder.accelerator(quorate_soft_roce::Accelerator::Tcg),
     };
 
+    start(builder, interrupted)
+}
+
+/// Starts a lab, with a downloaded kernel if necessary. Returns `None` if interrupted.
+pub(crate) fn start(builder: Builder, interrupted: &AtomicBool) -> Result<Option<Lab>> {
+    requirements::provide_kernel()?;
     // Boot on another thread, so that Ctrl-C is noticed. The machines end with this process.
     let (sender, result) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

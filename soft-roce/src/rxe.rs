@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Kernel modules for verbs from user space, and for connections by address.
-const MODULES: [&str; 4] = ["crc32_generic", "rdma_rxe", "ib_uverbs", "rdma_ucm"];
+const MODULES: [&str; 3] = ["rdma_rxe", "ib_uverbs", "rdma_ucm"];
 /// Time limit for a new device to get its GIDs. It takes less than a second without emulation.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(120);
 const DEVICES: &str = "/sys/class/infiniband";
@@ -77,13 +77,19 @@ fn format_gid(address: Ipv4Addr) -> String {
     words.join(":")
 }
 
-/// Name of an existing RDMA device.
+/// The name of an active Soft-RoCE device in the running kernel.
 #[must_use]
 pub fn existing() -> Option<String> {
     let mut names: Vec<_> = fs::read_dir(DEVICES)
         .ok()?
         .filter_map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()))
         .collect();
+    // Only rxe has the attribute `parent`. A real NIC may be carrying production traffic.
+    let read = |name: &str, file| fs::read_to_string(format!("{DEVICES}/{name}/{file}"));
+    names.retain(|name| {
+        read(name, "parent").is_ok()
+            && read(name, "ports/1/state").is_ok_and(|it| it.contains("ACTIVE"))
+    });
     names.sort();
     names.into_iter().next()
 }

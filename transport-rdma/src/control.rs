@@ -12,7 +12,8 @@
 //!    RDMA again in the background.
 //! 4. The stream ends with the epoch of the data channel, whose timeout therefore covers both.
 
-use crate::peer::{RETRY_MAX, RETRY_MIN};
+use crate::peer::RETRY_MAX;
+use crate::setup::adapter::setup_timeout;
 use crate::setup::error::SetupError;
 use crate::setup::handshake::Message;
 use crate::setup::tasks::Task;
@@ -30,9 +31,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// How long the control channel waits for an invitation before it uses TCP. If the invitation
-/// arrives afterwards, the channel still changes to RDMA.
-const INVITATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the control channel waits after a stream has failed. Usually the peer has ended the
+/// data channel's epoch, and this end is about to learn that. The next epoch then gets a new
+/// stream.
+const FALLBACK_DELAY: Duration = Duration::from_millis(50);
 
 /// Where the receiver may connect a stream, in this epoch of the data channel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,7 +66,7 @@ enum Route {
     /// The listening end creates its listener.
     Binding(Task<io::Result<(Acceptor, Invitation)>>),
     Listening(Acceptor, Invitation),
-    /// The dialing end waits for the invitation, and uses TCP after this time.
+    /// The dialing end waits for the invitation, and uses TCP from this time until it arrives.
     Uninvited(Instant),
     Invited(Dialer),
 }
@@ -77,14 +79,23 @@ struct Dialer {
     /// select another one.
     from: Option<IpAddr>,
     attempt: Attempt,
-    /// Whether the first attempt has ended. The channel waits for that one alone, so that it does
-    /// not change its carrier just after it has come up.
-    allows_tcp: bool,
+    fallback: Fallback,
     /// The time from the start of an attempt to the next, and also its time limit. Since it grows,
     /// a host that is too busy for the first attempt succeeds in a later one. A stream does not
     /// reset it, or one that connects and then fails would interrupt the messages every second.
     /// Each epoch of the data channel has a new dialer.
     retry_after: Duration,
+}
+
+/// Whether the control channel may be dialed over TCP.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fallback {
+    /// Not during the first attempt, so that the channel does not change its carrier right away.
+    NotYet,
+    /// The next dial starts [`FALLBACK_DELAY`].
+    AfterDelay,
+    At(Instant),
+    Now,
 }
 
 #[derive(Debug)]
@@ -98,13 +109,13 @@ enum Attempt {
 }
 
 impl Dialer {
-    fn new(invitation: Invitation, from: Option<IpAddr>, now: Instant) -> Self {
+    fn new(invitation: Invitation, from: Option<IpAddr>, timeout: Duration, now: Instant) -> Self {
         Self {
             invitation,
             from,
             attempt: Attempt::Due(now),
-            allows_tcp: false,
-            retry_after: RETRY_MIN,
+            fallback: Fallback::NotYet,
+            retry_after: timeout,
         }
     }
 
@@ -126,7 +137,9 @@ impl Dialer {
         let connected =
             std::task::ready!(Pin::new(connecting).poll(&mut Context::from_waker(waker)));
 
-        self.allows_tcp = true;
+        if connected.is_ok() || self.fallback == Fallback::NotYet {
+            self.fallback = Fallback::AfterDelay;
+        }
         Poll::Ready(match connected {
             Ok(stream) => {
                 self.attempt = Attempt::Connected(Box::new(stream));
@@ -137,6 +150,13 @@ impl Dialer {
                 Err(error)
             }
         })
+    }
+
+    fn allows_tcp(&mut self) -> bool {
+        if self.fallback == Fallback::AfterDelay {
+            self.fallback = Fallback::At(Instant::now() + FALLBACK_DELAY);
+        }
+        self.fallback == Fallback::Now
     }
 
     fn take_stream(&mut self) -> Option<Box<Stream>> {
@@ -181,9 +201,9 @@ impl Carriers {
     /// When the next attempt is due.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let due = |route: &Route| match route {
-            Route::Uninvited(at) | Route::Invited(Dialer { attempt: Attempt::Due(at), .. }) => {
-                Some(*at)
-            }
+            Route::Uninvited(at)
+            | Route::Invited(Dialer { fallback: Fallback::At(at), .. })
+            | Route::Invited(Dialer { attempt: Attempt::Due(at), .. }) => Some(*at),
             _ => None,
         };
         self.routes.values().filter_map(due).min()
@@ -201,7 +221,7 @@ impl Connector for Carriers {
             Some(Route::Tcp) => true,
             Some(Route::Invited(dialer)) => match dialer.take_stream() {
                 Some(stream) => return Ok(stream),
-                None => dialer.allows_tcp,
+                None => dialer.allows_tcp(),
             },
             _ => false,
         };
@@ -290,7 +310,7 @@ impl RdmaTransport {
         } else if self.local > peer {
             // The invitation may have arrived in this poll.
             let route = self.tcp.connector_mut().routes.entry(peer);
-            route.or_insert(Route::Uninvited(now + INVITATION_TIMEOUT));
+            route.or_insert(Route::Uninvited(now + setup_timeout(self.stall_timeout)));
         } else {
             match self.start_binding() {
                 Ok(task) => self.tcp.connector_mut().set_route(peer, Route::Binding(task)),
@@ -327,6 +347,8 @@ impl RdmaTransport {
         if uses_rdma {
             tracing::info!(peer = peer.0, "control channel uses RDMA");
             self.peers[index].last_error.clear();
+        } else if self.tcp.stream(peer, Channel::Control).is_some() && !self.is_iwarp() {
+            self.count_fallback(index);
         }
     }
 
@@ -361,7 +383,8 @@ impl RdmaTransport {
 
     pub(crate) fn on_invitation(&mut self, index: usize, invitation: Invitation, now: Instant) {
         let from = self.peers[index].link().map(|link| link.address);
-        let route = Route::Invited(Dialer::new(invitation, from, now));
+        let route =
+            Route::Invited(Dialer::new(invitation, from, setup_timeout(self.stall_timeout), now));
         self.tcp.connector_mut().set_route(self.peers[index].id, route);
     }
 
@@ -390,6 +413,12 @@ impl RdmaTransport {
             },
             Some(Route::Uninvited(deadline)) if *deadline <= now => {
                 self.on_no_invitation(index, "the peer has not offered a stream in time");
+            }
+            Some(Route::Invited(dialer)) if matches!(dialer.fallback, Fallback::At(at) if at <= now) =>
+            {
+                dialer.fallback = Fallback::Now;
+                carriers.repeat_dial(peer);
+                self.full_poll = true;
             }
             Some(Route::Invited(dialer)) if uses_rdma => dialer.attempt = Attempt::None,
             Some(Route::Invited(dialer @ Dialer { attempt: Attempt::None, .. }))

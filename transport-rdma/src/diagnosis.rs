@@ -33,6 +33,9 @@ pub struct Diagnosis {
     pub usable: Vec<String>,
     /// Usable devices whose fence passed the test.
     pub fenced: Vec<String>,
+    /// Devices that connect, but cannot carry messages, or fail the fence test or conformance
+    /// suite.
+    pub failed: Vec<String>,
 }
 
 impl Diagnosis {
@@ -45,12 +48,11 @@ impl Diagnosis {
     }
 }
 
-/// Runs the diagnosis. With `thoroughly`, it includes the fence test, which takes some seconds per
-/// device.
+/// Checks all devices, or `only` one. `thoroughly` adds the fence test and the conformance suite.
 #[must_use]
-pub fn diagnose(thoroughly: bool) -> Diagnosis {
+pub fn diagnose(only: Option<&str>, thoroughly: bool) -> Diagnosis {
     match Library::load() {
-        Ok(library) => diagnose_with(&library, None, thoroughly),
+        Ok(library) => diagnose_with(&library, only, thoroughly),
         Err(error) => {
             let mut found = Diagnosis::default();
             found.bad(error.to_string());
@@ -59,13 +61,13 @@ pub fn diagnose(thoroughly: bool) -> Diagnosis {
     }
 }
 
-/// Like [`diagnose`], for a given library and optionally only one device.
+/// Like [`diagnose`], for a given library.
 #[must_use]
 pub fn diagnose_with(library: &Library, only: Option<&str>, thoroughly: bool) -> Diagnosis {
     let mut found = Diagnosis::default();
     found.good("libibverbs is installed".into());
 
-    let names = match library.device_names() {
+    let names = match only.map_or_else(|| library.device_names(), |name| Ok(vec![name.into()])) {
         Ok(names) => names,
         Err(error) => {
             found.bad(error.to_string());
@@ -73,7 +75,7 @@ pub fn diagnose_with(library: &Library, only: Option<&str>, thoroughly: bool) ->
         }
     };
 
-    for name in names.iter().filter(|name| only.is_none_or(|only| only == *name)) {
+    for name in &names {
         match device(library, name, thoroughly, &mut found) {
             Ok(true) => found.usable.push(name.clone()),
             Ok(false) => {}
@@ -153,37 +155,56 @@ fn device(
     found.good(format!("{name}: selected {selected}"));
 
     pin(&adapter, name, found)?;
-    let works = connect(&adapter, name, found);
-    if adapter.device().is_iwarp() {
-        found.good(format!("{name}: iWARP permits active followers only; no fence test is run"));
-    } else if thoroughly && works {
-        fence(library, &options, name, found)?;
-        // Without a fence, the scenarios wait for each of their time limits.
-        if found.fenced.iter().any(|fenced| fenced == name) {
-            conformance(library, &options, name, found);
-        }
+    if !connect(&adapter, name, found) {
+        return Ok(false);
     }
-    Ok(works)
+    if let Err(error) = crate::stream::probe::run(library, name) {
+        found.bad(format!("{error}. Only the log would use RDMA, and messages would use TCP"));
+        found.failed.push(name.to_owned());
+    }
+    if !thoroughly {
+        return Ok(true);
+    }
+    let is_iwarp = adapter.device().is_iwarp();
+    if is_iwarp {
+        found.good(format!(
+            "{name}: iWARP permits no passive followers, so their fence tests do not apply"
+        ));
+    }
+    // Without a working fence, many scenarios would only wait for their timeouts.
+    let passes = (is_iwarp || fence(library, &options, name, found)?)
+        && conformance(library, &options, name, found);
+    if !passes {
+        found.failed.push(name.to_owned());
+    } else if !is_iwarp {
+        found.fenced.push(name.to_owned());
+    }
+    Ok(passes)
 }
 
-/// Runs the scenarios of the transport's contract on the device.
-fn conformance(library: &Library, options: &AdapterOptions, name: &str, found: &mut Diagnosis) {
+/// Runs the conformance suite on the device, and returns whether it passes.
+fn conformance(
+    library: &Library,
+    options: &AdapterOptions,
+    name: &str,
+    found: &mut Diagnosis,
+) -> bool {
     let mut build = |count| {
         let ends = connected(library, options, count).expect("the device was opened before");
         ends.into_iter().map(|end| Box::new(end) as Box<dyn Transport>).collect()
     };
-    let report = conformance::run(&mut build);
-    let failures: Vec<&str> = report.failures().map(|case| case.name).collect();
-    if failures.is_empty() {
-        let count = report.cases.len();
+    let report = conformance::run_until_failure(&mut build);
+    let count = report.cases.iter().filter(|case| case.skipped.is_none()).count();
+    let Some(first) = report.failures().next() else {
         found.good(format!("{name}: all {count} scenarios of the transport's contract pass"));
-    } else {
-        found.bad(format!(
-            "{name}: scenarios of the transport's contract fail: {}. Report it, and use the TCP \
-             transport",
-            failures.join("; ")
-        ));
-    }
+        return true;
+    };
+    found.bad(format!(
+        "{name}: the conformance scenario \"{}\" fails: {}. Please report this",
+        first.name,
+        first.failure.as_deref().unwrap_or_default()
+    ));
+    false
 }
 
 fn pin(adapter: &Adapter, name: &str, found: &mut Diagnosis) -> Result<(), VerbsError> {
@@ -223,7 +244,7 @@ fn fence(
     options: &AdapterOptions,
     name: &str,
     found: &mut Diagnosis,
-) -> Result<(), VerbsError> {
+) -> Result<bool, VerbsError> {
     let run = |fence| fence_test::run(library, options, fence, FENCE_TEST_BYTES, ROUNDS);
     let holds = run(Fence::Deregister)?;
     let control = run(Fence::None)?;
@@ -234,11 +255,11 @@ fn fence(
         holds.late, holds.rounds, holds.torn, control.late, control.rounds
     );
 
-    if holds.late == 0 && holds.rounds > 0 {
+    let passes = holds.late == 0 && holds.rounds > 0;
+    if passes {
         found.good(text);
-        found.fenced.push(name.to_owned());
     } else {
         found.bad(format!("{text}: do not use passive followers on this device"));
     }
-    Ok(())
+    Ok(passes)
 }

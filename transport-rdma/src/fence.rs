@@ -4,7 +4,7 @@
 //! RDMA connection goes through [`RdmaTransport::close`]: a failed request, a device event, a
 //! reset, the end of the TCP connection, the removal of the peer. The order is:
 //!
-//! 1. Destroy the queue pair of the epoch. Nothing more of this epoch arrives.
+//! 1. Move the epoch's queue pair to the error state and destroy it. Nothing more arrives on it.
 //! 2. Deregister the memory region of the grant. Its key is invalid in every later epoch.
 //! 3. Report the end of the epoch from `poll`.
 //! 4. Connect the queue pair of the next epoch.

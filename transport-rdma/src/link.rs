@@ -20,7 +20,7 @@ use crate::regions::Grant;
 use crate::send_queue::SendQueue;
 use crate::setup::end::End;
 use crate::staging::{Holdings, Staging};
-use crate::wakeup::{PROBE_IMMEDIATE, WAKEUP_IMMEDIATE, WakeUps};
+use crate::wakeup::{WAKEUP_IMMEDIATE, WakeUps, is_probe};
 use crate::{Statistics, mailbox};
 use bytes::Bytes;
 use quorate_ffi::verbs::{
@@ -426,8 +426,7 @@ impl Link {
         match result {
             // A full send queue is back-pressure: the rest is posted later.
             Err(failure) if failure.source.raw_os_error() != Some(ENOMEM) => {
-                let error = failure.source;
-                Err(Failure::unreachable(format!("the device rejected a write request: {error}")))
+                Err(Failure::unreachable(failure))
             }
             _ => Ok(()),
         }
@@ -551,14 +550,14 @@ impl Link {
                 return Err(self.failure());
             }
             if completion.received {
-                if completion.immediate != Some(PROBE_IMMEDIATE) {
+                if !is_probe(&completion) {
                     self.ends_park = true;
                     self.wakeups.on_received();
                 }
                 let into = self.mailbox.sink(mailbox::WAKEUP, 8);
-                self.pair.post_receive_into(completion.id, into).map_err(|error| {
-                    Failure::unreachable(format!("the device rejected a receive request: {error}"))
-                })?;
+                if let Err(error) = self.pair.post_receive_into(completion.id, into) {
+                    return Err(self.repost_failure(&error));
+                }
             } else {
                 self.retire(completion.id, shared.staging);
             }
@@ -569,6 +568,15 @@ impl Link {
             return Err(Failure { reason, cause: Cause::Peer });
         }
         Ok(())
+    }
+
+    /// mana refuses receives once a request has failed. That request is then the real cause.
+    #[cold]
+    fn repost_failure(&self, error: &std::io::Error) -> Failure {
+        if self.buffers.completions.iter().any(|one| one.status != Status::SUCCESS) {
+            return self.failure();
+        }
+        Failure::unreachable(format!("the device rejected a receive request: {error}"))
     }
 
     /// The cause of a failed connection: the first completion that was not merely flushed.
@@ -676,6 +684,7 @@ impl Link {
             }
         }
 
-        self.pair.destroy()
+        // An iWARP driver may refuse the change after a disconnect. No vote relies on its fence.
+        self.pair.destroy().and(if self.is_iwarp { Ok(()) } else { failed })
     }
 }

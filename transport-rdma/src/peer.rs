@@ -38,6 +38,10 @@ pub(crate) struct Peer {
     /// one.
     pub(crate) retry_at: Option<Instant>,
     pub(crate) last_error: String,
+    /// See [`quorate_transport::LinkStatus::fallbacks`].
+    pub(crate) fallbacks: u64,
+    /// The reason for the last of them.
+    pub(crate) fallback_reason: String,
     /// Bytes that its earlier connections have copied into staging memory.
     pub(crate) staged_bytes: u64,
     /// Regions whose grant the peer has requested in this epoch, without an answer yet.
@@ -80,6 +84,8 @@ impl Peer {
             retry_after: RETRY_MIN,
             retry_at: None,
             last_error: String::new(),
+            fallbacks: 0,
+            fallback_reason: String::new(),
             staged_bytes: 0,
             grant_requests: Vec::new(),
             is_registration_due: false,

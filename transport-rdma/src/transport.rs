@@ -67,7 +67,7 @@ pub struct RdmaTransport {
     pub(crate) waker: Waker,
     /// Name of what carries the data channels, beside TCP.
     medium: &'static str,
-    stall_timeout: Duration,
+    pub(crate) stall_timeout: Duration,
     /// See [`Transport::device_resets`].
     device_resets: u64,
     pub(crate) statistics: Statistics,
@@ -200,6 +200,11 @@ impl RdmaTransport {
     #[must_use]
     pub fn adapter(&self) -> Option<&Adapter> {
         self.hardware.get().map(|open| &*open.adapter)
+    }
+
+    pub(crate) fn count_fallback(&mut self, index: usize) {
+        self.peers[index].fallback_reason = self.status(self.peers[index].id).last_error;
+        self.peers[index].fallbacks += 1;
     }
 
     pub(crate) fn peer_index(&self, peer: NodeId) -> Option<usize> {
@@ -718,8 +723,11 @@ impl Transport for RdmaTransport {
         let last_error = if !entry.last_error.is_empty() {
             entry.last_error.clone()
         } else if link.is_some() && tcp.control_up && !messages_use_rdma {
-            // Only the end that dials a stream learns why that fails.
-            format!("messages use TCP: no stream is connected; replica {peer} may have the reason")
+            // Often only one end learns why a stream has failed.
+            let error = if tcp.last_error.is_empty() { "none" } else { &tcp.last_error };
+            format!("messages use TCP (last error here: {error}); the peer may know more")
+        } else if link.is_some() && messages_use_rdma && entry.fallbacks > 0 {
+            format!("recovered from: {}", entry.fallback_reason)
         } else {
             tcp.last_error
         };
@@ -730,6 +738,7 @@ impl Transport for RdmaTransport {
             control_carrier: if messages_use_rdma { self.medium } else { "tcp" },
             configured_carrier: self.medium,
             control_may_differ: self.is_iwarp(),
+            fallbacks: entry.fallbacks,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),
             staged_bytes: entry.staged_bytes + link.map_or(0, |link| link.staged_bytes),
             last_error,

@@ -28,6 +28,16 @@ const ACKNOWLEDGE_AFTER: u32 = WAKEUPS_MAX / 4;
 pub(crate) const WAKEUP_IMMEDIATE: u32 = 0;
 /// Immediate data of a probe, which does not count as a wake-up.
 pub(crate) const PROBE_IMMEDIATE: u32 = u32::MAX;
+/// The length of a probe's send on iWARP. A wake-up has 8 bytes.
+pub(crate) const PROBE_SEND_BYTES: usize = 4;
+
+/// Whether a receive holds the peer's probe instead of a wake-up.
+pub(crate) fn is_probe(received: &quorate_ffi::verbs::Completion) -> bool {
+    received
+        .immediate
+        .map_or(received.length as usize == PROBE_SEND_BYTES, |it| it == PROBE_IMMEDIATE)
+}
+
 /// The bit of a state that is set while its end may block. The low 32 bits are the wake-ups
 /// received.
 const MAY_BLOCK: u64 = 1 << 63;

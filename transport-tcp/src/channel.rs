@@ -216,6 +216,7 @@ impl Peer {
             control_may_differ: false,
             queued_bytes: connections.map(Connection::queued_bytes).sum(),
             staged_bytes: 0,
+            fallbacks: 0,
             reconnects: self.reconnects,
             last_error: self.last_error.clone(),
         }

@@ -27,10 +27,28 @@ mod streams;
 
 use crate::Transport;
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 
 /// Builds endpoints for replicas 1 to N, each with all others as peers. Their channels may still be
 /// connecting. No region is registered.
 pub type Build<'a> = dyn FnMut(u16) -> Vec<Box<dyn Transport>> + 'a;
+
+/// The transport under test, for one scenario.
+struct Network<'a> {
+    build: &'a mut Build<'a>,
+    /// Why an endpoint has used another carrier than its configured one.
+    fallback: Arc<OnceLock<String>>,
+}
+
+/// Runs a scenario. It fails after any fallback, since it would then have tested another transport.
+fn attempt<T>(
+    build: &mut Build<'_>,
+    scenario: fn(&mut Network<'_>) -> Result<T, String>,
+) -> Result<T, String> {
+    let mut network = Network { build, fallback: Arc::default() };
+    let outcome = scenario(&mut network);
+    network.fallback.get().cloned().map_or(outcome, Err)
+}
 
 /// The results of the suite.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -81,7 +99,7 @@ impl fmt::Display for Report {
 /// Scenarios that a transport may lack the feature for.
 struct Optional {
     scenarios: &'static [(&'static str, cases::Scenario)],
-    is_supported: fn(&mut Build<'_>) -> Result<bool, String>,
+    is_supported: fn(&mut Network<'_>) -> Result<bool, String>,
     why_skipped: &'static str,
 }
 
@@ -98,26 +116,39 @@ const OPTIONAL: [Optional; 2] = [
     },
 ];
 
-/// Runs all scenarios.
+/// Runs all scenarios. One in which a channel [falls back](crate::LinkStatus::is_fallback) fails.
 pub fn run(build: &mut Build<'_>) -> Report {
     run_matching(build, "")
 }
 
+/// Runs all scenarios until one fails. On a broken device, each further one could take minutes.
+pub fn run_until_failure(build: &mut Build<'_>) -> Report {
+    run_selected(build, "", true)
+}
+
 /// Runs the scenarios whose name contains `part`.
 pub fn run_matching(build: &mut Build<'_>, part: &str) -> Report {
-    let chosen = cases::ALL.iter().filter(|(name, _)| name.contains(part));
-    let tried = |name, failure| Case { name, failure, skipped: None };
-    let mut cases: Vec<Case> = chosen.map(|(name, case)| tried(*name, case(build).err())).collect();
-    for Optional { scenarios, is_supported, why_skipped } in OPTIONAL {
-        let chosen: Vec<_> = scenarios.iter().filter(|(name, _)| name.contains(part)).collect();
-        let supported = if chosen.is_empty() { Ok(false) } else { is_supported(build) };
-        for (name, case) in chosen {
-            cases.push(match &supported {
-                Ok(true) => tried(name, case(build).err()),
-                Ok(false) => Case { name, failure: None, skipped: Some(why_skipped) },
-                Err(why) => tried(name, Some(why.clone())),
-            });
+    run_selected(build, part, false)
+}
+
+fn run_selected(build: &mut Build<'_>, part: &str, stops_at_failure: bool) -> Report {
+    let required = Optional { scenarios: cases::ALL, is_supported: |_| Ok(true), why_skipped: "" };
+    let mut report = Report { cases: Vec::new() };
+    for Optional { scenarios, is_supported, why_skipped } in [required].into_iter().chain(OPTIONAL)
+    {
+        let mut supported = None;
+        for (name, scenario) in scenarios.iter().filter(|(name, _)| name.contains(part)) {
+            let (failure, skipped) =
+                match supported.get_or_insert_with(|| attempt(build, is_supported)) {
+                    Ok(true) => (attempt(build, *scenario).err(), None),
+                    Ok(false) => (None, Some(why_skipped)),
+                    Err(why) => (Some(why.clone()), None),
+                };
+            report.cases.push(Case { name, failure, skipped });
+            if stops_at_failure && report.failures().next().is_some() {
+                return report;
+            }
         }
     }
-    Report { cases }
+    report
 }

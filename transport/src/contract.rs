@@ -255,6 +255,10 @@ pub struct LinkStatus {
     pub staged_bytes: u64,
     /// The number of times a channel was rebuilt after a failure.
     pub reconnects: u64,
+    /// The number of times a channel came up as a [fallback](Self::is_fallback). Unlike the
+    /// carriers, it still shows a fallback that has ended.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub fallbacks: u64,
     /// The last failure; empty if there was none.
     pub last_error: String,
 }

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 pub enum MeasureError {
     #[error("{what}: no result within {limit:?} ({})", .last_error)]
     Timeout { what: String, limit: Duration, last_error: String },
+    #[error("traffic fell back to TCP: {0}")]
+    Fallback(String),
     #[error("the fence test did not end")]
     FenceTimeout,
     #[error("unexpected answer {text:?}")]
@@ -39,10 +41,6 @@ const FENCED: RegionId = RegionId(3);
 const ECHO_BYTES: usize = 2048;
 const BULK_BYTES: usize = 64 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for the wanted carrier: the first connection may use TCP.
-const SETTLE_TIME: Duration = Duration::from_secs(10);
-/// A channel that changes its carrier loses writes, and the measurement starts again.
-const ATTEMPTS: u32 = 3;
 const STEP_TIME: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time in which a write after a revocation would be noticed.
@@ -54,10 +52,6 @@ const DONE: &str = "done";
 /// Result of a measurement.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Measured {
-    /// What carried the writes: `tcp`, `rdma` or `shm`.
-    pub carrier: &'static str,
-    /// Why it was not a better one; empty if there was no failure.
-    pub last_error: String,
     /// Latencies of writes with 8 and with 1,024 bytes.
     pub latencies: [Latency; 2],
     /// Rate of writes with 64 KiB, in bytes per second.
@@ -66,8 +60,6 @@ pub struct Measured {
     pub fences: u32,
     /// Revocations after which memory still changed. Must be 0.
     pub late: u32,
-    /// What the answering end reports about its host.
-    pub peer_report: String,
 }
 
 /// One-way latency: half of the round trip.
@@ -192,16 +184,11 @@ impl<'t> End<'t> {
     }
 }
 
-/// Answers one measurement, and returns when the peer has ended it or is gone. The peer receives
-/// the `report`.
+/// Answers one measurement, and returns when the peer has ended it or is gone.
 ///
 /// # Errors
 /// The connection failed during the measurement, or no peer connected within `wait`.
-pub fn answer(
-    transport: &mut dyn Transport,
-    wait: Duration,
-    report: &str,
-) -> Result<(), MeasureError> {
+pub fn answer(transport: &mut dyn Transport, wait: Duration) -> Result<(), MeasureError> {
     let mut end = End::new(transport, MEASURING)?;
     end.until("no peer connected", wait, |end| end.control_up && end.data_up)?;
     let mut last = 0;
@@ -225,7 +212,7 @@ pub fn answer(
         }
         let (rounds, late) = fenced.map_or_else(|| fence(&mut end), Ok)?;
         fenced = Some((rounds, late));
-        end.send(format!("{rounds} {late}\n{report}"));
+        end.send(format!("{rounds} {late}"));
     }
     Ok(())
 }
@@ -274,47 +261,31 @@ fn numbered(number: u64) -> Bytes {
     bytes.into()
 }
 
-/// Measures the connection to a peer that runs [`answer`], once it uses the `wanted` carrier, or
-/// ten seconds later. Takes about ten seconds.
+/// Measures the connection to a peer that runs [`answer`]. This takes about five seconds.
 ///
 /// # Errors
-/// No connection, or it failed during the measurement.
-pub fn measure(transport: &mut dyn Transport, wanted: &str) -> Result<Measured, MeasureError> {
+/// If there is no connection, or it fails or falls back to TCP during the measurement.
+pub fn measure(transport: &mut dyn Transport) -> Result<Measured, MeasureError> {
     let mut end = End::new(transport, ANSWERING)?;
     end.until("the connection", CONNECT_TIMEOUT, |end| end.control_up && end.data_up)?;
-    let settled = Instant::now() + SETTLE_TIME;
-    while Instant::now() < settled && end.transport.status(ANSWERING).carrier != wanted {
-        end.turn();
-    }
-
-    let mut result = measure_once(&mut end);
-    for _ in 1..ATTEMPTS {
-        if result.is_ok() || !end.is_connected_soon() {
-            break;
-        }
-        result = measure_once(&mut end);
-    }
-
+    let result = measure_connected(&mut end);
     end.send(DONE.into());
     end.turn();
     result
 }
 
-fn measure_once(end: &mut End<'_>) -> Result<Measured, MeasureError> {
-    end.until("the connection", STEP_TIMEOUT, |end| end.data_up)?;
-    let status = end.transport.status(ANSWERING);
+fn measure_connected(end: &mut End<'_>) -> Result<Measured, MeasureError> {
+    let reject_fallback = |end: &End<'_>| match end.transport.status(ANSWERING) {
+        link if link.fallbacks > 0 => Err(MeasureError::Fallback(link.last_error)),
+        _ => Ok(()),
+    };
+    reject_fallback(end)?;
     let latencies = [latency(end, 8)?, latency(end, 1024)?];
     let bytes_per_second = bandwidth(end)?;
-    let (fences, late, peer_report) = write_until_fenced(end)?;
-    Ok(Measured {
-        carrier: status.carrier,
-        last_error: status.last_error,
-        latencies,
-        bytes_per_second,
-        fences,
-        late,
-        peer_report,
-    })
+    reject_fallback(end)?;
+    // Fencing breaks the connection on purpose. Only the rounds before a fallback are counted.
+    let (fences, late) = write_until_fenced(end)?;
+    Ok(Measured { latencies, bytes_per_second, fences, late })
 }
 
 fn latency(end: &mut End<'_>, bytes: usize) -> Result<Latency, MeasureError> {
@@ -358,7 +329,7 @@ fn bandwidth(end: &mut End<'_>) -> Result<f64, MeasureError> {
 }
 
 /// Writes until the peer has reported its fence test. Each revocation ends the channel.
-fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32, String), MeasureError> {
+fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32), MeasureError> {
     let mut requested_in = 0;
     let deadline = Instant::now() + STEP_TIMEOUT * FENCE_ROUNDS;
     let mut number = 0u64;
@@ -380,10 +351,9 @@ fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32, String), MeasureEr
         end.turn();
     }
     let text = String::from_utf8_lossy(&end.messages[0]).into_owned();
-    let (numbers, report) = text.split_once('\n').unwrap_or((&text, ""));
-    let mut numbers = numbers.split(' ').map(str::parse);
+    let mut numbers = text.split(' ').map(str::parse);
     match (numbers.next(), numbers.next()) {
-        (Some(Ok(rounds)), Some(Ok(late))) => Ok((rounds, late, report.to_owned())),
+        (Some(Ok(rounds)), Some(Ok(late))) => Ok((rounds, late)),
         _ => Err(MeasureError::UnexpectedReply { text }),
     }
 }

@@ -42,10 +42,12 @@ const COMMON: [&str; 12] = [
 const ARGUMENTS: &[&str] = &[
     "--dynamic-loading",
     "Verbs",
-    "--opaque-type",
-    "pthread_(mutex|cond)_t",
-    "--allowlist-type",
-    "pthread_(mutex|cond)_t",
+    // These types have other sizes on AArch64, so they come from the `libc` crate. That makes
+    // bindgen's layout assertions, which hold for one target only, unusable: `layout.rs` replaces
+    // them.
+    "--blocklist-type",
+    "_*pthread_.*|__atomic_wide_counter.*",
+    "--no-layout-tests",
     "--no-debug",
     "ibv_(qp|cq|srq|wq|context)",
     "--allowlist-function",

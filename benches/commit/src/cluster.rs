@@ -124,6 +124,7 @@ impl Cluster {
         let Some(follower) = status.peers.first() else { return false };
         status.role == RoleName::Leader
             && follower.link.carrier == "shm"
+            && follower.link.fallbacks == 0
             && follower.passive == (self.mode == Mode::Passive)
     }
 

@@ -3,7 +3,6 @@
 
 mod compare;
 mod failover;
-mod hosts;
 mod leases;
 mod load;
 mod machine;
@@ -39,13 +38,6 @@ enum Command {
     Compare(Box<CompareArgs>),
     /// Measure how long writes are unavailable when the leader changes.
     Failover(FailoverArgs),
-    /// Check three hosts over SSH, measure RDMA beside TCP on them, and write a report with plots.
-    ///
-    /// Exit code 1: a check or a measurement failed.
-    Hosts(hosts::HostsArgs),
-    /// Run on a host for `hosts`.
-    #[command(hide = true)]
-    Agent,
     /// Compare linearizable reads at the leader with and without leases.
     Leases(LeaseArgs),
     /// Offer up to ten times the capacity, also with slow disks. Needs `cc`.
@@ -146,8 +138,6 @@ fn main() -> anyhow::Result<()> {
         Command::Bench(args) => throughput::run(args),
         Command::Compare(args) => compare::run(args),
         Command::Failover(args) => failover::run(args),
-        Command::Hosts(args) => hosts::run(args),
-        Command::Agent => hosts::agent::run(),
         Command::Leases(args) => leases::run(args),
         Command::Overload(args) => overload::run(args),
         Command::Helper(helper) => helper.run(),

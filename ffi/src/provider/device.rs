@@ -81,7 +81,7 @@ pub unsafe trait Provider: Sized + Send + Sync + 'static {
     fn remove_queue(&self, queue: u32);
 
     /// `ibv_req_notify_cq`.
-    fn arm(&self, queue: u32, which: crate::verbs::Notify);
+    fn arm(&self, queue: u32, which: crate::verbs::Notify) -> io::Result<()>;
 
     /// `ibv_poll_cq`: passes up to `count_max` completions to `each`.
     fn poll(&self, queue: u32, count_max: usize, each: impl FnMut(Entry)) -> Result<(), Overrun>;

@@ -488,6 +488,6 @@ unsafe extern "C" fn req_notify_cq<P: Provider>(queue: *mut sys::ibv_cq, only: c
 
     // SAFETY: the caller's promise.
     let (provider, number) = unsafe { queue_of::<P>(queue) };
-    provider.arm(number, if only == 0 { Notify::All } else { Notify::Solicited });
-    0
+    let armed = provider.arm(number, if only == 0 { Notify::All } else { Notify::Solicited });
+    armed.map_or_else(|error| error.raw_os_error().unwrap_or(libc::EIO), |()| 0)
 }

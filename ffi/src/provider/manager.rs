@@ -248,6 +248,7 @@ unsafe extern "C" fn init_qp_attr(
 
     // All packet sequence numbers start at 0.
     attributes.port_num = 1;
+    attributes.path_mtu = sys::ibv_mtu::IBV_MTU_4096;
     attributes.dest_qp_num = endpoint.peer_pair;
     attributes.ah_attr.grh.dgid = sys::ibv_gid { raw: location.gid };
     attributes.ah_attr.grh.traffic_class = endpoint.traffic_class;

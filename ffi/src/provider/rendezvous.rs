@@ -9,7 +9,6 @@
 
 use super::device::{Location, Signal};
 use crate::sys::cm;
-use crate::verbs::PRIVATE_DATA_BYTES_MAX;
 use core::ffi::c_uint;
 use rustix::event::epoll;
 use rustix::io::{Errno, Result};
@@ -29,6 +28,8 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 49152..=65535;
 const DIALERS_MAX: usize = 1024;
 const ADDRESS_BYTES: usize = 18;
 const HEADER_BYTES: usize = 8 + 2 * ADDRESS_BYTES;
+/// The limit in the TCP port space (rdma_connect(3)).
+const PRIVATE_DATA_BYTES_MAX: usize = 56;
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// [`super::Provider::locate`].

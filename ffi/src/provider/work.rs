@@ -24,6 +24,8 @@ pub struct Request<'r> {
     pub immediate: u32,
     /// The local memory.
     pub pieces: &'r [sys::ibv_sge],
+    /// Whether `sg_list` is not null, even if it has no entries.
+    pub has_list: bool,
 }
 
 impl Request<'_> {
@@ -59,10 +61,12 @@ pub struct Requests<'r> {
 }
 
 impl Requests<'_> {
+    /// Reads the argument of `ibv_post_send`.
+    ///
     /// # Safety
     /// `first` begins a list that ends with a null pointer. Its requests and their arrays of pieces
     /// stay valid and unchanged for the lifetime of the result.
-    pub(super) unsafe fn new(first: *mut sys::ibv_send_wr) -> Self {
+    pub unsafe fn new(first: *mut sys::ibv_send_wr) -> Self {
         Self { next: first, current: first, list: PhantomData }
     }
 }
@@ -94,6 +98,7 @@ impl<'r> Iterator for Requests<'r> {
             key: target.rkey,
             immediate,
             pieces,
+            has_list: !send.sg_list.is_null(),
         })
     }
 }

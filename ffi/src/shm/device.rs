@@ -136,8 +136,9 @@ unsafe impl Provider for SharedMemoryDevice {
         self.objects().remove_queue(queue);
     }
 
-    fn arm(&self, queue: u32, which: crate::verbs::Notify) {
+    fn arm(&self, queue: u32, which: crate::verbs::Notify) -> io::Result<()> {
         self.objects().arm(queue, which);
+        Ok(())
     }
 
     fn poll(

@@ -1,5 +1,4 @@
-//! That the structures checked in are those of the headers installed here, as a C compiler sees
-//! them. bindgen's own assertions hold them to what it saw when it made them.
+//! Checks the Rust declarations against the installed headers, using the target's C compiler.
 
 use super::cm::{self, Cm, rdma_addr, rdma_cm_event, rdma_cm_id, rdma_conn_param, rdma_route};
 use super::verbs::*;
@@ -157,7 +156,7 @@ enum Verdict {
 
 fn compile(header: &str, lines: &[String]) -> Verdict {
     let source = format!("#include <stddef.h>\n#include <{header}>\n{}\n", lines.join("\n"));
-    let mut command = Command::new("cc");
+    let mut command = Command::new(std::env::var("TARGET_CC").unwrap_or("cc".into()));
     command.args(["-fsyntax-only", "-x", "c", "-"]);
     let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let Ok(mut child) = child else { return Verdict::NoHeaders };

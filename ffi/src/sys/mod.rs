@@ -17,6 +17,7 @@ pub mod cm;
 #[allow(missing_docs, missing_debug_implementations, unused_qualifications)]
 #[rustfmt::skip]
 pub mod verbs {
+    use libc::{pthread_cond_t, pthread_mutex_t};
     include!("verbs_v44.rs");
 }
 

@@ -226,7 +226,8 @@ impl CmId {
 
     pub(super) fn connect(&mut self, proposal: &Proposal<'_>) -> io::Result<()> {
         let id = self.bound()?;
-        let mut parameters = proposal.parameters()?;
+        let mut private_data = Vec::new();
+        let mut parameters = proposal.parameters(&mut private_data)?;
         // SAFETY: `rdma_connect` requires a live identifier with a device, and parameters whose
         // private data is readable during the call.
         check(unsafe { (self.cm().rdma_connect)(id, &raw mut parameters) })
@@ -234,7 +235,8 @@ impl CmId {
 
     pub(super) fn accept(&mut self, proposal: &Proposal<'_>) -> io::Result<()> {
         let id = self.bound()?;
-        let mut parameters = proposal.parameters()?;
+        let mut private_data = Vec::new();
+        let mut parameters = proposal.parameters(&mut private_data)?;
         // SAFETY: `rdma_accept` has the requirements of `rdma_connect`.
         check(unsafe { (self.cm().rdma_accept)(id, &raw mut parameters) })
     }
@@ -319,8 +321,18 @@ impl CmId {
     }
 }
 
-/// Maximum private data of a request in the port space of TCP (rdma_connect(3)).
-pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
+/// The maximum length of an application's private data, in bytes. rdma_connect(3) allows 56 in the
+/// TCP port space, and the last four announce the sender's MTU.
+pub const PRIVATE_DATA_BYTES_MAX: usize = 52;
+
+/// Follows the application's private data. The next byte is an `ibv_mtu`.
+const MTU_TAG: &[u8] = b"MTU";
+
+/// The peer's MTU, or `None` if the peer is a program that does not announce it, such as Valkey.
+pub(super) fn announced_mtu(private_data: &[u8]) -> Option<sys::ibv_mtu> {
+    let code = *private_data.get(PRIVATE_DATA_BYTES_MAX..)?.strip_prefix(MTU_TAG)?.first()?;
+    (1..=5).contains(&code).then_some(sys::ibv_mtu(code.into()))
+}
 
 /// What one end sends to the other in its request or its reply.
 pub(super) struct Proposal<'d> {
@@ -329,17 +341,23 @@ pub(super) struct Proposal<'d> {
     pub(super) retries: u8,
     pub(super) receiver_retries: u8,
     pub(super) private_data: &'d [u8],
+    pub(super) mtu: sys::ibv_mtu,
 }
 
 impl Proposal<'_> {
-    fn parameters(&self) -> io::Result<cm::rdma_conn_param> {
+    /// The result points into `buffer`.
+    fn parameters(&self, buffer: &mut Vec<u8>) -> io::Result<cm::rdma_conn_param> {
         if self.private_data.len() > PRIVATE_DATA_BYTES_MAX {
             let why = format!("private data has at most {PRIVATE_DATA_BYTES_MAX} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
+        buffer.extend(self.private_data);
+        buffer.resize(PRIVATE_DATA_BYTES_MAX, 0);
+        buffer.extend(MTU_TAG);
+        buffer.push(self.mtu.0 as u8);
         Ok(cm::rdma_conn_param {
-            private_data: self.private_data.as_ptr().cast(),
-            private_data_len: self.private_data.len() as u8,
+            private_data: buffer.as_ptr().cast(),
+            private_data_len: buffer.len() as u8,
             responder_resources: self.reads.incoming,
             initiator_depth: self.reads.outgoing,
             flow_control: 0,

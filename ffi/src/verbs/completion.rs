@@ -1,7 +1,7 @@
 //! Completion queues, and the channels that signal them.
 
 use super::VerbsError;
-use super::device::{Device, DeviceInner, set_nonblocking};
+use super::device::{Device, DeviceInner, check, set_nonblocking};
 use crate::sys::verbs as sys;
 use core::fmt;
 use std::io;
@@ -147,8 +147,8 @@ impl fmt::Display for Status {
             }
             11 => "remote operation error: the peer's device failed",
             12 => {
-                "no response from the peer's device: check that its port is up and that UDP port \
-                 4791 (RoCE v2) is open"
+                "no response from the peer's device: check that its port is up, that UDP port \
+                 4791 (RoCE v2) is open, and that the switches carry the hosts' MTU"
             }
             13 => "receiver not ready: the peer posted no receive",
             21 => "response timeout",
@@ -245,15 +245,21 @@ impl CompletionQueue {
     /// Makes the next completion of `which` signal the channel, once. Poll once more afterwards:
     /// completions that arrived earlier cause no event.
     ///
+    /// If the driver refuses [`Notify::Solicited`], as mana does, this arms for all completions.
+    /// That costs extra wake-ups but loses none.
+    ///
     /// # Errors
-    /// [`VerbsError::CompletionQueue`].
+    /// [`VerbsError::Arm`].
     pub fn arm(&mut self, which: Notify) -> Result<(), VerbsError> {
         let queue = self.inner.queue;
         let notify = self.inner.device.ops().req_notify_cq;
         let notify = notify.expect("every provider has req_notify_cq");
         // SAFETY: `req_notify_cq` requires a live queue.
         let code = unsafe { notify(queue, (which == Notify::Solicited).into()) };
-        if code == 0 { Ok(()) } else { Err(VerbsError::CompletionQueue(code)) }
+        if code != 0 && which == Notify::Solicited {
+            return self.arm(Notify::All);
+        }
+        check(code).map_err(VerbsError::Arm)
     }
 }
 

@@ -10,8 +10,12 @@
 //! their numbers (rdma_init_qp_attr(3), rdma_establish(3)). Each user of a device therefore has its
 //! own asynchronous events, can open the device again after a reset, and receives the result of
 //! `ibv_destroy_qp`, which `rdma_destroy_qp` discards.
+//!
+//! On RoCE the kernel gives both ends the dialer's MTU (`cma_resolve_iboe_route`), so a host with a
+//! smaller one drops every full-size packet. Each end therefore announces its MTU in the private
+//! data, and both use the smaller one.
 
-use super::cm_id::{CmId, Proposal, Reads};
+use super::cm_id::{CmId, Proposal, Reads, announced_mtu};
 use super::queue_pair::Core;
 use super::{InitQueuePair, Library, NewQueuePair, QueuePair, VerbsError};
 use crate::sys::{cm, verbs as sys};
@@ -251,7 +255,7 @@ impl Route {
         check_device(&self.id, &pair.0)?;
         let reads = reads(&pair.0)?;
         let reads = Reads { outgoing: reads, incoming: reads };
-        let proposal = proposal(&pair.0, reads, self.options, private_data);
+        let proposal = proposal(&self.id, &pair.0, reads, self.options, private_data)?;
         self.id.connect(&proposal).map_err(failed("connect to", self.id.peer_addr()))
     }
 
@@ -274,7 +278,7 @@ impl Route {
 
         // With iWARP there is no response: the kernel has changed the state of the queue pair.
         if event.kind == cm::RDMA_CM_EVENT_CONNECT_RESPONSE {
-            make_ready(&id, &pair.0, options, None)?;
+            make_ready(&id, &pair.0, options, None, announced_mtu(&event.private_data))?;
             id.establish().map_err(failed)?;
         }
         let connection =
@@ -300,7 +304,7 @@ impl ConnectRequest {
         self.id.peer_addr()
     }
 
-    /// The dialer's private data. Zeros may follow it.
+    /// The dialer's private data. Padding may follow it.
     #[must_use]
     pub fn private_data(&self) -> &[u8] {
         &self.private_data
@@ -334,8 +338,8 @@ impl ConnectRequest {
         let reads =
             Reads { outgoing: asked.outgoing.min(limit), incoming: asked.incoming.min(limit) };
 
-        make_ready(&id, &pair.0, options, Some(reads))?;
-        let proposal = proposal(&pair.0, reads, options, private_data);
+        make_ready(&id, &pair.0, options, Some(reads), announced_mtu(&received))?;
+        let proposal = proposal(&id, &pair.0, reads, options, private_data)?;
         id.accept(&proposal).map_err(failed("accept a connection from", id.peer_addr()))?;
         Ok((QueuePair(pair.0), Connection { id, private_data: received, is_disconnected: false }))
     }
@@ -360,7 +364,7 @@ impl Connection {
         self.id.peer_addr()
     }
 
-    /// The peer's private data. Zeros may follow it.
+    /// The peer's private data. Padding may follow it.
     #[must_use]
     pub fn private_data(&self) -> &[u8] {
         &self.private_data
@@ -440,15 +444,22 @@ fn reads(pair: &Core) -> Result<u8, VerbsError> {
     Ok(pair.device().limits()?.reads.min(READS.into()) as u8)
 }
 
+fn port_mtu(id: &CmId, pair: &Core) -> Result<sys::ibv_mtu, VerbsError> {
+    // The enumeration counts doublings from 256 bytes, which is 1.
+    Ok(sys::ibv_mtu(pair.device().port(id.port())?.mtu.ilog2() - 7))
+}
+
 fn proposal<'d>(
+    id: &CmId,
     pair: &Core,
     reads: Reads,
     options: ConnectOptions,
     private_data: &'d [u8],
-) -> Proposal<'d> {
+) -> Result<Proposal<'d>, VerbsError> {
     let retries = options.retries.min(RETRIES_MAX);
     let receiver_retries = options.receiver_retries.min(RETRY_FOREVER);
-    Proposal { pair: pair.number(), reads, retries, receiver_retries, private_data }
+    let mtu = port_mtu(id, pair)?;
+    Ok(Proposal { pair: pair.number(), reads, retries, receiver_retries, private_data, mtu })
 }
 
 fn init(id: &CmId, pair: NewQueuePair) -> Result<InitQueuePair, VerbsError> {
@@ -464,11 +475,17 @@ fn make_ready(
     pair: &Core,
     options: ConnectOptions,
     reads: Option<Reads>,
+    peer_mtu: Option<sys::ibv_mtu>,
 ) -> Result<(), VerbsError> {
+    let own_mtu = port_mtu(id, pair)?;
     // The partition of the connection is known only now.
     enter(id, pair, ("Init", state::IBV_QPS_INIT), |_| {})?;
     enter(id, pair, ("Ready To Receive", state::IBV_QPS_RTR), |attributes| {
         attributes.min_rnr_timer = RNR_TIMER;
+        // Both ends must agree, so a peer that does not take part keeps the kernel's value.
+        if let Some(peer_mtu) = peer_mtu {
+            attributes.path_mtu.0 = attributes.path_mtu.0.min(own_mtu.0).min(peer_mtu.0);
+        }
         if let Some(reads) = reads {
             attributes.max_dest_rd_atomic = reads.incoming;
         }

@@ -69,9 +69,12 @@ impl DeviceInner {
     /// `drivers/infiniband/core/device.c`: `disable_device`, which waits for uverbs, precedes
     /// `device_del`). Only then does `EIO` count as a success: before, the device may still write.
     pub(super) fn check_release(&self, code: i32) -> io::Result<()> {
-        let result = check(code);
-        let is_cut_off = matches!(&result, Err(error) if error.raw_os_error() == Some(EIO));
-        if is_cut_off && self.is_removed_soon() { Ok(()) } else { result }
+        check(code).or_else(|error| if self.is_removal(&error) { Ok(()) } else { Err(error) })
+    }
+
+    /// Whether a call failed only because the kernel has removed the device.
+    pub(super) fn is_removal(&self, error: &io::Error) -> bool {
+        error.raw_os_error() == Some(EIO) && self.is_removed_soon()
     }
 
     /// Waits for the removal of the device. After a timeout later calls do not wait.
@@ -296,7 +299,8 @@ impl Device {
             state: port_state(attributes.state),
             // The enumeration counts doublings from 256 bytes, which is 1 (IBTA 9.8.3.1.1).
             mtu: 128 << attributes.active_mtu.0.min(5),
-            message_bytes: attributes.max_msg_sz,
+            // mana reports 0 in Linux 6.12. Its real limit is 16 MiB.
+            message_bytes: if attributes.max_msg_sz == 0 { 1 << 20 } else { attributes.max_msg_sz },
             lid: attributes.lid,
             ethernet: attributes.link_layer == ETHERNET,
         })

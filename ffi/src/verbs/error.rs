@@ -154,6 +154,9 @@ pub enum VerbsError {
         /// The cause.
         source: io::Error,
     },
+    /// The driver cannot signal completions.
+    #[error("the driver refuses completion notifications (ibv_req_notify_cq): {0}")]
+    Arm(#[source] io::Error),
     /// The completion queue overran, or the device is gone.
     #[error(
         "cannot poll the completion queue ({0}): it overran, or the device is gone. All its queue \

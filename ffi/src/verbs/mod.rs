@@ -8,21 +8,7 @@
 //! Only classic verbs are used. Data path calls go through the function table of the context, like
 //! the inline functions of the C header.
 //!
-//! # Why not an existing crate
-//!
-//! Each of these was built against rdma-core 44 of Debian 12:
-//!
-//! * `rdma-sys` 0.3.0 does not build with libclang 16 or later. It is linked at build time, so the
-//!   program does not start without libibverbs.
-//! * `ibverbs` 0.9.2 has no one-sided operations, and gives safe code a slice of memory that a peer
-//!   writes (issue 58 of `jonhoo/rust-ibverbs`).
-//! * `ibverbs-sys` compiles a copy of rdma-core with cmake.
-//! * `sideway` 0.4.3 is under MPL-2.0, with a GPL-2.0 license file in its C library. Its safe
-//!   functions can dereference null pointers, and it has no completion channel.
-//! * `async-rdma` is under GPL-3.0-only, and its dependencies no longer resolve.
-//!
-//! The cost of own bindings is that about two dozen functions and their structures must be kept
-//! compatible, and that macros and inline functions of the headers are implemented again in Rust.
+//! `docs/dependencies.md` explains why these bindings are used instead of an existing crate.
 //!
 //! # Why loaded at run time
 //!

@@ -121,12 +121,42 @@ pub struct Chain<'p, 'd> {
 
 /// A chain was posted only in part.
 #[derive(Debug, thiserror::Error)]
-#[error("{posted} requests were posted, the next one failed: {source}")]
+#[error("the driver refused {request}: {source}")]
 pub struct PostFailure {
     /// Number of requests that were posted.
     pub posted: usize,
     /// The error of the next one: `ENOMEM` when the send queue is full.
     pub source: io::Error,
+    request: Shape,
+}
+
+/// The properties of a request that a driver may not support.
+#[derive(Debug)]
+struct Shape {
+    opcode: sys::ibv_wr_opcode,
+    flags: u32,
+    pieces: usize,
+    bytes: u64,
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.opcode {
+            sys::ibv_wr_opcode::IBV_WR_RDMA_READ => "IBV_WR_RDMA_READ",
+            sys::ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM => "IBV_WR_RDMA_WRITE_WITH_IMM",
+            sys::ibv_wr_opcode::IBV_WR_SEND => "IBV_WR_SEND",
+            _ => "IBV_WR_RDMA_WRITE",
+        })?;
+        write!(f, " ({} bytes, {} SGEs", self.bytes, self.pieces)?;
+        for (flag, name) in
+            [(sys::ibv_send_flags::IBV_SEND_INLINE.0, "INLINE"), (SOLICITED, "SOLICITED")]
+        {
+            if self.flags & flag != 0 {
+                write!(f, ", IBV_SEND_{name}")?;
+            }
+        }
+        f.write_str(")")
+    }
 }
 
 impl fmt::Debug for Chain<'_, '_> {
@@ -271,7 +301,10 @@ impl<'d> Chain<'_, 'd> {
 
         let count = requests.len();
         for (index, request) in requests.iter_mut().enumerate() {
-            request.sg_list = at;
+            // irdma sends the first entry of any non-null list, even if `num_sge` is 0 (rdma-core,
+            // `providers/irdma/uk.c`, `irdma_uk_rdma_write`). That would overwrite the peer's
+            // memory.
+            request.sg_list = if request.num_sge == 0 { core::ptr::null_mut() } else { at };
             at = at.wrapping_add(request.num_sge as usize);
             let next = start.wrapping_add(index + 1);
             request.next = if index + 1 < count { next } else { core::ptr::null_mut() };
@@ -282,6 +315,23 @@ impl<'d> Chain<'_, 'd> {
     /// The memory that the reads of this chain fill.
     pub(super) fn sinks(&self) -> &[Arc<SharedMemory>] {
         &self.poster.sinks
+    }
+
+    /// The failure of the request behind the first `posted` ones. The chain must not be empty.
+    #[cold]
+    pub(super) fn failure(&self, posted: usize, source: io::Error) -> PostFailure {
+        let Poster { requests, pieces, .. } = &*self.poster;
+        let (before, rest) = requests.split_at(posted.min(requests.len() - 1));
+        let first = before.iter().map(|request| request.num_sge as usize).sum::<usize>();
+        let pieces = &pieces[first..][..rest[0].num_sge as usize];
+        let bytes = pieces.iter().map(|piece| u64::from(piece.length)).sum();
+        let request = Shape {
+            opcode: rest[0].opcode,
+            flags: rest[0].send_flags,
+            pieces: pieces.len(),
+            bytes,
+        };
+        PostFailure { posted, source, request }
     }
 
     /// Index of `request` in the chain.

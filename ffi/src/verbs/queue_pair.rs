@@ -159,6 +159,11 @@ impl ProtectionDomain {
         };
 
         let create = self.inner.device.library.verbs.ibv_create_qp;
+        // bnxt_re refuses an inline size without setting errno, which could hold a stale
+        // EOPNOTSUPP. SAFETY: `__errno_location` has no requirements.
+        let errno = unsafe { libc::__errno_location() };
+        // SAFETY: the pointer is valid for as long as this thread runs.
+        unsafe { errno.write(libc::EINVAL) };
         // SAFETY: `ibv_create_qp` requires a live domain and attributes with live queues of the
         // same device, which was checked; the new pair holds both.
         let pair = unsafe { create(self.inner.domain, &raw mut attributes) };
@@ -254,8 +259,8 @@ impl QueuePair {
         let code = unsafe { post_send(self.0.pair, first, &raw mut bad) };
         match check(code) {
             Ok(()) => Ok(()),
-            Err(source) if bad.is_null() => Err(PostFailure { posted: 0, source }),
-            Err(source) => Err(PostFailure { posted: chain.index_of(bad), source }),
+            Err(source) if bad.is_null() => Err(chain.failure(0, source)),
+            Err(source) => Err(chain.failure(chain.index_of(bad), source)),
         }
     }
 
@@ -306,11 +311,17 @@ impl QueuePair {
             qp_state: sys::ibv_qp_state::IBV_QPS_ERR,
             ..sys::ibv_qp_attr::default()
         };
-        self.0.modify("Error", &mut attributes, sys::ibv_qp_attr_mask::IBV_QP_STATE)
+        match self.0.modify("Error", &mut attributes, sys::ibv_qp_attr_mask::IBV_QP_STATE) {
+            Err(VerbsError::Modify { source, .. }) if self.0.domain.device.is_removal(&source) => {
+                Ok(())
+            }
+            result => result,
+        }
     }
 
-    /// Destroys the queue pair. After a success no byte arrives through it: this is the second
-    /// fence, beside [`crate::verbs::MemoryRegion::deregister`].
+    /// Destroys the queue pair. If [`QueuePair::fail`] and this both succeed, no more bytes arrive
+    /// through it. This call alone proves nothing, because kernel drivers report success even if
+    /// the firmware command failed (for example `mlx5_ib_destroy_qp`).
     ///
     /// # Errors
     /// The error of the device. The queue pair may then still be active.

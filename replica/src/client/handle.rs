@@ -77,8 +77,8 @@ impl Handle {
         self.submit(|reply| Body::Operation(Box::new(ask(reply))))
     }
 
-    /// Limits `wait` to this handle's explicit timeout. The replica's thread is the timer, since the
-    /// caller may have no async runtime.
+    /// Limits `wait` to this handle's explicit timeout. The replica's thread is the timer, since
+    /// the caller may have no async runtime.
     pub(super) async fn within_timeout<T>(
         &self,
         wait: impl Future<Output = Result<T, Failure>>,

@@ -108,7 +108,20 @@ pub enum Command {
     /// Exit code 0: the transfer is complete; 1: the old leader remains.
     Transfer(TransferArgs),
     /// Check which transports and durabilities this machine supports, and what others would need.
+    ///
+    /// Exit code 1: an RDMA device failed a test, or the transport of --transport or --config is
+    /// not usable.
     Doctor(DoctorArgs),
+    /// Check hosts, compare RDMA with TCP on them, and write a report.
+    ///
+    /// Copies this binary to each host over SSH, and measures a scratch cluster there that touches
+    /// no existing data. Without hosts, compares shared memory with TCP on this machine.
+    ///
+    /// Exit code 1: a check or a measurement failed, or traffic fell back to TCP.
+    Bench(crate::bench::BenchArgs),
+    /// Serve `quorate bench` on one host.
+    #[command(hide = true)]
+    BenchAgent,
     /// Print a completion script for a shell.
     Completions {
         /// The shell.
@@ -455,22 +468,15 @@ pub struct DoctorArgs {
     /// Show the RDMA device that `quorate serve` selects with this configuration file.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Skip the fence test of each RDMA device, which takes several seconds.
+    /// Skip each RDMA device's fence test and conformance suite, which take up to a minute.
     #[arg(long)]
     pub quick: bool,
-    /// Wait at this address for another host that runs `quorate doctor --peer`, and answer it.
-    #[arg(long, value_name = "HOST:PORT", conflicts_with = "peer")]
-    pub listen: Option<String>,
-    /// Measure the connection to a host that runs `quorate doctor --listen` at this address:
-    /// latency, bandwidth, and whether revoked access ends at once.
-    #[arg(long, value_name = "HOST:PORT")]
-    pub peer: Option<String>,
-    /// Transport of the measurement [default: `rdma`, if a device is usable].
+    /// Check only this RDMA device.
+    #[arg(long, value_name = "NAME")]
+    pub device: Option<String>,
+    /// Fail unless this transport is usable [default: the one in --config].
     #[arg(long, value_enum)]
     pub transport: Option<TransportKind>,
-    /// Traffic class of the measurement over RDMA [default: that of --config, or of the host].
-    #[arg(long, value_name = "CLASS")]
-    pub traffic_class: Option<u8>,
     /// Also write the output to this file, with the version of the kernel. It contains neither keys
     /// nor data, and can be attached to an issue.
     #[arg(long, value_name = "FILE")]

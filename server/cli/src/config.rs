@@ -10,7 +10,6 @@ mod suggestion;
 mod units;
 
 pub use network::network;
-pub(crate) use network::replicate_over;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytesize::ByteSize;

@@ -8,6 +8,7 @@
 //! | [`admin`] | commands for a running cluster, and their client |
 //! | [`problem`], [`hint`] | the server's own problems, and the commands that fix an error |
 //! | [`doctor`] | `quorate doctor`: what this machine supports |
+//! | [`mod@bench`] | `quorate bench`: checks and measures hosts |
 //!
 //! # Why this is a crate of its own
 //!
@@ -21,6 +22,7 @@ pub mod output;
 
 pub mod admin;
 pub mod arguments;
+pub mod bench;
 pub mod command_docs;
 pub mod config;
 pub mod doctor;

@@ -485,19 +485,8 @@ fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::Nothing;
     use quorate::options::MediumKind;
-    use quorate::{BytesMut, Context, StateMachine};
-
-    struct Nothing;
-
-    impl StateMachine for Nothing {
-        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-
-        fn inner(&self) -> &dyn StateMachine {
-            self
-        }
-    }
 
     struct Broken;
 

@@ -61,7 +61,7 @@ enum Hosts {
     Installed,
 }
 
-const TESTS: [Test; 45] = [
+const TESTS: [Test; 46] = [
     (
         "program: output and exit code are passed through",
         Hosts::One,
@@ -88,10 +88,10 @@ const TESTS: [Test; 45] = [
     ),
     ("cluster: TCP and RDMA compared on one host", Hosts::One, side_by_side::run),
     ("passive followers: compared with active ones", Hosts::One, side_by_side::passive),
-    ("quorate doctor: two hosts, beside perftest", Hosts::Three, measured::beside_perftest),
-    ("quorate doctor: MTU 1500", Hosts::Three, measured::small_mtu),
-    ("cluster and quorate doctor: no IPv4 address", Hosts::Three, measured::without_ipv4),
-    ("quorate doctor: two devices, one port down", Hosts::Three, measured::second_device),
+    ("quorate bench: two hosts, beside perftest", Hosts::Three, measured::beside_perftest),
+    ("cluster: mixed MTUs", Hosts::Three, measured::mixed_mtu),
+    ("cluster and quorate bench: no IPv4 address", Hosts::Three, measured::without_ipv4),
+    ("quorate bench: two devices, one port down", Hosts::Three, measured::second_device),
     ("partition: RDMA only", Hosts::Three, three_hosts::partition_rdma),
     ("partition: all traffic, asymmetric", Hosts::Three, three_hosts::partition_one_way),
     (
@@ -121,6 +121,7 @@ const TESTS: [Test; 45] = [
     ("cluster: linearizable under faults over rdma", Hosts::Three, linearizable::over_rdma),
     ("cluster: linearizable with clients over rdma", Hosts::Three, linearizable::clients_over_rdma),
     ("operator: one command checks and measures three hosts", Hosts::Three, operator::report),
+    ("operator: an interrupt leaves nothing behind", Hosts::Three, operator::interrupted),
     (LONG, Hosts::Three, linearizable::over_passive),
     ("tutorial: RDMA under systemd, with its drill", Hosts::Installed, tutorial::rdma),
 ];
@@ -279,9 +280,11 @@ fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
 
-    let found = requirements::check();
-    if !found.missing.is_empty() && !arguments.list {
+    let found = requirements::check().expect("the requirements can be checked");
+    let can_run = found.complete() && found.missing_for_tests.is_empty();
+    if !can_run && !arguments.list {
         eprintln!("virtual machines cannot run here; {}", found.summary());
+        eprintln!("the tests also need: {}", found.missing_for_tests.join(" "));
         return ExitCode::FAILURE;
     }
 

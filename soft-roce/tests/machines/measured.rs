@@ -1,4 +1,4 @@
-//! `quorate doctor` between two machines, beside perftest, and with other network settings.
+//! `quorate bench` between two machines, beside perftest, and with other network settings.
 
 use crate::cluster::Cluster;
 use crate::one_host::listening;
@@ -8,24 +8,15 @@ use quorate_soft_roce::{Lab, Program, agent};
 use quorate_support::server::client::Client;
 use std::time::{Duration, Instant};
 
-const PORT: u16 = 7_900;
+const IPV4: [&str; 2] = ["10.77.0.1", "10.77.0.2"];
 /// MTU of a lab's network.
 const MTU: u32 = 4_500;
 /// The network interface of the RDMA device.
 const INTERFACE: &str = "$(cat /sys/class/infiniband/rxe0/parent)";
 
-/// Measures from host 2 to `address` of host 1. Returns the output.
-fn doctor(lab: &Lab, address: &str) -> Result<String> {
-    let quorate = crate::built("quorate")?.display().to_string();
-    let program = |option| {
-        let arguments = ["doctor", "--quick", "--transport", "rdma", option];
-        Program::new(quorate.clone()).args(arguments).arg(format!("{address}:{PORT}"))
-    };
-    let answering = lab.host(1).spawn(&program("--listen"))?;
-    lab.host(1).shell(&listening(PORT), STEP_TIMEOUT)?;
-    let text = lab.host(2).run(&program("--peer"), STEP_TIMEOUT)?.success()?;
-    answering.wait(STEP_TIMEOUT)?.success()?;
-    ensure!(text.contains("connection: writes travel by rdma"), "{text}");
+/// Checks the link between hosts 1 and 2, and returns the report.
+fn check_link(lab: &Lab, [first, second]: [&str; 2]) -> Result<String> {
+    let text = crate::operator::bench(lab, &["--quick", "--rounds=0", first, second])?;
     ensure!(text.contains("memory changed after 0"), "{text}");
     Ok(text)
 }
@@ -33,7 +24,7 @@ fn doctor(lab: &Lab, address: &str) -> Result<String> {
 /// Lines about the connection.
 fn print(title: &str, text: &str) {
     println!("{title}:");
-    let lines = text.lines().skip_while(|line| !line.starts_with("from "));
+    let lines = text.lines().skip_while(|line| !line.starts_with("## Check: RDMA"));
     lines.skip(1).for_each(|line| println!("  {line}"));
 }
 
@@ -65,7 +56,7 @@ fn perftest(lab: &Lab, program: &str, bytes: u32) -> Result<Duration> {
 }
 
 pub(crate) fn beside_perftest(lab: &Lab) -> Result<()> {
-    print("quorate doctor, interface MTU 4200", &with_mtu(lab, 4_200, "path MTU 4096")?);
+    print("quorate bench, interface MTU 4200", &with_mtu(lab, 4_200, "path MTU 4096")?);
     // A round trip has two writes.
     let latency = perftest(lab, "ib_write_lat", 8)? / 2;
     let bandwidth = 65_536.0 / perftest(lab, "ib_write_bw", 65_536)?.as_secs_f64();
@@ -73,7 +64,7 @@ pub(crate) fn beside_perftest(lab: &Lab) -> Result<()> {
     set_mtu(lab, MTU)
 }
 
-/// `quorate doctor` and a cluster on hosts without any IPv4 address, not even 127.0.0.1.
+/// `quorate bench` and a cluster on hosts without any IPv4 address, not even 127.0.0.1.
 pub(crate) fn without_ipv4(lab: &Lab) -> Result<()> {
     let on_all = |line: &dyn Fn(u16) -> String| -> Result<()> {
         (1..=REPLICAS)
@@ -86,7 +77,7 @@ pub(crate) fn without_ipv4(lab: &Lab) -> Result<()> {
              test -z \"$(ip -4 address)\""
         )
     })?;
-    let result = doctor(lab, "[fd00:77::1]").and_then(|text| {
+    let result = check_link(lab, ["fd00:77::1", "fd00:77::2"]).and_then(|text| {
         print("IPv6", &text);
         cluster_without_ipv4(lab)
     });
@@ -132,17 +123,33 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// An interface without jumbo frames.
-pub(crate) fn small_mtu(lab: &Lab) -> Result<()> {
-    let text = with_mtu(lab, 1_500, "path MTU 1024")?;
-    print("interface MTU 1500", &text);
+/// Only some hosts have jumbo frames. Replica 2 dials a larger MTU, and accepts a larger one.
+pub(crate) fn mixed_mtu(lab: &Lab) -> Result<()> {
+    lab.host(2).shell(&format!("ip link set {INTERFACE} mtu 1500"), STEP_TIMEOUT)?;
+    Cluster::in_memory(lab, "active", |cluster| {
+        let links = || {
+            let reports = (1..=REPLICAS).filter_map(|number| cluster.report(number));
+            reports.flat_map(|report| report.peers).map(|peer| peer.link)
+        };
+        let over_rdma = || links().filter(|link| link.control_carrier == "rdma").count();
+        cluster.wait("RDMA on all links", || (over_rdma() == 6).then_some(()));
+        let fallbacks = || links().map(|link| link.fallbacks).sum::<u64>();
+        let before = fallbacks();
+        // A follower forwards the value over its stream.
+        for number in 1..=REPLICAS {
+            let command = format!("SET key {}", "x".repeat(50_000));
+            ensure!(Client::new(&cluster.address(number)).insist(&command).is_ok());
+        }
+        ensure!(fallbacks() == before && over_rdma() == 6);
+        Ok(())
+    })?;
     set_mtu(lab, MTU)
 }
 
-/// `quorate doctor` with this MTU of the interfaces.
+/// `quorate bench` with this MTU of the interfaces.
 fn with_mtu(lab: &Lab, mtu: u32, path: &str) -> Result<String> {
     set_mtu(lab, mtu)?;
-    let text = doctor(lab, &lab.host(1).address().to_string())?;
+    let text = check_link(lab, IPV4)?;
     ensure!(text.contains(path), "{text}");
     Ok(text)
 }
@@ -156,10 +163,10 @@ fn set_mtu(lab: &Lab, mtu: u32) -> Result<()> {
 pub(crate) fn second_device(lab: &Lab) -> Result<()> {
     let add = "ip link add down0 type dummy && rdma link add a_down type rxe netdev down0";
     lab.host(1).shell(add, STEP_TIMEOUT)?;
-    let text = doctor(lab, &lab.host(1).address().to_string());
+    let text = check_link(lab, IPV4);
     lab.host(1).shell("rdma link delete a_down && ip link delete down0", STEP_TIMEOUT)?;
     let text = text?;
-    ensure!(text.contains("a_down port 1: down"), "{text}");
+    ensure!(text.contains("| 1 | rxe0 |"), "{text}");
     Ok(())
 }
 

@@ -1,12 +1,13 @@
-//! `quorate-benches hosts`, run on the first machine, over SSH.
+//! `quorate bench`, run on the first machine, over SSH.
 
 use crate::STEP_TIMEOUT;
 use anyhow::{Result, ensure};
-use quorate_soft_roce::{Lab, Program};
+use quorate_soft_roce::{Lab, Program, Running, Signal};
 
 /// Names a directory to which the test copies its report, for `docs/reports/emulated`.
 const PUBLISH: &str = "QUORATE_REPORT";
-const FILES: [&str; 5] = ["index.md", "leader.svg", "client.svg", "failover.svg", "samples.json"];
+const FILES: [&str; 5] =
+    ["index.md", "latency.svg", "throughput.svg", "failover.svg", "samples.json"];
 
 /// One key serves as that of the hosts and of the user.
 const SERVER: &str = "mkdir -p /run/sshd /tmp/bench && install -m 600 /quorate/share/key /run/key && \
@@ -15,47 +16,62 @@ const SERVER: &str = "mkdir -p /run/sshd /tmp/bench && install -m 600 /quorate/s
 const CLIENT: &str = "ssh -i /run/key -o BatchMode=yes -o StrictHostKeyChecking=no \
     -o LogLevel=ERROR -o KexAlgorithms=curve25519-sha256 -o ConnectionAttempts=60";
 
-pub(crate) fn report(lab: &Lab) -> Result<()> {
+/// Starts `quorate bench`, and the SSH servers, which stop when they are dropped.
+fn start(lab: &Lab, arguments: &[&str]) -> Result<(Running, Vec<Running>)> {
     let first = lab.host(1);
-    first.shell("ssh-keygen -q -t ed25519 -N '' -f /quorate/share/key", STEP_TIMEOUT)?;
+    let prepare =
+        "cd /quorate/share; rm -rf report; [ -e key ] || ssh-keygen -q -t ed25519 -N '' -f key";
+    first.shell(prepare, STEP_TIMEOUT)?;
     let servers = lab.hosts().iter().map(|host| host.spawn(&Program::shell(SERVER)));
-    let _servers = servers.collect::<Result<Vec<_>>>()?;
-    first.shell("until [ -s /run/key ]; do sleep 0.1; done", STEP_TIMEOUT)?;
+    let servers = servers.collect::<Result<Vec<_>>>()?;
+    first.shell(&crate::one_host::listening(22), STEP_TIMEOUT)?;
 
-    let published = std::env::var_os(PUBLISH);
-    let program = Program::new(crate::built("quorate-benches")?.display().to_string())
-        .args([
-            "hosts",
-            "--ssh",
-            CLIENT,
-            "--dir",
-            "/tmp/bench",
-            "--report",
-            "/quorate/share/report",
-        ])
-        .args(["--rounds", "1", "--rates", "100,1000", "--election-ms", "2000"])
-        .args(lab.hosts().iter().map(|host| host.address().to_string()));
-    first.run(&program, 5 * STEP_TIMEOUT)?.success()?;
+    let program = Program::new(crate::built("quorate")?.display().to_string())
+        .args(["bench", "--ssh", CLIENT, "--dir=/tmp/bench", "--report=/quorate/share/report"])
+        .args(arguments.iter().copied());
+    Ok((first.spawn(&program)?, servers))
+}
 
-    let report = lab.share().join("report");
-    let page = std::fs::read_to_string(report.join(FILES[0]))?;
-    ensure!(page.starts_with("# RDMA beside TCP on three hosts (emulated)"), "{page}");
-    for mode in ["| TCP |", "| RDMA, active |", "| RDMA, passive |"] {
-        ensure!(page.matches(mode).count() == 7, "six latencies and a failover: {page}");
-    }
-    ensure!(page.matches("fence by deregistration: late writes in 0").count() == 3, "{page}");
-    ensure!(page.matches("writes travel by rdma").count() == 3, "{page}");
-    for file in FILES {
-        let content = std::fs::read(report.join(file))?;
-        if let Some(directory) = &published {
-            std::fs::write(std::path::Path::new(directory).join(file), content)?;
-        }
-    }
+/// Runs `quorate bench`, and returns its report.
+pub(crate) fn bench(lab: &Lab, arguments: &[&str]) -> Result<String> {
+    let (bench, _servers) = start(lab, arguments)?;
+    bench.wait(5 * STEP_TIMEOUT)?.success()?;
+    check_clean(lab)?;
+    Ok(std::fs::read_to_string(lab.share().join("report/index.md"))?)
+}
 
+fn check_clean(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
-        let left =
-            host.shell("ls /tmp/bench; grep -lx agent /proc/*/comm || true", STEP_TIMEOUT)?;
+        let list = "ls /tmp/bench; grep -lx quorate-bench /proc/*/comm || true";
+        let left = host.shell(list, STEP_TIMEOUT)?;
         ensure!(left.is_empty(), "left on host {}: {left}", host.number());
     }
     Ok(())
+}
+
+pub(crate) fn report(lab: &Lab) -> Result<()> {
+    let page = bench(lab, &["--rounds=1", "10.77.0.1", "10.77.0.2", "10.77.0.3"])?;
+    ensure!(page.starts_with("# RDMA and TCP on 3 hosts (emulated)"), "{page}");
+    for mode in ["| TCP ", "| RDMA ", "| RDMA, passive "] {
+        ensure!(page.matches(mode).count() == 7, "three sizes twice, and a failover: {page}");
+    }
+    for check in ["| Soft-RoCE |", "contract pass", "memory changed after 0"] {
+        ensure!(page.matches(check).count() == 3, "{check}: {page}");
+    }
+    for file in FILES {
+        let content = std::fs::read(lab.share().join("report").join(file))?;
+        if let Some(directory) = std::env::var_os(PUBLISH) {
+            std::fs::write(std::path::Path::new(&directory).join(file), content)?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn interrupted(lab: &Lab) -> Result<()> {
+    let (bench, _servers) = start(lab, &["--quick", "10.77.0.1", "10.77.0.2"])?;
+    lab.host(2).shell(&crate::one_host::listening(17_700), STEP_TIMEOUT)?;
+    bench.signal(Signal::INT)?;
+    ensure!(bench.wait(STEP_TIMEOUT)?.stderr.contains("interrupted"));
+    ensure!(!lab.share().join("report").exists());
+    check_clean(lab)
 }

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 
 type Test = (&'static str, fn() -> Result<()>);
 
-pub(crate) const TESTS: [Test; 5] = [
+pub(crate) const TESTS: [Test; 6] = [
+    ("demo: fails if RDMA is blocked", demo_without_rdma),
     ("requirements: a missing emulator is named", missing_emulator),
     ("run: faults while the command runs", faults),
     ("run: two hosts, output by lines, the worst exit code", two_hosts),
@@ -143,7 +144,16 @@ fn missing_emulator() -> Result<()> {
     ensure!(!output.status.success(), "{output:?}");
     let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(complaint.contains("missing: qemu-system-x86_64"), "{complaint}");
-    let advice = "Run: cargo run -p quorate-soft-roce -- check --install";
-    ensure!(complaint.trim_end().ends_with(advice), "{complaint}");
+    ensure!(complaint.contains("sudo dnf install busybox"), "there is no apt: {complaint}");
+    Ok(())
+}
+
+fn demo_without_rdma() -> Result<()> {
+    let script = r#"rm /dev/infiniband/rdma_cm && exec "$0" demo --server "$1""#;
+    let mut command = Command::new(AGENT);
+    command.args(["run", "--in=vm", "--", "sh", "-c", script, AGENT]).arg(crate::built("quorate")?);
+    let output = command.output()?;
+    let names_rdma = String::from_utf8_lossy(&output.stderr).contains("does not use RDMA");
+    ensure!(output.status.code() == Some(1) && names_rdma, "{output:?}");
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use crate::control::{self, Card, Controls};
 use crate::order::{self, LateParts};
-use crate::profiles::{LinkLayer, PROFILES, Profile};
+use crate::profiles::{Inline, LinkLayer, Profile};
 use crate::wire::{self, Wire};
 use parking_lot::{Mutex, MutexGuard};
 use quorate_ffi::cm_declarations as cm;
@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_millis(2);
 pub(crate) struct Process {
     pub(crate) verbs: sys::Verbs,
     pub(crate) cm: cm::Cm,
-    pub(crate) profile: &'static Profile,
+    pub(crate) profile: Profile,
     /// Names of the card's two devices.
     pub(crate) names: [CString; 2],
     pub(crate) host: usize,
@@ -45,6 +45,7 @@ struct Context {
     ports_down: u32,
     post_send: PostSend,
     poll_cq: PollCq,
+    arm: unsafe extern "C" fn(*mut sys::ibv_cq, c_int) -> c_int,
     /// Statuses of requests that must fail, by queue pair.
     failures: BTreeMap<u32, u32>,
 }
@@ -60,7 +61,7 @@ pub(crate) static PROCESS: LazyLock<Process> = LazyLock::new(|| {
     let variable = |name| std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"));
     let directory = PathBuf::from(variable(control::DIRECTORY));
     let name = variable(control::PROFILE);
-    let profile = PROFILES.iter().find(|profile| profile.name == name).expect("a known profile");
+    let profile = Profile::named(&name).expect("a known profile");
     let host: usize = variable(control::HOST).parse().expect("a number");
     let address: IpAddr = variable(control::ADDRESS).parse().expect("an IP address");
 
@@ -76,7 +77,7 @@ pub(crate) static PROCESS: LazyLock<Process> = LazyLock::new(|| {
         controls,
         wire: Wire::default(),
         card: controls.card(host),
-        gid: gid(profile, host, address),
+        gid: gid(&profile, host, address),
         contexts: Mutex::new(BTreeMap::new()),
         late_parts: LateParts::default(),
     }
@@ -120,10 +121,12 @@ impl Process {
             ports_down: 0,
             post_send: fields.ops.post_send.expect("shared memory has it"),
             poll_cq: fields.ops.poll_cq.expect("shared memory has it"),
+            arm: fields.ops.req_notify_cq.expect("shared memory has it"),
             failures: BTreeMap::new(),
         };
         fields.ops.post_send = Some(wire::post_send);
         fields.ops.poll_cq = Some(poll_cq);
+        fields.ops.req_notify_cq = Some(req_notify_cq);
 
         let address = context.addr();
         let descriptor = fields.async_fd;
@@ -201,7 +204,7 @@ impl Process {
             max_mtu: sys::ibv_mtu::IBV_MTU_4096,
             active_mtu: mtu,
             gid_tbl_len: 1,
-            max_msg_sz: 1 << 30,
+            max_msg_sz: self.profile.message_bytes_max,
             link_layer: if ethernet { 2 } else { 1 },
             lid: if ethernet { 0 } else { 7 },
             ..sys::ibv_port_attr::default()
@@ -234,7 +237,7 @@ impl Process {
     /// The pair is not destroyed yet.
     pub(crate) unsafe fn fail_pair(&self, pair: *mut sys::ibv_qp, status: u32) {
         // SAFETY: the caller's promise.
-        let sys::ibv_qp { context, qp_num: number, .. } = unsafe { *pair };
+        let &sys::ibv_qp { context, qp_num: number, .. } = unsafe { &*pair };
         if let Some(entry) = self.contexts().get_mut(&context.addr()) {
             entry.failures.insert(number, status);
         }
@@ -246,20 +249,6 @@ impl Process {
         let mask = sys::ibv_qp_attr_mask::IBV_QP_STATE.0 as c_int;
         // SAFETY: the caller's promise.
         unsafe { (self.verbs.ibv_modify_qp)(pair, &raw mut error, mask) };
-    }
-
-    /// Checks the demands of a new queue pair. Returns an error number.
-    pub(crate) fn check_pair(&self, attributes: &sys::ibv_qp_init_attr) -> Result<(), c_int> {
-        let cap = &attributes.cap;
-        let profile = self.profile;
-        if !profile.reliable_connections {
-            return Err(libc::EOPNOTSUPP);
-        }
-        let fits = cap.max_send_sge <= profile.pieces_max
-            && cap.max_inline_data <= profile.inline_bytes_max
-            && cap.max_send_wr <= profile.requests_max
-            && cap.max_recv_wr <= profile.requests_max;
-        if fits { Ok(()) } else { Err(libc::EINVAL) }
     }
 }
 
@@ -289,7 +278,7 @@ pub(crate) unsafe fn execute(
         unsafe { process.fail_pair(pair, status) };
     }
 
-    if process.profile.ignores_inline_flag {
+    if process.profile.inline == Inline::Ignored {
         let mut at = request;
         while !at.is_null() {
             // SAFETY: the caller passes a list of requests that ends with a null pointer.
@@ -309,6 +298,17 @@ pub(crate) unsafe fn execute(
     process.late_parts.land_all(pair);
     // SAFETY: as above.
     unsafe { post(pair, request, bad) }
+}
+
+unsafe extern "C" fn req_notify_cq(queue: *mut sys::ibv_cq, solicited_only: c_int) -> c_int {
+    if !PROCESS.profile.can_arm(solicited_only != 0) {
+        return -libc::EOPNOTSUPP;
+    }
+    // SAFETY: the caller passes a queue that is not destroyed yet.
+    let context = unsafe { (*queue).context };
+    let arm = PROCESS.contexts().get(&context.addr()).map(|entry| entry.arm);
+    // SAFETY: the caller has the same obligations.
+    arm.map_or(libc::EIO, |arm| unsafe { arm(queue, solicited_only) })
 }
 
 unsafe extern "C" fn poll_cq(

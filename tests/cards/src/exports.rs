@@ -220,13 +220,17 @@ pub unsafe extern "C" fn ibv_create_qp(
         return fail_with(libc::EIO);
     }
     // SAFETY: the caller passes valid attributes.
-    if let Err(code) = PROCESS.check_pair(unsafe { &*attributes }) {
-        return fail_with(code);
-    }
+    let inline_bytes = match PROCESS.profile.check_pair(unsafe { &(*attributes).cap }) {
+        Ok(granted) => granted,
+        Err(rustix::io::Errno::INVAL) if !PROCESS.profile.sets_errno => {
+            return std::ptr::null_mut();
+        }
+        Err(error) => return fail_with(error.raw_os_error()),
+    };
     // SAFETY: the caller has the same obligations.
     let pair = unsafe { (PROCESS.verbs.ibv_create_qp)(domain, attributes) };
     // SAFETY: as above.
-    unsafe { (*attributes).cap.max_inline_data = PROCESS.profile.inline_bytes_max };
+    unsafe { (*attributes).cap.max_inline_data = inline_bytes };
     if !pair.is_null() {
         // SAFETY: the pair was just created.
         PROCESS.controls.set_host_of_pair(unsafe { (*pair).qp_num }, PROCESS.host);

@@ -1,9 +1,13 @@
 //! Limits and behaviors of named RDMA cards, for simulated devices.
 //!
 //! Each figure comes from the source that its profile cites. Where the firmware reports a limit, or
-//! no source was at hand, the comment states it: such a figure is plausible, not exact.
+//! no source was at hand, the comment states it: such a figure is plausible, not exact. The
+//! README has the source of each behavior.
 
+use quorate_ffi::declarations as sys;
+use quorate_ffi::provider::Request;
 use quorate_ffi::verbs::GidKind;
+use rustix::io::Errno;
 
 /// A card with its driver, as libibverbs presents it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,12 +40,124 @@ pub struct Profile {
     pub has_immediate: bool,
     /// Path MTU in bytes.
     pub mtu: u32,
-    /// Whether the driver ignores `IBV_SEND_INLINE`: it sends the pieces by reference, with the
-    /// local key 0, and the request fails with a local protection error.
-    pub ignores_inline_flag: bool,
+    /// How the driver treats inline data.
+    pub inline: Inline,
+    /// Whether `ibv_req_notify_cq` works at all.
+    pub notifications: bool,
+    /// Whether it works for solicited completions only. Otherwise it returns `-EOPNOTSUPP`.
+    pub solicited_notifications: bool,
+    /// The port's `max_msg_sz`.
+    pub message_bytes_max: u32,
+    /// Whether a write without pieces sends the first entry of a non-null `sg_list` anyway.
+    pub reads_empty_list: bool,
+    /// Whether a failed queue pair refuses requests, instead of flushing them.
+    pub refuses_after_error: bool,
+    /// Whether a rejected remote access raises `QP_ACCESS_ERR`, instead of `QP_FATAL`.
+    pub reports_access_errors: bool,
+    /// Whether `ibv_create_qp` sets errno when a limit is exceeded.
+    pub sets_errno: bool,
     /// A message of up to this many bytes arrives inside its completion. The poll copies it to the
     /// address of its receive, whether or not that is still registered.
     pub completion_bytes_max: usize,
+}
+
+/// How a driver treats inline data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Inline {
+    /// A queue pair gets the size that it requested.
+    AsRequested,
+    /// A queue pair gets whatever fits into its work requests, which grow in steps of 64 bytes.
+    RoundedUp,
+    /// A queue pair that requests any inline data gets the maximum.
+    Maximum,
+    /// The size is granted, but the flag is ignored. The pieces are sent by reference with the
+    /// local key 0, so the request fails with a local protection error.
+    Ignored,
+    /// The size is granted, but posting fails. No known driver does this.
+    Refused,
+}
+
+impl Profile {
+    /// One of [`PROFILES`], or [`Profile::random`] for a name like `random-7`.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        match name.strip_prefix("random-") {
+            Some(seed) => seed.parse().ok().map(Self::random),
+            None => PROFILES.iter().copied().find(|profile| profile.name == name),
+        }
+    }
+
+    /// A RoCE NIC that lacks a random subset of features. It stands for the drivers that nobody has
+    /// read yet.
+    #[must_use]
+    pub fn random(seed: u64) -> Self {
+        let mut random = fastrand::Rng::with_seed(seed);
+        Self {
+            name: "random",
+            device: "random0",
+            pieces_max: [1, 2, 3, 6, 30][random.usize(..5)],
+            inline_bytes_max: [0, 16, 32, 60, 96, 101, 512][random.usize(..7)],
+            inline: [Inline::AsRequested, Inline::Maximum, Inline::Ignored, Inline::Refused]
+                [random.usize(..4)],
+            requests_max: 128 << random.u32(..4),
+            mtu: 256 << random.u32(..5),
+            message_bytes_max: [0, 1 << 20, 1 << 30][random.usize(..3)],
+            solicited_notifications: random.bool(),
+            reads_empty_list: random.bool(),
+            refuses_after_error: random.bool(),
+            reports_access_errors: random.bool(),
+            sets_errno: random.bool(),
+            // The transport cannot work without the following, so they are rarely missing.
+            reliable_connections: random.u8(..10) > 0,
+            notifications: random.u8(..10) > 0,
+            has_immediate: random.u8(..10) > 0,
+            reads_max: random.u8(..10),
+            ..RXE
+        }
+    }
+
+    /// Checks the sizes of a new queue pair, and returns the inline size that it gets.
+    pub(crate) fn check_pair(&self, sizes: &sys::ibv_qp_cap) -> Result<u32, Errno> {
+        if !self.reliable_connections {
+            return Err(Errno::OPNOTSUPP);
+        }
+        let (requested, pieces) = (sizes.max_inline_data, sizes.max_send_sge);
+        if requested > self.inline_bytes_max
+            || pieces > self.pieces_max
+            || sizes.max_send_wr.max(sizes.max_recv_wr) > self.requests_max
+        {
+            return Err(Errno::INVAL);
+        }
+        Ok(match self.inline {
+            // `mlx5_calc_send_wqe`: 192 bytes of overhead, and a header of 4 before inline data.
+            Inline::RoundedUp => {
+                (192 + (16 * pieces).max(requested + 4)).next_multiple_of(64) - 196
+            }
+            Inline::Maximum if requested > 0 => self.inline_bytes_max,
+            _ => requested,
+        })
+    }
+
+    /// Whether `ibv_post_send` accepts this kind of request.
+    pub(crate) fn accepts(&self, request: &Request<'_>) -> bool {
+        use sys::ibv_wr_opcode as op;
+        // The real driver would corrupt the peer's memory. Refusing makes a test notice.
+        let sends_garbage = self.reads_empty_list && request.pieces.is_empty() && request.has_list;
+        let is_refused =
+            if request.inline { self.inline == Inline::Refused } else { sends_garbage };
+        !is_refused
+            && match request.opcode {
+                op::IBV_WR_RDMA_WRITE | op::IBV_WR_SEND => true,
+                op::IBV_WR_RDMA_WRITE_WITH_IMM => self.has_immediate,
+                op::IBV_WR_RDMA_READ => self.reads_max > 0,
+                _ => false,
+            }
+    }
+
+    /// Whether `ibv_req_notify_cq` succeeds.
+    pub(crate) fn can_arm(&self, is_solicited_only: bool) -> bool {
+        self.notifications && (self.solicited_notifications || !is_solicited_only)
+    }
 }
 
 /// Link layer of a port.
@@ -73,13 +189,12 @@ pub const MLX5_INFINIBAND: Profile = Profile {
     requests_max: 32_768,
     completions_max: 4_194_303,
     reads_max: 16,
-    reliable_connections: true,
-    is_iwarp: false,
-    has_immediate: true,
     mtu: 4096,
-    ignores_inline_flag: false,
     // `MLX5_QP_FLAG_SCATTER_CQE`, the default in `providers/mlx5/verbs.c`.
     completion_bytes_max: 32,
+    inline: Inline::RoundedUp,
+    message_bytes_max: 1 << 30,
+    ..RXE
 };
 
 /// NVIDIA ConnectX-4 and later on Ethernet, at the interface MTU of 1500.
@@ -97,23 +212,20 @@ pub const MLX5_ROCE: Profile = Profile {
 ///
 /// Pieces and inline data: kernel `drivers/infiniband/hw/irdma/user.h`,
 /// `IRDMA_MAX_WQ_FRAGMENT_COUNT` and `IRDMA_MAX_INLINE_DATA_SIZE`. Intel's own driver reported 6
-/// pieces. The other limits: `ibv_devinfo -v` of an E810 (deepseek-ai/3FS#192).
+/// pieces. Requests: `IRDMA_MAX_QP_WRS` in `defs.h`. The other limits: `ibv_devinfo -v` of an E810
+/// (deepseek-ai/3FS#192).
 pub const IRDMA: Profile = Profile {
     name: "irdma",
     device: "irdma0",
-    link: LinkLayer::Ethernet,
-    gid: GidKind::RoceV2,
     pieces_max: 13,
     inline_bytes_max: 101,
-    requests_max: 8127,
+    requests_max: 4063,
     completions_max: 1_048_574,
     reads_max: 8,
-    reliable_connections: true,
-    is_iwarp: false,
-    has_immediate: true,
     mtu: 1024,
-    ignores_inline_flag: false,
-    completion_bytes_max: 0,
+    reads_empty_list: true,
+    message_bytes_max: (1 << 31) - 1,
+    ..RXE
 };
 
 /// Broadcom NetXtreme-E with requests of a fixed size.
@@ -125,19 +237,16 @@ pub const IRDMA: Profile = Profile {
 pub const BNXT_RE: Profile = Profile {
     name: "bnxt_re",
     device: "bnxt_re0",
-    link: LinkLayer::Ethernet,
-    gid: GidKind::RoceV2,
     pieces_max: 6,
     inline_bytes_max: 96,
     requests_max: 65_407,
     completions_max: 1_048_575,
     reads_max: 126,
-    reliable_connections: true,
-    is_iwarp: false,
-    has_immediate: true,
     mtu: 1024,
-    ignores_inline_flag: false,
-    completion_bytes_max: 0,
+    inline: Inline::Maximum,
+    sets_errno: false,
+    message_bytes_max: 1 << 30,
+    ..RXE
 };
 
 /// Marvell FastLinQ with RoCE v2.
@@ -148,19 +257,13 @@ pub const BNXT_RE: Profile = Profile {
 pub const QEDR: Profile = Profile {
     name: "qedr",
     device: "qedr0",
-    link: LinkLayer::Ethernet,
-    gid: GidKind::RoceV2,
     pieces_max: 4,
     inline_bytes_max: 256,
     requests_max: 32_767,
     completions_max: 8_388_352,
     reads_max: 64,
-    reliable_connections: true,
-    is_iwarp: false,
-    has_immediate: true,
     mtu: 1024,
-    ignores_inline_flag: false,
-    completion_bytes_max: 0,
+    ..RXE
 };
 
 /// Microsoft Azure Network Adapter.
@@ -172,19 +275,18 @@ pub const QEDR: Profile = Profile {
 pub const MANA: Profile = Profile {
     name: "mana",
     device: "mana_0",
-    link: LinkLayer::Ethernet,
-    gid: GidKind::RoceV2,
     pieces_max: 30,
     inline_bytes_max: 900,
     requests_max: 4096,
     completions_max: 4096,
     reads_max: 16,
-    reliable_connections: true,
-    is_iwarp: false,
-    has_immediate: true,
     mtu: 1024,
-    ignores_inline_flag: true,
-    completion_bytes_max: 0,
+    inline: Inline::Ignored,
+    solicited_notifications: false,
+    refuses_after_error: true,
+    reports_access_errors: false,
+    message_bytes_max: 16 << 20,
+    ..RXE
 };
 
 /// Amazon Elastic Fabric Adapter, which has datagrams only.
@@ -194,7 +296,6 @@ pub const MANA: Profile = Profile {
 pub const EFA: Profile = Profile {
     name: "efa",
     device: "efa_0",
-    link: LinkLayer::Ethernet,
     gid: GidKind::InfiniBand,
     pieces_max: 2,
     inline_bytes_max: 32,
@@ -202,11 +303,9 @@ pub const EFA: Profile = Profile {
     completions_max: 32_768,
     reads_max: 0,
     reliable_connections: false,
-    is_iwarp: false,
-    has_immediate: true,
     mtu: 4096,
-    ignores_inline_flag: false,
-    completion_bytes_max: 0,
+    solicited_notifications: false,
+    ..RXE
 };
 
 /// Soft-iWARP of the kernel.
@@ -216,19 +315,16 @@ pub const EFA: Profile = Profile {
 pub const SIW: Profile = Profile {
     name: "siw",
     device: "siw0",
-    link: LinkLayer::Ethernet,
     gid: GidKind::InfiniBand,
     pieces_max: 6,
     inline_bytes_max: 80,
     requests_max: 32_768,
     completions_max: 3_276_800,
     reads_max: 128,
-    reliable_connections: true,
     is_iwarp: true,
     has_immediate: false,
     mtu: 1024,
-    ignores_inline_flag: false,
-    completion_bytes_max: 0,
+    ..RXE
 };
 
 /// Alibaba eRDMA with iWARP.
@@ -243,6 +339,9 @@ pub const ERDMA: Profile = Profile {
     requests_max: 8192,
     completions_max: 1_048_575,
     has_immediate: true,
+    refuses_after_error: true,
+    reports_access_errors: false,
+    message_bytes_max: u32::MAX,
     ..SIW
 };
 
@@ -264,6 +363,13 @@ pub const RXE: Profile = Profile {
     is_iwarp: false,
     has_immediate: true,
     mtu: 4096,
-    ignores_inline_flag: false,
     completion_bytes_max: 0,
+    inline: Inline::AsRequested,
+    notifications: true,
+    solicited_notifications: true,
+    message_bytes_max: 1 << 23,
+    reads_empty_list: false,
+    refuses_after_error: false,
+    reports_access_errors: true,
+    sets_errno: true,
 };

@@ -10,6 +10,7 @@ use crate::control::Way;
 use crate::order::{pieces_of, post_each};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_ffi::declarations as sys;
+use quorate_ffi::provider::Requests;
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::c_int;
 use std::ptr::{null_mut, with_exposed_provenance, with_exposed_provenance_mut};
@@ -171,9 +172,13 @@ pub(crate) unsafe extern "C" fn post_send(
     request: *mut sys::ibv_send_wr,
     bad: *mut *mut sys::ibv_send_wr,
 ) -> c_int {
+    // SAFETY: this is called with the caller's list, or with one of its requests as a list of one.
+    let accepts = |list| unsafe { Requests::new(list) }.all(|one| PROCESS.profile.accepts(&one));
     let wire = &PROCESS.wire;
     let mut pairs = wire.pairs();
-    let takes_time = |pair: &&mut Pair| pair.way.takes_time() || !pair.in_flight.is_empty();
+    // A list with a refused request is posted one by one, to report which one it is.
+    let takes_time =
+        |pair: &&mut Pair| pair.way.takes_time() || !pair.in_flight.is_empty() || !accepts(request);
     let Some(connected) = pairs.get_mut(&pair.addr()).filter(takes_time) else {
         drop(pairs);
         // SAFETY: the caller has the same obligations.
@@ -182,7 +187,7 @@ pub(crate) unsafe extern "C" fn post_send(
 
     wire.posted.notify_one();
     let send = |single: &mut sys::ibv_send_wr| {
-        if single.opcode == op::IBV_WR_RDMA_WRITE_WITH_IMM && !PROCESS.profile.has_immediate {
+        if !accepts(single) {
             return libc::EINVAL;
         }
         // SAFETY: as for the caller.

@@ -19,6 +19,12 @@ use std::time::Duration;
 /// keep above 250 ms. This limit allows for three of those. The device's own retries take longer,
 /// and never end on some devices.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time limit for each step of a connection's setup. A longer stall timeout means that the
+/// hosts are slow, so their setup gets more time too. But the fallback to TCP waits for this.
+pub(crate) fn setup_timeout(stall_timeout: Duration) -> Duration {
+    stall_timeout.clamp(STALL_TIMEOUT, 4 * STALL_TIMEOUT)
+}
+
 /// Acknowledgment timeout of the device with the default stall timeout: 4.096 µs × 2^14 = 67 ms. It
 /// doubles with the stall timeout, so that the device gives up after at least half of that.
 const TIMEOUT: u8 = 14;
@@ -26,9 +32,10 @@ const TIMEOUT: u8 = 14;
 const TIMEOUT_MAX: u8 = 31;
 /// Retransmissions before the device gives up. Seven means forever on some devices.
 const RETRIES: u8 = 6;
-/// Sizes of inline data to request, in this order, until the device accepts one: it does not report
-/// its limit.
-const INLINE_BYTES: [u32; 5] = [512, 256, 128, 64, 32];
+/// The inline sizes to request until the device accepts one, since no attribute reports the limit.
+/// Most drivers grant only what was requested, so the list has their exact limits: 216, 101 and 48
+/// for irdma, 208 and 96 for bnxt_re, 96 for erdma and 80 for siw. A vote takes 96 bytes.
+const INLINE_BYTES: [u32; 12] = [512, 256, 216, 208, 128, 101, 96, 80, 64, 48, 32, 0];
 /// Completions beyond those of the requests in flight.
 const SPARE_COMPLETIONS: u32 = 8;
 
@@ -36,7 +43,7 @@ const SPARE_COMPLETIONS: u32 = 8;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdapterOptions {
     /// Device name. By default the device that has `address`, or else the first one with an active
-    /// port.
+    /// port and an IP address.
     pub device: Option<String>,
     /// Port of the device, from 1. By default any active one.
     pub port: Option<u8>,
@@ -98,6 +105,7 @@ pub struct Adapter {
     inline_fails: AtomicBool,
     /// The address by which this device was selected. `None` if it was selected by its name.
     selected_by: Option<IpAddr>,
+    is_named: bool,
     has_lost_address: AtomicBool,
 }
 
@@ -122,6 +130,7 @@ impl Adapter {
             channel,
             inline_fails: AtomicBool::new(false),
             selected_by: options.address.filter(|_| options.device.is_none()),
+            is_named: options.device.is_some(),
             has_lost_address: AtomicBool::new(false),
         })
     }
@@ -172,20 +181,23 @@ impl Adapter {
 
         let depth = sends + receives + SPARE_COMPLETIONS;
         let queue = self.device.completion_queue(depth, Some(&self.channel))?;
-        let create = |inline_bytes| {
-            let depths = QueueDepths { sends, receives, pieces, inline_bytes };
-            self.domain.queue_pair(&queue, depths)
-        };
-
-        if self.inline_fails.load(Ordering::Relaxed) {
-            return Ok((create(0)?, queue));
-        }
-        let mut created = create(INLINE_BYTES[0]);
-        for inline_bytes in &INLINE_BYTES[1..] {
-            if matches!(created, Err(VerbsError::Create { .. })) {
-                created = create(*inline_bytes);
-            }
-        }
+        let inline_sizes =
+            if self.inline_fails.load(Ordering::Relaxed) { &[0][..] } else { &INLINE_BYTES };
+        // A device need not support all of its limits at once.
+        let shapes = [(sends, pieces), (sends, 1), (sends.min(receives), 1)];
+        let mut attempts = shapes
+            .into_iter()
+            .flat_map(|(sends, pieces)| {
+                inline_sizes.iter().map(move |&inline_bytes| QueueDepths {
+                    sends,
+                    receives,
+                    pieces,
+                    inline_bytes,
+                })
+            })
+            .map(|depths| self.domain.queue_pair(&queue, depths));
+        let first = attempts.next().expect("there is an inline size");
+        let created = first.or_else(|error| attempts.find_map(Result::ok).ok_or(error));
         Ok((created?, queue))
     }
 
@@ -217,6 +229,14 @@ impl Adapter {
                 Ok(_) => why = format!("{address} belongs to no active port of it"),
                 Err(error) => why = error.to_string(),
             }
+        }
+        // At boot, this device may have been selected before any had an address.
+        if !self.is_named
+            && let Ok(best) = selection::find_device(&self.library, None)
+            && best.name() != device
+            && selection::has_address(&self.library, &best)
+        {
+            self.has_lost_address.store(true, Ordering::Relaxed);
         }
         Err(VerbsError::NoAddress { device, why })
     }

@@ -135,6 +135,7 @@ impl RdmaTransport {
         self.peers[index].channel = DataChannel::Tcp(None);
         self.schedule_retry(index, now);
         self.statistics.tcp_channels += 1;
+        self.count_fallback(index);
         let peer = &self.peers[index];
         tracing::warn!(peer = peer.id.0, reason = peer.last_error, "data channel uses TCP");
         self.announce(index, events);
@@ -340,10 +341,17 @@ impl RdmaTransport {
                 state
             }
             Err(reason) => {
-                if negotiation.inline_failed()
+                if matches!(reason, SetupError::Inline)
                     && let Some(open) = self.hardware.get()
                 {
                     open.adapter.avoid_inline_data();
+                    if negotiation.purpose == Purpose::NewChannel {
+                        // The next attempt has no inline data, so there is no need for TCP.
+                        return self.fail(
+                            index,
+                            &Failure { reason: reason.to_string(), cause: Cause::Peer },
+                        );
+                    }
                 }
                 self.fail_negotiation(index, &reason.to_string(), now, events);
                 return;
@@ -353,8 +361,8 @@ impl RdmaTransport {
         if is_complete {
             self.on_rdma_proved(index, now, events);
         } else if is_late {
-            let reason = "RDMA setup timed out: check that the address is reachable, and that UDP \
-                          port 4791 (RoCE v2) is open";
+            let reason = "RDMA setup timed out: check that the address is reachable, that UDP port \
+                          4791 (RoCE v2) is open, and that the switches carry the hosts' MTU";
             self.fail_negotiation(index, reason, now, events);
         }
     }

@@ -7,8 +7,12 @@ use quorate_ffi::verbs::{PostFailure, Status, VerbsError};
 pub(crate) enum SetupError {
     #[error("the driver has not destroyed the earlier connections yet")]
     CleanupPending,
-    #[error("the probe failed: {status}")]
-    Probe { status: Status },
+    #[error("a test of {feature} failed: {status}")]
+    Probe { feature: &'static str, status: Status },
+    #[error(transparent)]
+    Post(PostFailure),
+    #[error("the driver does not support inline data: reconnecting without it")]
+    Inline,
     #[error("a connection of the device to itself timed out")]
     SelfTestTimeout,
     #[error("the driver has not answered {calls} earlier calls")]
@@ -27,6 +31,4 @@ pub(crate) enum SetupError {
     Io(#[from] std::io::Error),
     #[error(transparent)]
     Region(#[from] quorate_transport::RegionError),
-    #[error(transparent)]
-    Post(#[from] PostFailure),
 }

@@ -15,23 +15,45 @@
 use crate::link::Link;
 use crate::mailbox;
 use crate::regions::Grant;
-use crate::setup::adapter::Adapter;
+use crate::setup::adapter::{Adapter, setup_timeout};
 use crate::setup::end::{End, NewEnd, Rendezvous, Role};
 use crate::setup::error::SetupError;
 use crate::setup::handshake::{Attempt, Message, Offer, Purpose};
 use crate::setup::tasks::{Task, Tasks};
-use crate::wakeup::PROBE_IMMEDIATE;
+use crate::wakeup::{PROBE_IMMEDIATE, PROBE_SEND_BYTES};
 use quorate_ffi::verbs::{Completion, Notify, Poster, Remote, Source, Status, VerbsError};
 use quorate_transport::Wake;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time limit of a negotiation. Afterwards the channel uses TCP, within two seconds of its start.
-pub(crate) const NEGOTIATION_TIMEOUT: Duration = Duration::from_millis(1500);
-const PROBE_ID: u64 = u64::MAX;
-/// ID of the requests of a probe that have inline data.
-const INLINE_PROBE_ID: u64 = u64::MAX - 1;
+/// The feature that one request of a probe tests. The value is the request's ID, which is above the
+/// IDs of all receives.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Feature {
+    Write = 1 << 16,
+    Read,
+    Inline,
+    Immediate,
+    Send,
+}
+
+impl Feature {
+    fn from_id(id: u64) -> Self {
+        let others = [Self::Read, Self::Inline, Self::Immediate, Self::Send];
+        others.into_iter().find(|feature| *feature as u64 == id).unwrap_or(Self::Write)
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Write => "RDMA writes (IBV_WR_RDMA_WRITE)",
+            Self::Send => "sends (IBV_WR_SEND)",
+            Self::Read => "RDMA reads (IBV_WR_RDMA_READ)",
+            Self::Inline => "inline data (IBV_SEND_INLINE)",
+            Self::Immediate => "writes with immediate (IBV_WR_RDMA_WRITE_WITH_IMM)",
+        }
+    }
+}
 
 /// An RDMA connection that is being set up.
 #[derive(Debug)]
@@ -50,8 +72,6 @@ pub(crate) struct Negotiation {
     probe_pending: bool,
     probe_arrived: bool,
     peer_probe_arrived: bool,
-    /// The driver has failed a request with inline data.
-    inline_failed: bool,
 }
 
 /// State of this end.
@@ -79,6 +99,8 @@ impl Negotiation {
         purpose: Purpose,
         now: Instant,
     ) -> Result<Self, SetupError> {
+        // By default, a channel falls back to TCP within two seconds of its start.
+        let deadline = now + setup_timeout(adapter.options().stall_timeout()) * 3 / 2;
         let creator = Arc::clone(&adapter);
         Ok(Self {
             // SipHash with a random key: only the peer can learn the nonce.
@@ -87,13 +109,12 @@ impl Negotiation {
             adapter,
             owner: Arc::new(()),
             purpose,
-            deadline: now + NEGOTIATION_TIMEOUT,
+            deadline,
             stage: Stage::Creating(tasks.start(move || NewEnd::create(&creator))?),
             offer: None,
             probe_pending: false,
             probe_arrived: false,
             peer_probe_arrived: false,
-            inline_failed: false,
         })
     }
 
@@ -198,22 +219,19 @@ impl Negotiation {
 
         let mut completions: Vec<Completion> = Vec::new();
         end.queue.poll(&mut completions)?;
+        // Failures come first, because mana refuses new receives once the queue pair has failed.
+        let failures = completions.iter().filter(|one| one.status != Status::SUCCESS);
+        if let Some(failure) = failures.min_by_key(|one| one.status == Status::FLUSHED) {
+            return Err(probe_error(end, failure));
+        }
         for completion in completions {
-            match completion.status {
-                // The peer's probe. The receive is posted again, for a wake-up.
-                Status::SUCCESS if completion.received => {
-                    let into = end.mailbox.sink(mailbox::WAKEUP, 8);
-                    let posted = end.pair.post_receive_into(completion.id, into);
-                    posted?;
-                }
-                Status::SUCCESS => self.probe_arrived = true,
-                status => {
-                    self.inline_failed = completion.id == INLINE_PROBE_ID;
-                    return Err(SetupError::Probe { status });
-                }
+            if completion.received {
+                // This was the peer's probe. The receive is needed again for wake-ups.
+                end.pair.post_receive_into(completion.id, end.mailbox.sink(mailbox::WAKEUP, 8))?;
+            } else {
+                self.probe_arrived = true;
             }
         }
-
         if !self.probe_arrived || !self.probe_pending {
             return Ok(None);
         }
@@ -230,11 +248,6 @@ impl Negotiation {
     /// Whether the probe of this end has arrived.
     pub(crate) const fn probe_has_arrived(&self) -> bool {
         self.probe_arrived
-    }
-
-    /// Whether the driver has failed a request with inline data. Another attempt should avoid it.
-    pub(crate) const fn inline_failed(&self) -> bool {
-        self.inline_failed
     }
 
     /// Whether both probes have arrived.
@@ -258,6 +271,18 @@ impl Negotiation {
     }
 }
 
+fn probe_error(end: &End, failure: &Completion) -> SetupError {
+    let (feature, status) = (Feature::from_id(failure.id), failure.status);
+    // A driver that ignores the inline flag sends from unregistered memory. It may blame another
+    // request for that, since mana derives completions from packet sequence numbers.
+    let is_ignored = status == Status::LOCAL_PROTECTION && end.pair.depths().inline_bytes > 0;
+    let is_network = status.is_unreachable() || status == Status::FLUSHED;
+    if is_ignored || feature == Feature::Inline && !is_network {
+        return SetupError::Inline;
+    }
+    SetupError::Probe { feature: feature.name(), status }
+}
+
 /// Posts one request of each kind that a connection uses: a driver can fail some of them.
 fn post_probe(end: &mut End, peer: Remote) -> Result<(), SetupError> {
     let at = |offset: usize| Remote { address: peer.address.wrapping_add(offset as u64), ..peer };
@@ -266,27 +291,41 @@ fn post_probe(end: &mut End, peer: Remote) -> Result<(), SetupError> {
     let piece = |index| end.mailbox.source(mailbox::PROBE + index * length, length);
     let sources: Vec<Source> = (0..pieces).map(piece).collect();
     let pulse = end.mailbox.sink(mailbox::PEER_PULSE, 8);
-    let data = [0; 8];
+    let data = vec![0; mailbox::PROBE_BYTES.min(end.pair.depths().inline_bytes as usize)];
+
+    let has_inline = !data.is_empty();
+    // With iWARP, only the completion of a read shows that the peer has received anything.
+    let mut features = match end.is_iwarp {
+        true => vec![Feature::Write, Feature::Inline, Feature::Send, Feature::Read],
+        false => vec![Feature::Write, Feature::Read, Feature::Inline, Feature::Immediate],
+    };
+    features.retain(|feature| has_inline || *feature != Feature::Inline);
 
     let mut poster = Poster::new();
     let mut chain = poster.begin();
-    chain.write(PROBE_ID, at(mailbox::PROBE), &sources, None);
-    chain.read(PROBE_ID, at(mailbox::PULSE), pulse);
-    if end.is_iwarp {
-        if end.pair.depths().inline_bytes > 0 {
-            chain.write_inline(INLINE_PROBE_ID, at(mailbox::PROBE), [&data[..]], None);
+    let to = at(mailbox::PROBE);
+    for feature in &features {
+        let id = *feature as u64;
+        match feature {
+            Feature::Write => chain.write(id, to, &sources, None),
+            Feature::Read => chain.read(id, at(mailbox::PULSE), pulse),
+            Feature::Inline => {
+                chain.write_inline(id, to, data.chunks(data.len().div_ceil(pieces)), None)
+            }
+            Feature::Send => chain.send(id, end.mailbox.source(mailbox::PROBE, PROBE_SEND_BYTES)),
+            Feature::Immediate if has_inline => {
+                chain.write_inline(id, to, [&data[..]], Some(PROBE_IMMEDIATE))
+            }
+            Feature::Immediate => chain.write(id, to, &sources[..1], Some(PROBE_IMMEDIATE)),
         }
-        // Only the completion of a read shows that the peer's device has received anything.
-        chain.read(PROBE_ID, at(mailbox::PULSE), pulse);
-    } else if end.pair.depths().inline_bytes > 0 {
-        let to = at(mailbox::PROBE);
-        chain.write_inline(INLINE_PROBE_ID, to, [&data[..], &data[..]], None);
-        chain.write_inline(INLINE_PROBE_ID, to, [&data[..]], Some(PROBE_IMMEDIATE));
-    } else {
-        chain.write(PROBE_ID, at(mailbox::PROBE), &sources[..1], Some(PROBE_IMMEDIATE));
     }
     chain.signal_last();
-    Ok(end.pair.post(chain)?)
+    // A link cannot sleep without notifications, so a refusal must fail the setup.
+    end.queue.arm(Notify::All)?;
+    end.pair.post(chain).map_err(|failure| match features.get(failure.posted) {
+        Some(Feature::Inline) => SetupError::Inline,
+        _ => SetupError::Post(failure),
+    })
 }
 
 /// Connects the device to itself and exchanges probes, as two replicas do.
@@ -307,13 +346,12 @@ pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), SetupError> {
     let mut other = start(Role::Acceptor)?;
 
     while !(one.is_complete() && other.is_complete()) {
-        if now.elapsed() >= NEGOTIATION_TIMEOUT {
+        if Instant::now() >= one.deadline {
             return Err(SetupError::SelfTestTimeout);
         }
         let exchanged = exchange(&tasks, &mut one, &mut other)
             .and_then(|()| exchange(&tasks, &mut other, &mut one));
-        let inline_failed = one.inline_failed() || other.inline_failed();
-        if inline_failed && !adapter.avoid_inline_data() {
+        if matches!(exchanged, Err(SetupError::Inline)) && !adapter.avoid_inline_data() {
             return self_test(adapter);
         }
         exchanged?;

@@ -1,9 +1,10 @@
 //! Automatic selection of the RDMA device, its port and its address.
 
 use quorate_ffi::verbs::{Device, Library, PortState, VerbsError};
+use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Opens the device that has the address, or else the first one with an active port.
+/// Opens the device that has the address, or else the most usable one.
 pub(crate) fn find_device(
     library: &Library,
     address: Option<IpAddr>,
@@ -13,15 +14,22 @@ pub(crate) fn find_device(
         return library.open(&name);
     }
 
-    let mut found = Err(VerbsError::NoDevice { why: "the list of devices is empty".into() });
-    for name in library.device_names()? {
-        match library.open(&name) {
-            Ok(device) if active_port(&device).is_some() => return Ok(device),
-            opened if found.is_err() => found = opened,
-            _ => {}
-        }
-    }
-    found
+    most_usable(library, &library.device_names()?)
+}
+
+/// Opens the first device with an active port and an IP address. If there is none, it prefers one
+/// that has either, whose error then tells the operator what is missing.
+fn most_usable(library: &Library, names: &[String]) -> Result<Device, VerbsError> {
+    let rank = |device: &Device| (has_address(library, device), active_port(device).is_some());
+    let opened = names.iter().map(|name| library.open(name));
+    let best = opened.min_by_key(|device| Reverse(device.as_ref().ok().map(rank)));
+    best.unwrap_or_else(|| Err(VerbsError::NoDevice { why: "the list of devices is empty".into() }))
+}
+
+/// Whether the connection manager maps any local IP address to `device`.
+pub(crate) fn has_address(library: &Library, device: &Device) -> bool {
+    let owner = |address| library.listen((address, 0).into()).ok()?.device_name();
+    addresses(device, None).into_iter().filter_map(owner).any(|name| name == device.name())
 }
 
 /// The addresses that the device may have, in the order of preference. With RoCE they are among its
@@ -66,5 +74,14 @@ mod tests {
         assert_eq!(active_port(&device), Some(1));
         fabric.set_port(false);
         assert_eq!(active_port(&device), None);
+    }
+
+    #[test]
+    fn an_active_device_without_an_ip_address_is_skipped() {
+        let fabrics = [1, 2, 3, 4].map(Fabric::new);
+        fabrics[0].remove_address();
+        fabrics[1].set_port(false);
+        let names = fabrics.map(|fabric| fabric.name().to_owned());
+        assert_eq!(most_usable(&Fabric::library(), &names).unwrap().name(), names[2]);
     }
 }

@@ -261,7 +261,7 @@ impl Connection {
     fn on_completion(&mut self, done: Completion) -> Result<(), StreamError> {
         match done.status {
             Status::SUCCESS => {}
-            // A disconnect moves the queue pair to the error state.
+            // With iWARP, a disconnect moves the queue pair to the error state.
             Status::FLUSHED => return Err(StreamError::Closed),
             status => return Err(StreamError::Request(status)),
         }
@@ -320,7 +320,7 @@ impl Connection {
             chain.signal_last();
         }
         if let Err(error) = self.pair.post(chain) {
-            self.fail(StreamError::Device(error.source.to_string()));
+            self.fail(StreamError::Device(error.to_string()));
         }
     }
 }

@@ -88,7 +88,7 @@ impl Endpoint {
     }
 
     /// Connects to a listener, from the local address `from` or the one that the routing table
-    /// selects. `private_data` has at most 56 bytes. The attempt has a thread of its own, and fails
+    /// selects. `private_data` has at most 52 bytes. The attempt has a thread of its own, and fails
     /// after `timeout`.
     pub fn connect(
         &self,

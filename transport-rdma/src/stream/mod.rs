@@ -14,7 +14,7 @@ mod connection;
 mod endpoint;
 #[cfg(feature = "tokio")]
 mod poller;
-mod probe;
+pub(crate) mod probe;
 pub mod protocol;
 mod send_ring;
 mod supervisor;

@@ -1,4 +1,4 @@
-//! The test of whether an iWARP device can carry a stream.
+//! The test of whether a device can carry a stream.
 //!
 //! A stream needs writes with immediate. iWARP has them only as an extension (RFC 7306), and no
 //! attribute of a device reports it. So the device is connected to itself, and bytes must pass in
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 const MESSAGE: &[u8] = b"quorate";
 
 /// Succeeds if a stream works on the device `name`. The call blocks.
-pub(super) fn run(library: &Library, name: &str) -> io::Result<()> {
+pub(crate) fn run(library: &Library, name: &str) -> io::Result<()> {
     // The driver decides, so any port and address of the device will do, and the least buffers.
     let options = AdapterOptions { device: Some(name.to_owned()), ..AdapterOptions::default() };
     let adapter = Adapter::open(library, &options).map_err(io::Error::other)?;
@@ -43,10 +43,7 @@ pub(super) fn run(library: &Library, name: &str) -> io::Result<()> {
     let mut other = Stream::new(second, acceptor);
 
     pass(&mut one, &mut other).and_then(|()| pass(&mut other, &mut one)).map_err(|error| {
-        let text = format!(
-            "{name} seems to be an iWARP device without writes with immediate, since a stream to \
-             itself has failed ({error}): use TCP"
-        );
+        let text = format!("{name} cannot carry a stream to itself: {error}");
         io::Error::new(io::ErrorKind::Unsupported, text)
     })
 }

@@ -316,11 +316,8 @@ fn each_card_replicates_by_rdma_or_tcp() {
     for profile in PROFILES {
         let fabric = Fabric::with_profile(1, *profile);
         let works = profile.reliable_connections;
-        let works_at_once = works && !profile.ignores_inline_flag;
         let mut pair = Pair::new(fabric);
-        until_up_over(&mut pair, if works_at_once { "rdma" } else { "tcp" });
-        // Without inline data, once the probes have failed with it.
-        pair.until_carried_by(if works { "rdma" } else { "tcp" });
+        until_up_over(&mut pair, if works { "rdma" } else { "tcp" });
 
         // Many small pieces, and more than one request can have.
         let pieces: Vec<Bytes> = (0..60).map(|piece| Bytes::from(vec![piece; 999])).collect();
@@ -339,7 +336,7 @@ fn each_card_replicates_by_rdma_or_tcp() {
             _ => "",
         };
         assert!(reasons.contains(expected), "{}: {reasons}", profile.name);
-        assert_eq!(pair.a.transport.status(B).last_error.is_empty(), works_at_once);
+        assert_eq!(pair.a.transport.status(B).fallbacks == 0, works, "{}", profile.name);
     }
 }
 
@@ -422,7 +419,7 @@ fn with_iwarp_messages_use_the_stream_if_the_probe_has_passed() {
     let mut pair = Pair::carried_by(Fabric::with_profile(1, SIW), "rdma");
     pair.until_messages_use("tcp");
     let reason = pair.b.transport.status(A).last_error;
-    assert!(reason.contains("without writes with immediate"), "{reason}");
+    assert!(reason.contains("IBV_WR_RDMA_WRITE_WITH_IMM"), "{reason}");
     let status = pair.a.transport.status(B);
     assert!(
         status.last_error.starts_with("messages use TCP") && !status.is_fallback(),

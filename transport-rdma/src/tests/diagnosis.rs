@@ -58,5 +58,5 @@ fn long_a_diagnosis_lists_devices_and_problems() {
     fabric.refuse_memory(false);
     fabric.break_fence(4);
     let found = diagnose_with(&library, only, true);
-    assert!(found.fenced.is_empty() && !found.usable.is_empty(), "{found:#?}");
+    assert!(found.fenced.is_empty() && !found.failed.is_empty(), "{found:#?}");
 }

@@ -436,7 +436,7 @@ fn fault_failed_queue_pair_destruction_is_covered_by_deregistration() {
 #[should_panic(expected = "which can still write to this replica's memory")]
 fn fault_failure_of_both_fences_stops_the_replica() {
     let (mut pair, _) = pair_with_grant(11);
-    pair.fabric.fail_destruction(true);
+    pair.fabric.ignore_destruction();
     pair.fabric.fail_deregistration(true);
     pair.b.transport.reset(A, "another epoch");
 }

@@ -14,6 +14,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 mod channels;
 mod control;
 mod diagnosis;
+mod drivers;
 mod epochs;
 mod inline;
 mod members;

@@ -1,6 +1,6 @@
 //! The scenarios.
 
-use super::Build;
+use super::Network;
 use super::rig::{A, B, Outcome, REGION, Rig, check, pattern, posted, reset_and_rebuild, text};
 use super::{epochs, streams};
 use crate::{Channel, Event, PeerError, PostError, RegionError, RegionId};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_consensus::NodeId;
 use std::time::Instant;
 
-pub(super) type Scenario = fn(&mut Build<'_>) -> Outcome;
+pub(super) type Scenario = fn(&mut Network<'_>) -> Outcome;
 
 pub(super) const ALL: &[(&str, Scenario)] = &[
     ("messages arrive complete and in order", messages_in_order),
@@ -74,8 +74,8 @@ fn insist<T>(
     }
 }
 
-fn messages_in_order(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn messages_in_order(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     for i in 0..5000u64 {
         insist(&mut rig, |rig| rig.a().transport.send(B, text(i)))?;
         insist(&mut rig, |rig| rig.b().transport.send(A, text(i + 1_000_000)))?;
@@ -96,8 +96,8 @@ fn messages_in_order(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-fn messages_of_extreme_sizes(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn messages_of_extreme_sizes(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let sent = [Bytes::new(), pattern(8 << 20, 3), Bytes::from_static(b"x"), Bytes::new()];
     for message in &sent {
         insist(&mut rig, |rig| rig.a().transport.send(B, message.clone()))?;
@@ -106,8 +106,8 @@ fn messages_of_extreme_sizes(build: &mut Build<'_>) -> Outcome {
     check(rig.b().messages().eq(&sent), || "a message was damaged".into())
 }
 
-fn writes_in_order(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 1024)?;
+fn writes_in_order(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 1024)?;
     // The words are written from first to last. At any moment each is at least as high as the next.
     for round in 1..500u64 {
         for word in 0..128 {
@@ -124,8 +124,8 @@ fn writes_in_order(build: &mut Build<'_>) -> Outcome {
     rig.until("the last write arrived", |rig| rig.ends[1].transport.load(REGION, 1016) == 499)
 }
 
-fn pieces_are_joined(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 1 << 20)?;
+fn pieces_are_joined(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 1 << 20)?;
     let whole = pattern(300_000, 5);
     let cuts = [0, 0, 1, 9, 64, 64, 5000, 170_000, 299_999, 300_000];
     let pieces: Vec<Bytes> = cuts.windows(2).map(|cut| whole.slice(cut[0]..cut[1])).collect();
@@ -140,9 +140,9 @@ fn pieces_are_joined(build: &mut Build<'_>) -> Outcome {
     check(region[500_000..500_064] == whole[..64], || "a later write went astray".into())
 }
 
-fn large_write(build: &mut Build<'_>) -> Outcome {
+fn large_write(network: &mut Network<'_>) -> Outcome {
     const LENGTH: usize = 8 << 20;
-    let mut rig = Rig::connected(build, 2, LENGTH)?;
+    let mut rig = Rig::connected(network, 2, LENGTH)?;
     for salt in 0..3 {
         let bytes = pattern(LENGTH, salt);
         let op = insist(&mut rig, |rig| rig.a().write(B, 0, bytes.clone()))?;
@@ -153,8 +153,8 @@ fn large_write(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-fn three_at_once(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 3, 4096)?;
+fn three_at_once(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 3, 4096)?;
     for round in 1..=300u64 {
         for from in 0..3 {
             for peer in rig.ends[from].transport.peers() {
@@ -178,8 +178,8 @@ fn three_at_once(build: &mut Build<'_>) -> Outcome {
     })
 }
 
-fn completions_are_honest(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 8192)?;
+fn completions_are_honest(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 8192)?;
     let mut last = 0;
     for i in 1..=1000u64 {
         last = insist(&mut rig, |rig| rig.a().write(B, (i % 1024) as usize * 8, text(i)))?;
@@ -212,8 +212,8 @@ fn completions_are_honest(build: &mut Build<'_>) -> Outcome {
     check(told.is_sorted(), || "completions went backwards".into())
 }
 
-fn incarnations_agree(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn incarnations_agree(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let mut seen = Vec::new();
     for _ in 0..4 {
         for channel in [Channel::Control, Channel::Data] {
@@ -229,9 +229,9 @@ fn incarnations_agree(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-fn nothing_old_after_reset(build: &mut Build<'_>) -> Outcome {
+fn nothing_old_after_reset(network: &mut Network<'_>) -> Outcome {
     const LENGTH: usize = 1 << 20;
-    let mut rig = Rig::connected(build, 2, LENGTH)?;
+    let mut rig = Rig::connected(network, 2, LENGTH)?;
     for epoch in 0..10u64 {
         // In flight when the channel ends, and too large to have arrived completely.
         for _ in 0..40 {
@@ -272,8 +272,8 @@ fn reset_and_rebuild_from_events(rig: &mut Rig) -> Outcome {
     check(!late, || "a message of the old epoch arrived in the new one".into())
 }
 
-fn half_open(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn half_open(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
 
     // Each end in turn, so that both the connecting and the listening end are tested.
     for (from, other, at) in [(0, 1, B), (1, 0, A)] {
@@ -300,13 +300,13 @@ fn half_open(build: &mut Build<'_>) -> Outcome {
 }
 
 /// Whether the transport can add peers.
-pub(super) fn adds_peers(build: &mut Build<'_>) -> Result<bool, String> {
-    let mut rig = Rig::connected(build, 2, 64)?;
+pub(super) fn adds_peers(network: &mut Network<'_>) -> Result<bool, String> {
+    let mut rig = Rig::connected(network, 2, 64)?;
     Ok(!matches!(rig.a().transport.add_peer(NodeId(77), ""), Err(PeerError::Fixed(_))))
 }
 
-fn peers_come_and_go(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn peers_come_and_go(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let own = rig.a().transport.add_peer(A, "");
     check(matches!(own, Err(PeerError::Unusable(..))), || "a replica became its own peer".into())?;
     for round in 0..3 {
@@ -344,9 +344,9 @@ fn peers_come_and_go(build: &mut Build<'_>) -> Outcome {
     check(again.is_ok(), || format!("the region cannot be registered again: {again:?}"))
 }
 
-fn flushed_once(build: &mut Build<'_>) -> Outcome {
+fn flushed_once(network: &mut Network<'_>) -> Outcome {
     const LENGTH: usize = 1 << 20;
-    let mut rig = Rig::connected(build, 2, LENGTH)?;
+    let mut rig = Rig::connected(network, 2, LENGTH)?;
     let message = pattern(LENGTH, 1);
     for _ in 0..24 {
         posted(rig.a().transport.send(B, message.clone()))?;
@@ -365,8 +365,8 @@ fn flushed_once(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-fn down_and_unknown(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn down_and_unknown(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let unknown = NodeId(999);
     let errors = (rig.a().write(unknown, 0, text(1)), rig.a().transport.send(unknown, text(1)));
     check(errors == (Err(PostError::Unknown(unknown)), Err(PostError::Unknown(unknown))), || {
@@ -382,9 +382,9 @@ fn down_and_unknown(build: &mut Build<'_>) -> Outcome {
     rig.until("the channels are rebuilt", |rig| rig.ends[0].up(B) && rig.ends[1].up(A))
 }
 
-fn back_pressure(build: &mut Build<'_>) -> Outcome {
+fn back_pressure(network: &mut Network<'_>) -> Outcome {
     const LENGTH: usize = 1 << 20;
-    let mut rig = Rig::connected(build, 2, LENGTH)?;
+    let mut rig = Rig::connected(network, 2, LENGTH)?;
 
     // The other end does not poll.
     let message = pattern(LENGTH, 1);
@@ -423,8 +423,8 @@ fn back_pressure(build: &mut Build<'_>) -> Outcome {
     check(queued == 0, || format!("{queued} bytes are left in an idle queue"))
 }
 
-fn too_large(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn too_large(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let huge = Bytes::from(vec![0; crate::codec::MESSAGE_BYTES_MAX + 1]);
     let refused = rig.a().transport.send(B, huge);
     check(matches!(refused, Err(PostError::TooLarge { .. })), || format!("{refused:?}"))?;
@@ -432,8 +432,8 @@ fn too_large(build: &mut Build<'_>) -> Outcome {
     rig.until("the next one arrives", |rig| rig.ends[1].messages().count() == 1)
 }
 
-fn no_grant(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn no_grant(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let revoked = rig.b().transport.revoke(REGION, A);
     check(revoked.is_ok(), || format!("{revoked:?}"))?;
     refused_write(&mut rig, 0)?;
@@ -447,8 +447,8 @@ fn no_grant(build: &mut Build<'_>) -> Outcome {
     })
 }
 
-fn out_of_range(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn out_of_range(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     for offset in [57, 64, 1 << 40, usize::MAX - 3] {
         refused_write(&mut rig, offset)?;
         rig.until("the channel is rebuilt", |rig| rig.ends[0].up(B) && rig.ends[1].up(A))?;
@@ -467,8 +467,8 @@ fn refused_write(rig: &mut Rig, offset: usize) -> Outcome {
     check(rig.b().region(64) == before, || format!("a refused write at {offset} landed"))
 }
 
-fn regions(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn regions(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let twice = rig.a().transport.register(REGION, 64);
     check(twice == Err(RegionError::Exists(REGION)), || format!("{twice:?}"))?;
     let missing = RegionId(77);

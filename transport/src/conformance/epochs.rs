@@ -1,7 +1,7 @@
 //! Scenarios for grants that are limited to one epoch of a channel. They are skipped, and reported
 //! as such, if the transport answers [`RegionError::Lasting`].
 
-use super::Build;
+use super::Network;
 use super::rig::{A, B, DEADLINE, End, Outcome, REGION, Rig, check, pattern, posted, text};
 use super::streams::{FENCED_BYTES, promised_in_first_epoch, turn_for, under_a_stream};
 use crate::{Channel, Event, RegionError, RegionId};
@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 const EPOCH: RegionId = RegionId(0x77);
 
 /// Whether the transport supports such grants.
-pub(super) fn offered(build: &mut Build<'_>) -> Result<bool, String> {
-    let mut rig = Rig::connected(build, 2, 64)?;
+pub(super) fn offered(network: &mut Network<'_>) -> Result<bool, String> {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let registered = rig.b().transport.register(EPOCH, 64);
     registered.map_err(|error| error.to_string())?;
     match rig.b().transport.grant_for_epoch(EPOCH, A) {
@@ -24,8 +24,8 @@ pub(super) fn offered(build: &mut Build<'_>) -> Result<bool, String> {
 }
 
 /// Two ends. The second one has granted `EPOCH` to the first one for this epoch.
-fn granted(build: &mut Build<'_>, length: usize) -> Result<Rig, String> {
-    let mut rig = Rig::connected(build, 2, 64)?;
+fn granted(network: &mut Network<'_>, length: usize) -> Result<Rig, String> {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let registered = rig.b().transport.register(EPOCH, length);
     registered.map_err(|error| error.to_string())?;
     grant(&mut rig)?;
@@ -71,8 +71,8 @@ fn next_epoch(rig: &mut Rig, by: usize) -> Outcome {
 }
 
 /// A grant ends with its epoch. A later write waits for the next grant.
-pub(super) fn ends_with_its_epoch(build: &mut Build<'_>) -> Outcome {
-    let mut rig = granted(build, 64)?;
+pub(super) fn ends_with_its_epoch(network: &mut Network<'_>) -> Outcome {
+    let mut rig = granted(network, 64)?;
     for round in 1..=4u64 {
         let op = write(&mut rig, 0, text(round))?;
         rig.until("a granted write completed and is visible", |rig| {
@@ -113,13 +113,13 @@ fn end_epoch(reader: &mut End) -> Result<Vec<u8>, String> {
 /// The writer may notice that its writes fail before it learns that the epoch has ended. It then
 /// falls back to a carrier with lasting grants, on which the transport may grant the region by
 /// itself: see [`crate::Transport::grant_for_epoch`]. Such a round shows nothing, and is repeated.
-pub(super) fn no_byte_after_its_epoch(build: &mut Build<'_>) -> Outcome {
+pub(super) fn no_byte_after_its_epoch(network: &mut Network<'_>) -> Outcome {
     const ROUNDS: u32 = 5;
     const ATTEMPTS_MAX: u32 = 50;
 
     let mut rounds = 0;
     for _ in 0..ATTEMPTS_MAX {
-        let rig = granted(build, FENCED_BYTES)?;
+        let rig = granted(network, FENCED_BYTES)?;
         under_a_stream(rig, EPOCH, |reader| {
             let carrier = reader.transport.status(A).carrier;
             let left = end_epoch(reader)?;
@@ -144,8 +144,8 @@ pub(super) fn no_byte_after_its_epoch(build: &mut Build<'_>) -> Outcome {
 }
 
 /// TC4: at the end of an epoch all acknowledged writes are visible.
-pub(super) fn end_keeps_promises(build: &mut Build<'_>) -> Outcome {
-    let rig = granted(build, FENCED_BYTES)?;
+pub(super) fn end_keeps_promises(network: &mut Network<'_>) -> Outcome {
+    let rig = granted(network, FENCED_BYTES)?;
     let mut left = Vec::new();
     let (writer, _, sent) = under_a_stream(rig, EPOCH, |reader| {
         left = end_epoch(reader)?;
@@ -166,9 +166,9 @@ pub(super) fn end_keeps_promises(build: &mut Build<'_>) -> Outcome {
 }
 
 /// A grant for one epoch admits no write of another epoch. There are no writes in the later epoch.
-pub(super) fn nothing_of_another_epoch(build: &mut Build<'_>) -> Outcome {
+pub(super) fn nothing_of_another_epoch(network: &mut Network<'_>) -> Outcome {
     const LENGTH: usize = 1 << 20;
-    let mut rig = granted(build, LENGTH)?;
+    let mut rig = granted(network, LENGTH)?;
     for epoch in 0..8u8 {
         let bytes = pattern(LENGTH, u64::from(epoch) + 1);
         for _ in 0..20 {
@@ -193,8 +193,8 @@ pub(super) fn nothing_of_another_epoch(build: &mut Build<'_>) -> Outcome {
 ///
 /// The writer may see its last write time out instead of being rejected, and then falls back to a
 /// carrier with lasting grants for a while. The next round waits until it has returned.
-pub(super) fn fenced_until_another_epoch(build: &mut Build<'_>) -> Outcome {
-    let mut rig = granted(build, 64)?;
+pub(super) fn fenced_until_another_epoch(network: &mut Network<'_>) -> Outcome {
+    let mut rig = granted(network, 64)?;
     let carrier = rig.ends[1].transport.status(A).carrier;
     for round in 1..=3u64 {
         let op = write(&mut rig, 0, text(round))?;
@@ -224,9 +224,9 @@ pub(super) fn fenced_until_another_epoch(build: &mut Build<'_>) -> Outcome {
 }
 
 /// As the scenario for lasting grants.
-pub(super) fn fence(build: &mut Build<'_>) -> Outcome {
+pub(super) fn fence(network: &mut Network<'_>) -> Outcome {
     for _ in 0..5 {
-        let rig = granted(build, FENCED_BYTES)?;
+        let rig = granted(network, FENCED_BYTES)?;
         under_a_stream(rig, EPOCH, |reader| {
             let revoked = reader.transport.revoke(EPOCH, A);
             check(revoked.is_ok(), || format!("{revoked:?}"))?;
@@ -244,8 +244,8 @@ pub(super) fn fence(build: &mut Build<'_>) -> Outcome {
 }
 
 /// A lasting grant can be replaced by one for an epoch, and vice versa.
-pub(super) fn replaces_a_lasting_grant(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+pub(super) fn replaces_a_lasting_grant(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let granted = rig.b().transport.grant_for_epoch(REGION, A);
     check(granted.is_ok(), || format!("{granted:?}"))?;
 

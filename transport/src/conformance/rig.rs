@@ -1,9 +1,10 @@
 //! The test rig of the scenarios: endpoints that are polled until a condition holds.
 
-use super::Build;
+use super::Network;
 use crate::{Channel, Event, PostError, RegionId, Transport};
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, NodeId};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The time limit of a condition.
@@ -19,6 +20,13 @@ pub(super) type Outcome = Result<(), String>;
 pub(super) struct End {
     pub(super) transport: Box<dyn Transport>,
     pub(super) events: Vec<Event>,
+    fallback: Arc<OnceLock<String>>,
+}
+
+impl Drop for End {
+    fn drop(&mut self) {
+        self.record_fallback();
+    }
 }
 
 /// In order of their IDs.
@@ -30,18 +38,22 @@ impl Rig {
     /// `count` connected endpoints, each with a region of `length` bytes that is granted to all
     /// others.
     pub(super) fn connected(
-        build: &mut Build<'_>,
+        network: &mut Network<'_>,
         count: u16,
         length: usize,
     ) -> Result<Self, String> {
         let mut ends = Vec::new();
-        for mut transport in build(count) {
+        for mut transport in (network.build)(count) {
             let show = |error: crate::RegionError| error.to_string();
             transport.register(REGION, length).map_err(show)?;
             for peer in transport.peers() {
                 transport.grant(REGION, peer).map_err(show)?;
             }
-            ends.push(End { transport, events: Vec::new() });
+            ends.push(End {
+                transport,
+                events: Vec::new(),
+                fallback: Arc::clone(&network.fallback),
+            });
         }
 
         let mut rig = Self { ends };
@@ -69,6 +81,8 @@ impl Rig {
     pub(super) fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> Outcome {
         let deadline = Instant::now() + DEADLINE;
         while !done(self) {
+            self.ends.iter().for_each(End::record_fallback);
+            self.ends[0].fallback.get().cloned().map_or(Ok(()), Err)?;
             if Instant::now() > deadline {
                 return Err(format!("timeout while waiting until {what}"));
             }
@@ -90,6 +104,15 @@ impl Rig {
 }
 
 impl End {
+    fn record_fallback(&self) {
+        for link in self.transport.peers().into_iter().map(|peer| self.transport.status(peer)) {
+            if link.fallbacks > 0 || link.is_fallback() {
+                let (wanted, reason) = (link.configured_carrier, link.last_error);
+                self.fallback.get_or_init(|| format!("traffic fell back from {wanted}: {reason}"));
+            }
+        }
+    }
+
     pub(super) fn turn(&mut self) {
         self.transport.flush();
         self.transport.poll(&mut self.events);

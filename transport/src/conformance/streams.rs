@@ -1,6 +1,6 @@
 //! Scenarios for fences during a series of writes, and for rings and rows.
 
-use super::Build;
+use super::Network;
 use super::rig::{
     A, B, End, Outcome, REGION, Rig, check, pattern, posted, reset_and_rebuild, text,
 };
@@ -78,9 +78,9 @@ pub(super) fn turn_for(end: &mut End, turns: u32, least: Duration) {
     }
 }
 
-pub(super) fn fence(build: &mut Build<'_>) -> Outcome {
+pub(super) fn fence(network: &mut Network<'_>) -> Outcome {
     for _ in 0..5 {
-        let rig = Rig::connected(build, 2, FENCED_BYTES)?;
+        let rig = Rig::connected(network, 2, FENCED_BYTES)?;
         under_a_stream(rig, REGION, |reader| {
             let streaming = reader.transport.load(REGION, 8 * 20) != 0;
             check(streaming, || "the stream never arrived".into())?;
@@ -114,8 +114,8 @@ pub(super) fn promised_in_first_epoch(writer: &End) -> Result<u64, String> {
     Ok(promised)
 }
 
-pub(super) fn fence_keeps_promises(build: &mut Build<'_>) -> Outcome {
-    let rig = Rig::connected(build, 2, FENCED_BYTES)?;
+pub(super) fn fence_keeps_promises(network: &mut Network<'_>) -> Outcome {
+    let rig = Rig::connected(network, 2, FENCED_BYTES)?;
     let (writer, reader, sent) = under_a_stream(rig, REGION, |reader| {
         let revoked = reader.transport.revoke(REGION, A);
         check(revoked.is_ok(), || format!("{revoked:?}"))?;
@@ -134,9 +134,9 @@ pub(super) fn fence_keeps_promises(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-pub(super) fn ring_under_resets(build: &mut Build<'_>) -> Outcome {
+pub(super) fn ring_under_resets(network: &mut Network<'_>) -> Outcome {
     const RING: usize = 16 << 10;
-    let mut rig = Rig::connected(build, 2, RING)?;
+    let mut rig = Rig::connected(network, 2, RING)?;
     let mut writer = RingWriter::new(REGION, RING);
     let mut reader = RingReader::new(REGION, RING);
     let mut accept = Accept::default();
@@ -186,8 +186,8 @@ pub(super) fn ring_under_resets(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-pub(super) fn rows(build: &mut Build<'_>) -> Outcome {
-    let mut rig = Rig::connected(build, 2, 64)?;
+pub(super) fn rows(network: &mut Network<'_>) -> Outcome {
+    let mut rig = Rig::connected(network, 2, 64)?;
     let region = RegionId::row(A);
     let ready = rig.b().transport.register(region, crate::row::ROW_BYTES);
     check(ready.is_ok() && rig.b().transport.grant(region, A).is_ok(), || format!("{ready:?}"))?;
@@ -227,9 +227,9 @@ pub(super) fn rows(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-pub(super) fn park(build: &mut Build<'_>) -> Outcome {
+pub(super) fn park(network: &mut Network<'_>) -> Outcome {
     const LONG: Duration = Duration::from_secs(60);
-    let mut rig = Rig::connected(build, 2, 64)?;
+    let mut rig = Rig::connected(network, 2, 64)?;
     rig.settle();
     let start = Instant::now();
     rig.b().transport.waker().wake();

@@ -26,7 +26,8 @@ const RETRY_DELAY: Nanos = Nanos::from_millis(1_000);
 #[derive(Default)]
 pub(crate) struct Lifecycle {
     waiters: Vec<Waiter>,
-    /// These wait for the next status, so that a health check after `ready` does not see an old one.
+    /// These wait for the next status, so that a health check after `ready` does not see an old
+    /// one.
     succeeded: Vec<ReplySender<()>>,
     own_change: Option<Receiver<Result<Configuration, Failure>>>,
     retry_at: Nanos,

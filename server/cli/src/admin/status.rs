@@ -9,6 +9,7 @@ use anyhow::Result;
 use quorate::NodeId;
 use quorate::options::Durability;
 use quorate::status::{PeerStatus, Problem, Status};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -98,7 +99,7 @@ pub fn text(polls: &[Poll], missing: &[ServerProblem]) -> String {
     // Writing to a string cannot fail.
     let _ = writeln!(
         out,
-        "{:<width$} {:>4} {:<10} {:>8} {:>12} {:>12} {:>8}  durability",
+        "{:<width$} {:>4} {:<10} {:>8} {:>12} {:>12} {:>8}  transport  durability",
         "address", "node", "role", "ballot", "commit", "applied", "lag"
     );
     let leader = admin::leader(polls).map(|(_, status)| status);
@@ -172,14 +173,24 @@ fn row(status: &Status, leader: Option<&Status>) -> String {
     let passive = if is_passive { "; passive: a completed write is its vote" } else { "" };
 
     format!(
-        "{:>4} {:<10} {:>8} {:>12} {:>12} {lag:>8}  {}{passive}",
+        "{:>4} {:<10} {:>8} {:>12} {:>12} {lag:>8}  {:<9}  {}{passive}",
         status.node.0,
         status.role.to_string(),
         status.ballot.to_string(),
         status.commit_slot.0,
         status.applied_slot.0,
+        transports(status),
         status.durability
     )
+}
+
+/// What carries this replica's traffic now, such as `rdma`, or `rdma+tcp` after a partial fallback.
+fn transports(status: &Status) -> String {
+    let links = status.peers.iter().map(|peer| &peer.link);
+    let channels =
+        links.flat_map(|it| [(it.data_up, it.carrier), (it.control_up, it.control_carrier)]);
+    let names: BTreeSet<_> = channels.filter_map(|(is_up, name)| is_up.then_some(name)).collect();
+    if names.is_empty() { "-".into() } else { Vec::from_iter(names).join("+") }
 }
 
 /// The active protocol version, and the replicas that prevent a newer one.

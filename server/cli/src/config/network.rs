@@ -18,11 +18,7 @@ pub fn network(config: &Config) -> Builder {
 }
 
 /// Selects the transport between replicas, which [`crate::config::check_transport`] has accepted.
-pub(crate) fn replicate_over(
-    builder: Builder,
-    transport: TransportKind,
-    _rdma: &RdmaConfig,
-) -> Builder {
+fn replicate_over(builder: Builder, transport: TransportKind, _rdma: &RdmaConfig) -> Builder {
     match transport {
         #[cfg(feature = "rdma")]
         TransportKind::Rdma => builder.rdma_with(_rdma.adapter_options()),

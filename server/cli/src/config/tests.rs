@@ -185,6 +185,7 @@ fn documented_example_parses() {
     assert_eq!(config.replica.readmit, Some(false), "the default with a durable log");
     let options = |config: &Config| format!("{:?}", config.node_options());
     assert_eq!(options(&config), options(&defaults));
+    defaults.replica.readmit = None;
 
     assert!(config.rdma.device.is_some() && config.rdma.address.is_some());
     let listen = defaults.client.listen.clone();

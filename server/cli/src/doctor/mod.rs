@@ -1,12 +1,9 @@
 //! `quorate doctor`: which transports and durabilities this machine supports, and what others need.
 
-pub(crate) mod connection_check;
-
 use crate::arguments::DoctorArgs;
 #[cfg(feature = "rdma")]
 use crate::config::network;
 use crate::config::{Config, TransportKind};
-use crate::doctor::connection_check::Connection;
 use crate::hint::Hint;
 use anyhow::{Context, Result, anyhow};
 use quorate::options::MediumKind;
@@ -19,23 +16,23 @@ const READINGS: usize = 20_000;
 
 /// The lines of the output, which are printed at once.
 #[derive(Debug, Default)]
-pub(crate) struct Findings(Vec<String>);
+struct Findings(Vec<String>);
 
 impl Findings {
-    pub(crate) fn good(&mut self, text: &str) {
+    fn good(&mut self, text: &str) {
         self.line(format!("ok       {text}"));
     }
 
-    pub(crate) fn bad(&mut self, text: &str) {
+    fn bad(&mut self, text: &str) {
         self.line(format!("missing  {text}"));
     }
 
-    pub(crate) fn line(&mut self, text: String) {
+    fn line(&mut self, text: String) {
         println!("{text}");
         self.0.push(text);
     }
 
-    pub(crate) fn text(&self) -> String {
+    fn text(&self) -> String {
         self.0.join("\n") + "\n"
     }
 }
@@ -45,36 +42,18 @@ impl Findings {
 pub struct Summary {
     /// Whether a device has passed the fence test.
     pub supports_passive: bool,
-    /// False if the fence did not hold on the connection to `--peer`.
+    /// False if an RDMA device has failed a test, or the requested transport is not usable.
     pub is_sound: bool,
-    /// The lines that describe that connection.
-    pub connection: Vec<String>,
 }
 
-/// Prints one line per check, and a summary. With `--peer`, also measures the connection.
+/// Prints one line per check, and a summary.
 ///
 /// # Errors
-/// A file or directory that the arguments name cannot be used, or there is no connection.
+/// A file or directory that the arguments name cannot be used.
 pub fn examine(args: &DoctorArgs) -> Result<Summary> {
     let mut found = Findings::default();
     found.line(format!("quorate {} on {}", env!("CARGO_PKG_VERSION"), system()));
-    let supports_passive = check_machine(args, &mut found)?;
-    let mut summary = Summary { supports_passive, is_sound: true, connection: Vec::new() };
-
-    let config = args.config.as_deref().map(Config::read).transpose()?;
-    let connection = || {
-        let configured = config.as_ref().map(|config| config.replica.transport);
-        let transport = args.transport.or(configured).unwrap_or_else(default_transport);
-        let mut rdma = config.as_ref().map(|config| config.rdma.clone()).unwrap_or_default();
-        rdma.traffic_class = args.traffic_class.or(rdma.traffic_class);
-        Connection { transport, rdma }
-    };
-    if let Some(address) = &args.listen {
-        connection().answer(address, &mut found)?;
-    } else if let Some(peer) = &args.peer {
-        connection().measure(peer, &mut found, &mut summary)?;
-    }
-
+    let summary = check_machine(args, &mut found)?;
     if let Some(file) = &args.report {
         let written = std::fs::write(file, found.text());
         written.with_context(|| format!("cannot write the report to {}", file.display()))?;
@@ -83,19 +62,27 @@ pub fn examine(args: &DoctorArgs) -> Result<Summary> {
 }
 
 /// Kernel and processor architecture.
-fn system() -> String {
+pub(crate) fn system() -> String {
     let system = rustix::system::uname();
     let text = |part: &std::ffi::CStr| part.to_string_lossy().into_owned();
     format!("{} {} {}", text(system.sysname()), text(system.release()), text(system.machine()))
 }
 
-/// Returns whether the machine supports passive followers.
-fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<bool> {
+fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
     let media = media(args.dir.as_deref(), found)?;
     clock(found);
-    let (transports, passive) = transports(args.quick, found);
-    if let Some(file) = &args.config {
-        selection(file, found)?;
+    let config = args.config.as_deref().map(Config::read).transpose()?;
+    let wanted = args.transport.or(config.as_ref().map(|config| config.replica.transport));
+    let (transports, passive, mut is_sound) = transports(args, found);
+    let selected = match args.config.as_deref().zip(config.as_ref()) {
+        Some((file, config)) => selection(file, config, found)?,
+        None => None,
+    };
+    if let Some(wanted) = selected.as_deref().or(wanted.map(TransportKind::name))
+        && !transports.iter().any(|it| it == wanted || it.starts_with(&format!("{wanted} on ")))
+    {
+        found.bad(&format!("transport {wanted} is not usable, so replicas would fall back to TCP"));
+        is_sound = false;
     }
 
     match &passive {
@@ -110,16 +97,7 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<bool> {
         join(&transports),
         join(&media)
     ));
-    Ok(passive.is_ok())
-}
-
-/// RDMA if this machine has a usable device.
-fn default_transport() -> TransportKind {
-    #[cfg(feature = "rdma")]
-    if !quorate_transport_rdma::diagnosis::diagnose(false).usable.is_empty() {
-        return TransportKind::Rdma;
-    }
-    TransportKind::Tcp
+    Ok(Summary { supports_passive: passive.is_ok(), is_sound })
 }
 
 fn join(words: &[String]) -> String {
@@ -199,28 +177,33 @@ fn clock(found: &mut Findings) {
     }
 }
 
-/// Shows the RDMA device that a configuration selects.
-fn selection(file: &Path, found: &mut Findings) -> Result<()> {
-    let config = Config::read(file)?;
+/// Shows the RDMA device that a configuration selects, and returns it as `rdma on DEVICE`.
+fn selection(file: &Path, config: &Config, found: &mut Findings) -> Result<Option<String>> {
     let name = file.display();
     #[cfg(feature = "rdma")]
     if config.replica.transport == TransportKind::Rdma
-        && let Some(options) = network(&config).rdma_options()?
+        && let Some(options) = network(config).rdma_options()?
     {
-        match quorate_transport_rdma::diagnosis::selection(&options) {
+        let selected = quorate_transport_rdma::diagnosis::selection(&options);
+        match &selected {
             Ok(selected) => found.good(&format!("{name}: selects {selected}")),
             Err(error) => found.bad(&format!("{name}: selects no RDMA device: {error}")),
         }
-        return Ok(());
+        let device = selected.as_ref().ok().and_then(|text| text.split(' ').next());
+        return Ok(Some(format!("rdma on {}", device.unwrap_or("the configured device"))));
     }
     found.good(&format!("{name}: transport {}", config.replica.transport.name()));
-    Ok(())
+    Ok(None)
 }
 
-/// The supported transports, and the device for passive followers or why there is none.
+/// Returns the usable transports, the device for passive followers, and whether no test failed.
 #[cfg(feature = "rdma")]
-fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String>) {
-    let diagnosis = quorate_transport_rdma::diagnosis::diagnose(!quick);
+fn transports(args: &DoctorArgs, found: &mut Findings) -> (Vec<String>, Result<String>, bool) {
+    if !args.quick {
+        eprintln!("         testing RDMA devices, which can take a minute for each");
+    }
+    let diagnosis =
+        quorate_transport_rdma::diagnosis::diagnose(args.device.as_deref(), !args.quick);
     for line in &diagnosis.lines {
         if line.good {
             found.good(&format!("rdma: {}", line.text));
@@ -235,14 +218,20 @@ fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String>
     let passive = match (diagnosis.fenced.first(), diagnosis.usable.is_empty()) {
         (Some(device), _) => Ok(device.clone()),
         (None, true) => Err(anyhow!("there is no usable RDMA device")),
-        (None, false) if quick => Err(anyhow!("the fence test was skipped: run without --quick")),
-        (None, false) => Err(anyhow!("the fence test failed: see above")),
+        (None, false) if args.quick => {
+            Err(anyhow!("the fence test was skipped: run without --quick"))
+        }
+        (None, false) => Err(anyhow!("iWARP devices cannot have them")),
     };
-    (supported, passive)
+    (supported, passive, diagnosis.failed.is_empty())
 }
 
 #[cfg(not(feature = "rdma"))]
-fn transports(_quick: bool, found: &mut Findings) -> (Vec<String>, Result<String>) {
+fn transports(_: &DoctorArgs, found: &mut Findings) -> (Vec<String>, Result<String>, bool) {
     found.bad("rdma: not included in this build (feature `rdma`)");
-    (vec!["tcp".to_owned()], Err(anyhow!("this build does not include RDMA (feature `rdma`)")))
+    (
+        vec!["tcp".to_owned()],
+        Err(anyhow!("this build does not include RDMA (feature `rdma`)")),
+        true,
+    )
 }

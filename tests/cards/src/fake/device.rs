@@ -8,7 +8,7 @@ use quorate_ffi::declarations as sys;
 use quorate_ffi::provider::{
     Entry, Event, Keys, Listed, Location, Overrun, Provider, Receive, Requests, Signal,
 };
-use quorate_ffi::verbs::GidKind;
+use quorate_ffi::verbs::{GidKind, Notify};
 use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::ffi::c_void;
@@ -20,6 +20,7 @@ pub(super) struct FakeDevice {
     fabric: &'static Fabric,
     /// Number of this context in the fabric.
     context: u32,
+    mtu: u32,
 }
 
 impl FakeDevice {
@@ -84,7 +85,8 @@ unsafe impl Provider for FakeDevice {
         // Other processes have fabrics with the same addresses.
         let network = u64::from(std::process::id()) << 32 | u64::from(fabric.address.to_bits());
         let location = Location { device: fabric.name.clone(), gid, network };
-        (!fabric.state.lock().removed).then_some(location)
+        let state = fabric.state.lock();
+        (!state.removed && !state.faults.no_address).then_some(location)
     }
 
     fn open(name: &str, signal: Signal) -> io::Result<Self> {
@@ -93,7 +95,7 @@ unsafe impl Provider for FakeDevice {
         let mut state = fabric.state.lock();
         let context = state.number();
         state.contexts.insert(context, Events { pending: VecDeque::new(), signal });
-        Ok(Self { fabric, context })
+        Ok(Self { fabric, context, mtu: state.profile.mtu })
     }
 
     fn attributes(&self) -> io::Result<sys::ibv_device_attr> {
@@ -119,9 +121,9 @@ unsafe impl Provider for FakeDevice {
             state: if up { s::IBV_PORT_ACTIVE } else { s::IBV_PORT_DOWN },
             max_mtu: sys::ibv_mtu::IBV_MTU_4096,
             // The enumeration counts doublings from 256 bytes, which is 1.
-            active_mtu: sys::ibv_mtu(profile.mtu.ilog2() - 7),
+            active_mtu: sys::ibv_mtu(self.mtu.ilog2() - 7),
             gid_tbl_len: 1,
-            max_msg_sz: 1 << 23,
+            max_msg_sz: profile.message_bytes_max,
             link_layer: match profile.link {
                 LinkLayer::InfiniBand => 1,
                 LinkLayer::Ethernet => 2,
@@ -222,8 +224,11 @@ unsafe impl Provider for FakeDevice {
         self.state().queues.remove(&queue);
     }
 
-    fn arm(&self, queue: u32, which: quorate_ffi::verbs::Notify) {
+    fn arm(&self, queue: u32, which: Notify) -> io::Result<()> {
         let mut state = self.state();
+        if !state.profile.can_arm(which == Notify::Solicited) {
+            return Err(Errno::OPNOTSUPP.into());
+        }
         if let Some(queue) = state.queues.get_mut(&queue) {
             queue.armed = queue.armed.max(Some(which));
         }
@@ -231,6 +236,7 @@ unsafe impl Provider for FakeDevice {
         if state.pace > 0 {
             while state.step(usize::MAX) > 0 {}
         }
+        Ok(())
     }
 
     fn poll(&self, queue: u32, count_max: usize, each: impl FnMut(Entry)) -> Result<(), Overrun> {
@@ -251,20 +257,10 @@ unsafe impl Provider for FakeDevice {
 
     fn add_pair(&self, domain: u32, queue: u32, sizes: &mut sys::ibv_qp_cap) -> io::Result<u32> {
         let mut state = self.kernel()?;
-        let profile = state.profile;
-        if !profile.reliable_connections {
-            return Err(Errno::OPNOTSUPP.into());
-        }
-        if sizes.max_inline_data > profile.inline_bytes_max
-            || sizes.max_send_sge > profile.pieces_max
-            || sizes.max_send_wr.max(sizes.max_recv_wr) > profile.requests_max
-        {
-            return Err(Errno::INVAL.into());
-        }
+        sizes.max_inline_data = state.profile.check_pair(sizes)?;
         if state.faults.refuse_pairs {
             return Err(Errno::NOMEM.into());
         }
-        sizes.max_inline_data = profile.inline_bytes_max;
 
         let number = state.number();
         let pair = Pair {
@@ -281,6 +277,8 @@ unsafe impl Provider for FakeDevice {
             sends_max: sizes.max_send_wr as usize,
             receives_max: sizes.max_recv_wr as usize,
             pieces_max: sizes.max_send_sge as usize,
+            inline_bytes_max: sizes.max_inline_data as usize,
+            path_mtu: 0,
             occupied: 0,
             unsignaled: 0,
             successes: 0,
@@ -299,6 +297,9 @@ unsafe impl Provider for FakeDevice {
         use sys::ibv_qp_attr_mask as m;
         use sys::ibv_qp_state as s;
         let mut state = self.kernel_call(has(m::IBV_QP_DEST_QPN))?;
+        if state.faults.ignore_destruction && new.qp_state == s::IBV_QPS_ERR {
+            return Err(Errno::BUSY.into());
+        }
         let entry = state.pairs.get_mut(&number).ok_or(Errno::INVAL)?;
         let next = if has(m::IBV_QP_STATE) { new.qp_state } else { entry.state };
         let same_state = next == entry.state;
@@ -339,6 +340,7 @@ unsafe impl Provider for FakeDevice {
 
         if has(m::IBV_QP_DEST_QPN) {
             entry.peer = new.dest_qp_num;
+            entry.path_mtu = 128 << new.path_mtu.0;
             entry.receive_psn = new.rq_psn;
         }
 
@@ -357,6 +359,9 @@ unsafe impl Provider for FakeDevice {
         let mut state = self.kernel()?;
         if state.faults.fail_destruction {
             return Err(Errno::BUSY.into());
+        }
+        if state.faults.ignore_destruction {
+            return Ok(());
         }
         state.pairs.remove(&pair);
         if let Some(events) = state.contexts.get_mut(&self.context) {

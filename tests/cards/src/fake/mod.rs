@@ -131,6 +131,12 @@ impl Fabric {
         self.state.lock().faults.fail_deregistration = fail;
     }
 
+    /// Makes the firmware fail to stop queue pairs, which stay active. The move to the error state
+    /// reports that, but `ibv_destroy_qp` returns 0, as in all real drivers.
+    pub fn ignore_destruction(&self) {
+        self.state.lock().faults.ignore_destruction = true;
+    }
+
     /// Makes `ibv_destroy_qp` fail. The queue pair stays active.
     pub fn fail_destruction(&self, fail: bool) {
         self.state.lock().faults.fail_destruction = fail;
@@ -208,5 +214,21 @@ impl Fabric {
     /// moves them.
     pub fn set_pace(&self, packets: usize) {
         self.state.lock().pace = packets;
+    }
+
+    /// Removes the device's IP address.
+    pub fn remove_address(&self) {
+        self.state.lock().faults.no_address = true;
+    }
+
+    /// Sets the port's MTU for the contexts that are opened from now on, in bytes.
+    pub fn set_mtu(&self, mtu: u32) {
+        self.state.lock().profile.mtu = mtu;
+    }
+
+    /// The path MTU of each queue pair, in bytes.
+    #[must_use]
+    pub fn path_mtus(&self) -> Vec<u32> {
+        self.state.lock().pairs.values().map(|pair| pair.path_mtu).collect()
     }
 }

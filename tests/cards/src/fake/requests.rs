@@ -1,6 +1,7 @@
 //! The checks of the data path: what a queue pair accepts.
 
 use super::state::{Queued, State};
+use crate::profiles::Inline;
 use quorate_ffi::declarations as sys;
 use quorate_ffi::provider::{Receive, Request};
 use rustix::io::Errno;
@@ -11,7 +12,8 @@ pub(super) fn post_receive(state: &mut State, number: u32, receive: Receive) -> 
     if pair.receives.len() == pair.receives_max {
         return Err(Errno::NOMEM);
     }
-    if pair.state == sys::ibv_qp_state::IBV_QPS_RESET {
+    let refuses = pair.state == sys::ibv_qp_state::IBV_QPS_ERR && state.profile.refuses_after_error;
+    if pair.state == sys::ibv_qp_state::IBV_QPS_RESET || refuses {
         return Err(Errno::INVAL);
     }
 
@@ -34,14 +36,10 @@ pub(super) unsafe fn post_send(
     use sys::ibv_wr_opcode as o;
 
     let pair = state.pairs.get_mut(&number).ok_or(Errno::INVAL)?;
-    let supported = matches!(
-        send.opcode,
-        o::IBV_WR_RDMA_WRITE | o::IBV_WR_RDMA_WRITE_WITH_IMM | o::IBV_WR_RDMA_READ | o::IBV_WR_SEND
-    );
-    let ready =
-        matches!(pair.state, sys::ibv_qp_state::IBV_QPS_RTS | sys::ibv_qp_state::IBV_QPS_ERR);
-    let is_missing = !state.profile.has_immediate && send.opcode == o::IBV_WR_RDMA_WRITE_WITH_IMM;
-    if !supported || is_missing || !ready || send.pieces.len() > pair.pieces_max {
+    let flushes =
+        pair.state == sys::ibv_qp_state::IBV_QPS_ERR && !state.profile.refuses_after_error;
+    let ready = pair.state == sys::ibv_qp_state::IBV_QPS_RTS || flushes;
+    if !ready || !state.profile.accepts(send) || send.pieces.len() > pair.pieces_max {
         return Err(Errno::INVAL);
     }
     if pair.occupied == pair.sends_max {
@@ -49,7 +47,7 @@ pub(super) unsafe fn post_send(
     }
 
     let length = send.pieces.iter().map(|piece| piece.length as usize).sum();
-    if send.inline && length > state.profile.inline_bytes_max as usize {
+    if send.inline && length > pair.inline_bytes_max {
         return Err(Errno::INVAL);
     }
 
@@ -58,7 +56,7 @@ pub(super) unsafe fn post_send(
     let (mut bytes, mut pieces) = spare.unwrap_or_default();
     bytes.clear();
     pieces.clear();
-    let inline = send.inline && !state.profile.ignores_inline_flag;
+    let inline = send.inline && state.profile.inline != Inline::Ignored;
     for piece in send.pieces {
         if !inline {
             pieces.push(*piece);

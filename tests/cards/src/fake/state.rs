@@ -78,8 +78,10 @@ pub(super) struct Faults {
     pub(super) late_packets: u32,
     pub(super) refuse_pairs: bool,
     pub(super) refuse_memory: bool,
+    pub(super) no_address: bool,
     pub(super) fail_deregistration: bool,
     pub(super) fail_destruction: bool,
+    pub(super) ignore_destruction: bool,
     /// Successful requests of a queue pair before all others fail with this status, unless it is 0.
     pub(super) failing_requests: (u32, u32),
     /// The thread that has made the driver hang.
@@ -130,6 +132,8 @@ pub(super) struct Pair {
     pub(super) sends_max: usize,
     pub(super) receives_max: usize,
     pub(super) pieces_max: usize,
+    pub(super) inline_bytes_max: usize,
+    pub(super) path_mtu: u32,
     /// Send queue entries that no polled completion has freed.
     pub(super) occupied: usize,
     /// Finished requests without a completion since the last one with a completion.
@@ -477,7 +481,12 @@ impl State {
     fn refuse(&mut self, peer: u32) {
         self.counts.refused += 1;
         self.fail(peer);
-        self.notify(peer, Event::AccessDenied(peer));
+        let event = if self.profile.reports_access_errors {
+            Event::AccessDenied
+        } else {
+            Event::PairFailed
+        };
+        self.notify(peer, event(peer));
     }
 
     /// Moves the next `length` bytes of a request. Returns `false` if a local piece is not

@@ -484,6 +484,7 @@ impl State {
                 .map(|channel| channel.directions[side].queued_bytes)
                 .sum(),
             staged_bytes: 0,
+            fallbacks: 0,
             reconnects: link.reconnects,
             last_error: link.last_error.clone(),
         }

@@ -1,0 +1,115 @@
+//! What an agent finds out about its host and its links.
+
+use super::protocol::Setup;
+use anyhow::{Context, Result, ensure};
+use quorate_transport::measure::{self, ANSWERING};
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::time::Duration;
+
+/// A host, as the report describes it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Machine {
+    pub(super) address: IpAddr,
+    pub(super) cpu: String,
+    pub(super) cores: usize,
+    pub(super) load_average: f64,
+    pub(super) kernel: String,
+    /// The RDMA device that replicas would use, or why there is none.
+    pub(super) nic: Result<Nic, String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Nic {
+    pub(super) device: String,
+    pub(super) model: String,
+    pub(super) firmware: String,
+    pub(super) rate: String,
+    pub(super) mtu: u32,
+    pub(super) is_emulated: bool,
+}
+
+fn read(path: &str) -> Option<String> {
+    let text = std::fs::read_to_string(path).ok()?;
+    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+/// Describes this host. Fails if a replica could not listen on `socket`.
+pub fn describe(socket: SocketAddr) -> Result<Machine> {
+    let address = socket.ip();
+    std::net::UdpSocket::bind((address, 0))
+        .with_context(|| format!("{address} is not an address of this host: see `ip address`"))?;
+    TcpListener::bind(socket)
+        .with_context(|| format!("cannot use {socket}; try another --port"))?;
+    let cpus = read("/proc/cpuinfo").unwrap_or_default();
+    let model = cpus.lines().find_map(|line| line.strip_prefix("model name\t: "));
+    let load = read("/proc/loadavg").and_then(|text| text.split(' ').next()?.parse().ok());
+    Ok(Machine {
+        address,
+        cpu: model.unwrap_or(std::env::consts::ARCH).into(),
+        cores: std::thread::available_parallelism()?.get(),
+        load_average: load.unwrap_or_default(),
+        kernel: crate::doctor::system(),
+        nic: nic(address).map_err(|error| error.to_string()),
+    })
+}
+
+#[cfg(not(feature = "rdma"))]
+fn nic(_: IpAddr) -> Result<Nic> {
+    anyhow::bail!("this build does not include RDMA (feature `rdma`)")
+}
+
+/// The attributes are described in Linux's `Documentation/ABI/stable/sysfs-class-infiniband`.
+#[cfg(feature = "rdma")]
+fn nic(address: IpAddr) -> Result<Nic> {
+    use quorate_transport_rdma::{Adapter, AdapterOptions, verbs::Library};
+
+    let options = AdapterOptions { address: Some(address), ..AdapterOptions::default() };
+    let adapter = Adapter::open(&Library::load()?, &options)?;
+    adapter.queue_pair()?;
+    let port = adapter.listen()?.device_port();
+    let device = adapter.device().name();
+    let directory = format!("/sys/class/infiniband/{device}");
+    let attribute = |name: &str| read(&format!("{directory}/{name}"));
+
+    let software = match attribute("node_desc").unwrap_or_default() {
+        _ if adapter.device().instance().is_none() => Some("simulated"),
+        text if text.contains("Software iWARP") => Some("Soft-iWARP"),
+        // Only rxe has this attribute. A daemon may have replaced its description.
+        _ => attribute("parent").map(|_| "Soft-RoCE"),
+    };
+    // Few drivers name the model, but the PCI ID always identifies it.
+    let identity = attribute("device/uevent").unwrap_or_default();
+    let identity =
+        identity.lines().filter(|it| it.starts_with("DRIVER=") || it.starts_with("PCI_ID="));
+    let names = ["hca_type", "board_id"].into_iter().filter_map(attribute);
+    let model = Vec::from_iter(names.chain(identity.map(String::from))).join(" ");
+    Ok(Nic {
+        device: device.into(),
+        model: software.map_or(model, String::from),
+        firmware: attribute("fw_ver").unwrap_or("none reported".into()),
+        rate: attribute(&format!("ports/{port}/rate")).unwrap_or("none reported".into()),
+        mtu: adapter.device().port(port)?.mtu,
+        is_emulated: software.is_some(),
+    })
+}
+
+/// Runs one end of a link test. Member 2 measures, and prints the results.
+pub fn check_link(setup: &Setup) -> Result<()> {
+    let mut end = setup.builder().build_transport()?;
+    if setup.node == ANSWERING.0 {
+        return Ok(measure::answer(end.as_mut(), Duration::from_secs(60))?);
+    }
+    let measured = measure::measure(end.as_mut())?;
+    for measure::Latency { bytes, median, p99 } in measured.latencies {
+        println!("one-way latency of {bytes}-byte writes: median {median:.1?}, p99 {p99:.1?}");
+    }
+    println!("bandwidth: {:.0} MB/s", measured.bytes_per_second / 1e6);
+    let (fences, late) = (measured.fences, measured.late);
+    println!(
+        "fence: access revoked {fences} times during writes; memory changed after {late} of them"
+    );
+    ensure!(late == 0, "writes landed after the fence: do not use passive followers");
+    ensure!(fences > 0, "the link fell back to TCP before its fence was tested");
+    Ok(())
+}

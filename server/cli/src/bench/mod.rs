@@ -1,0 +1,308 @@
+//! `quorate bench`: checks hosts, compares RDMA with TCP on them, and writes a report.
+//!
+//! The binary copies itself to each host and runs there as an agent. Each round starts a new
+//! cluster in each mode, measures it and kills its leader. The modes are interleaved, so background
+//! load affects them alike. Each duration is measured on one host, so the clocks need not agree.
+
+pub mod hardware;
+mod plot;
+pub mod protocol;
+mod remote;
+mod report;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, value_parser};
+use hardware::Machine;
+use protocol::{Load, Mode, Request, Setup, State};
+use quorate::options::MediumKind;
+use remote::{Agent, Host};
+use report::{Check, Failover, Measurement, Report};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant, SystemTime};
+
+const START_TIMEOUT: Duration = Duration::from_secs(40);
+/// A mode is abandoned after failing in this many consecutive rounds.
+const FAILURES_MAX: u32 = 2;
+/// Each command size: its name, its bytes, and the commands in flight when measuring throughput.
+const SIZES: [(&str, usize, usize); 3] =
+    [("64 B", 64, 1024), ("4 KiB", 4096, 256), ("1 MiB", 1 << 20, 8)];
+
+/// Arguments of `quorate bench`.
+#[derive(Debug, Args)]
+pub struct BenchArgs {
+    /// Two or three hosts, by the addresses of their RDMA interfaces. If SSH needs another name,
+    /// write `root@node1=10.0.0.1`. Timing a failover takes three hosts.
+    #[arg(num_args = 2..=3, action = clap::ArgAction::Set, value_name = "HOST")]
+    hosts: Vec<String>,
+    /// New or empty directory for the report [default: quorate-report-TIME].
+    #[arg(long, value_name = "DIR")]
+    report: Option<PathBuf>,
+    /// Command that logs in without a prompt. Its arguments are a host and a shell command.
+    #[arg(
+        long,
+        default_value = "ssh -o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=10",
+        value_name = "COMMAND"
+    )]
+    ssh: String,
+    /// Where each host gets a temporary directory for the binary and the logs.
+    #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
+    dir: PathBuf,
+    /// TCP port for the replicas. Without hosts, free ports are used.
+    #[arg(long, default_value_t = 17_700, value_parser = value_parser!(u16).range(1..))]
+    port: u16,
+    /// How often each measurement is repeated. 0 runs only the checks.
+    #[arg(long, default_value_t = 3)]
+    rounds: u32,
+    /// Duration of each measurement.
+    #[arg(long, default_value = "1s", value_parser = duration)]
+    time: Duration,
+    /// Skip each device's fence test and conformance suite.
+    #[arg(long)]
+    quick: bool,
+    /// Where the logs are kept: memory, emulated, file or dax.
+    #[arg(long, default_value = "memory", value_name = "MEDIUM")]
+    durability: MediumKind,
+    /// Raise this for hosts that pause [default: 200ms, or 4s with emulated devices].
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    election_timeout: Option<Duration>,
+    /// Traffic class of the RDMA packets [default: each host's].
+    #[arg(long, value_name = "CLASS", requires = "hosts")]
+    traffic_class: Option<u8>,
+}
+
+fn duration(text: &str) -> Result<Duration> {
+    let time = humantime::parse_duration(text)?;
+    ensure!((1..=20_000).contains(&time.as_millis()), "choose a time from 1ms to 20s");
+    Ok(time)
+}
+
+fn random<const N: usize>() -> Result<[u8; N]> {
+    let mut bytes = [0; N];
+    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
+    Ok(bytes)
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// If a host is unreachable, the report cannot be written, or the run is interrupted.
+pub fn run(args: &BenchArgs) -> Result<ExitCode> {
+    let date = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    let default = format!("quorate-report-{}", date.replace([':', '-'], ""));
+    let directory = args.report.as_deref().unwrap_or(Path::new(&default));
+    check_writable(directory).with_context(|| {
+        format!("cannot write the report to {}; choose another --report", directory.display())
+    })?;
+
+    ensure!(args.rounds > 0 || !args.hosts.is_empty(), "without hosts, --rounds 0 checks nothing");
+    remote::catch_interrupts()?;
+    let hosts = Host::install_all(args)?;
+    let report = Report { date, is_local: args.hosts.is_empty(), ..Report::default() };
+    let mut run = Run { args, hosts: &hosts, report };
+    let modes = run.check_hosts()?;
+    if modes.contains(&Mode::Rdma) {
+        run.check_links()?;
+    }
+    run.measure(&modes)?;
+
+    println!("\n{}", run.report.summary(args));
+    println!("The report is {}", run.report.write(directory, args)?.display());
+    Ok(ExitCode::from(u8::from(!run.report.problems.is_empty())))
+}
+
+/// Finds a bad directory before the run, but creates nothing that an interrupt would leave behind.
+fn check_writable(directory: &Path) -> Result<()> {
+    let directory = std::path::absolute(directory)?;
+    let existing =
+        directory.ancestors().find(|it| it.symlink_metadata().is_ok()).unwrap_or(&directory);
+    ensure!(existing.is_dir(), "{} is not a directory", existing.display());
+    ensure!(existing != directory || existing.read_dir()?.next().is_none(), "it is not empty");
+    Ok(rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)?)
+}
+
+struct Run<'a> {
+    args: &'a BenchArgs,
+    hosts: &'a [Host],
+    report: Report,
+}
+
+impl Run<'_> {
+    /// Records a problem, unless an interrupt has caused it.
+    fn problem(&mut self, text: String) -> Result<()> {
+        remote::check_interrupt()?;
+        if !self.report.problems.contains(&text) {
+            println!("problem: {text}");
+            self.report.problems.push(text);
+        }
+        Ok(())
+    }
+
+    /// Returns the modes that all hosts support.
+    fn check_hosts(&mut self) -> Result<Vec<Mode>> {
+        if self.report.is_local {
+            let host = &self.hosts[0];
+            self.report.machines.push(host.start_agent()?.call(&Request::Describe(host.address))?);
+            let shared_memory = cfg!(feature = "shm").then_some(Mode::SharedMemory);
+            return Ok([Mode::Tcp].into_iter().chain(shared_memory).collect());
+        }
+
+        let mut modes = vec![Mode::Tcp, Mode::Rdma, Mode::PassiveRdma];
+        for (number, host) in (1..).zip(self.hosts) {
+            println!("checking host {number}, {}", host.address.ip());
+            let mut agent = host.start_agent()?;
+            let machine: Machine = agent.call(&Request::Describe(host.address))?;
+            match &machine.nic {
+                Ok(nic) => {
+                    let request =
+                        Request::Doctor { device: nic.device.clone(), quick: self.args.quick };
+                    let checked = agent.call::<crate::doctor::Summary>(&request);
+                    let text = agent.output();
+                    if !checked.as_ref().is_ok_and(|it| it.is_sound) {
+                        let finding =
+                            text.lines().rev().find_map(|it| it.strip_prefix("missing  rdma: "));
+                        let reason = checked.as_ref().err().map(ToString::to_string);
+                        let reason = reason.as_deref().or(finding).unwrap_or("see the report");
+                        self.problem(format!("host {number} failed its checks: {reason}"))?;
+                    }
+                    if !checked.is_ok_and(|it| it.supports_passive)
+                        || self.args.durability != MediumKind::Memory
+                    {
+                        modes.retain(|mode| *mode != Mode::PassiveRdma);
+                    }
+                    self.report.checks.push(Check { title: format!("Host {number}"), text });
+                }
+                Err(reason) => {
+                    self.problem(format!("host {number} cannot use RDMA: {reason}"))?;
+                    modes.retain(|mode| *mode == Mode::Tcp);
+                }
+            }
+            self.report.machines.push(machine);
+        }
+        Ok(modes)
+    }
+
+    /// Measures raw writes from each host to the next, and tests the fence across the network.
+    fn check_links(&mut self) -> Result<()> {
+        for from in 0..self.hosts.len() {
+            let to = (from + 1) % self.hosts.len();
+            let name = format!("from host {} to host {}", from + 1, to + 1);
+            println!("checking the link {name}");
+            match self.check_link(&self.hosts[from], &self.hosts[to]) {
+                Ok(text) => self.report.checks.push(Check { title: format!("RDMA {name}"), text }),
+                Err(error) => self.problem(format!("the link {name}: {error:#}"))?,
+            }
+        }
+        Ok(())
+    }
+
+    fn check_link(&self, from: &Host, to: &Host) -> Result<String> {
+        let mut agents = self.start(&[to, from], Mode::Rdma, Request::CheckLink)?;
+        // If one end cannot start, the other only sees a timeout.
+        agents[1].receive::<()>().map_err(|error| agents[0].failure().unwrap_or(error))?;
+        Ok(agents[1].output())
+    }
+
+    fn measure(&mut self, modes: &[Mode]) -> Result<()> {
+        let mut failures = vec![0; modes.len()];
+        for round in 1..=self.args.rounds {
+            for (mode, failures) in modes.iter().zip(&mut failures) {
+                if *failures == FAILURES_MAX {
+                    continue;
+                }
+                println!("round {round} of {}: {mode}", self.args.rounds);
+                match self.measure_cluster(*mode) {
+                    Ok(()) => *failures = 0,
+                    Err(error) => {
+                        *failures += 1;
+                        self.problem(format!("{mode}, round {round}: {error:#}"))?;
+                    }
+                }
+            }
+        }
+        remote::check_interrupt()
+    }
+
+    fn measure_cluster(&mut self, mode: Mode) -> Result<()> {
+        let mut agents = self.start(&Vec::from_iter(self.hosts), mode, Request::Start)?;
+        agents.iter_mut().try_for_each(Agent::receive::<()>)?;
+        let states = wait_until_connected(&mut agents)?;
+        let leader = states.iter().position(|state| state.leads).context("there is no leader")?;
+        if mode != Mode::Tcp && states.iter().any(|state| state.sends_messages_over_tcp) {
+            self.problem(
+                "on this iWARP device only the log uses RDMA, and elections use TCP".into(),
+            )?;
+        }
+
+        for (_, bytes, window) in SIZES {
+            for in_flight in [1, window] {
+                let load = Load { bytes, in_flight, time: self.args.time };
+                let sample = agents[leader].call(&Request::Load(load))?;
+                ensure!(
+                    wait_until_connected(&mut agents)? == states,
+                    "a measurement was discarded because a link reconnected or the leader changed. \
+                     Check the network, or raise --election-timeout"
+                );
+                self.report.measurements.push(Measurement { mode, load, sample });
+            }
+        }
+
+        if agents.len() > 2 {
+            let mut leader = agents.remove(leader);
+            agents[0].call::<()>(&Request::AwaitFailover)?;
+            leader.send(&Request::Kill)?;
+            let pause: Duration = agents[0].receive()?;
+            // This fails if the survivors have fallen back meanwhile.
+            poll_states(&mut agents)?;
+            self.report.failovers.push(Failover { mode, pause_us: pause.as_secs_f64() * 1e6 });
+        }
+        Ok(())
+    }
+
+    /// Starts an agent on each host, and sends it its part in a new cluster.
+    fn start(
+        &self,
+        hosts: &[&Host],
+        mode: Mode,
+        request: fn(Setup) -> Request,
+    ) -> Result<Vec<Agent>> {
+        let secret = random()?;
+        let mut agents = hosts.iter().map(|host| host.start_agent()).collect::<Result<Vec<_>>>()?;
+        for (node, agent) in (1..).zip(&mut agents) {
+            agent.send(&request(Setup {
+                node,
+                members: hosts.iter().map(|host| host.address).collect(),
+                secret,
+                mode,
+                shared_memory: hosts[0].directory.join("shared-memory"),
+                durability: self.args.durability.to_string(),
+                election_timeout: self.report.election_timeout(self.args),
+                traffic_class: self.args.traffic_class,
+                polls: self.report.polls(),
+            }))?;
+        }
+        Ok(agents)
+    }
+}
+
+fn poll_states(agents: &mut [Agent]) -> Result<Vec<State>> {
+    agents.iter_mut().try_for_each(|agent| agent.send(&Request::State))?;
+    agents.iter_mut().map(Agent::receive).collect()
+}
+
+/// Waits until the cluster runs in its mode, and two polls agree.
+fn wait_until_connected(agents: &mut [Agent]) -> Result<Vec<State>> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut previous = Vec::new();
+    loop {
+        let states = poll_states(agents)?;
+        let obstacle = states.iter().find_map(|state| state.obstacle.as_deref());
+        if obstacle.is_none() && states == previous {
+            return Ok(states);
+        }
+        if Instant::now() >= deadline {
+            bail!("after {START_TIMEOUT:?}: {}", obstacle.unwrap_or("the links are not stable"));
+        }
+        previous = states;
+    }
+}

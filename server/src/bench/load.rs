@@ -1,0 +1,63 @@
+//! The loads that an agent generates.
+
+use anyhow::{Context, Result, ensure};
+use hdrhistogram::Histogram;
+use quorate::Handle;
+use quorate_cli::bench::protocol::{Load, Sample};
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+const WARM_UP: Duration = Duration::from_millis(200);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs `load` at the leader. With `polls`, this thread never sleeps.
+pub(super) fn measure(leader: &Handle, load: Load, polls: bool) -> Result<Sample> {
+    closed_loop(leader, Load { time: WARM_UP, ..load }, polls)?;
+    closed_loop(leader, load, polls)
+}
+
+fn closed_loop(leader: &Handle, load: Load, polls: bool) -> Result<Sample> {
+    let command = vec![7; load.bytes];
+    let mut latencies = Histogram::<u64>::new_with_max(TIMEOUT.as_nanos() as u64, 3)?;
+    let propose = || (Instant::now(), leader.propose(&command));
+    let start = Instant::now();
+    let mut in_flight: VecDeque<_> = std::iter::repeat_with(propose).take(load.in_flight).collect();
+    while let Some((proposed_at, pending)) = in_flight.pop_front() {
+        let outcome = if polls { pending.spin_wait(TIMEOUT) } else { pending.wait() };
+        let now = Instant::now();
+        outcome.context("a command failed")?;
+        latencies.saturating_record((now - proposed_at).as_nanos() as u64);
+        if now - start < load.time {
+            in_flight.push_back(propose());
+        }
+    }
+    Ok(Sample {
+        commands_per_second: latencies.len() as f64 / start.elapsed().as_secs_f64(),
+        commands: latencies.len(),
+        p50_us: latencies.value_at_quantile(0.5) as f64 / 1e3,
+        p99_us: latencies.value_at_quantile(0.99) as f64 / 1e3,
+    })
+}
+
+/// Proposes in a closed loop until another leader has committed a command. Returns the longest time
+/// between two replies. Calls `on_ready` after the first one.
+pub(super) fn failover(follower: &Handle, on_ready: impl FnOnce()) -> Result<Duration> {
+    follower.propose(&[7; 64]).wait()?;
+    let old = follower.leader();
+    on_ready();
+
+    let start = Instant::now();
+    let mut replied_at = start;
+    let mut longest = Duration::ZERO;
+    loop {
+        ensure!(start.elapsed() < TIMEOUT, "no new leader has committed after {TIMEOUT:?}");
+        let leader = follower.leader();
+        if follower.propose(&[7; 64]).wait().is_ok() {
+            longest = longest.max(replied_at.elapsed());
+            replied_at = Instant::now();
+            if leader.is_some() && leader != old {
+                return Ok(longest);
+            }
+        }
+    }
+}
