@@ -78,7 +78,7 @@ pub(crate) struct Success {
 pub(crate) enum Request {
     /// The replica answers these in order.
     Command(Pending),
-    /// Queries avoid the allocation.
+    /// A request that is polled individually, such as a query. Unlike `Other`, it needs no box.
     Reply(Pending),
     Other(Pin<Box<dyn Future<Output = Result<Success>> + Send>>),
 }

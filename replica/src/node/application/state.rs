@@ -25,9 +25,9 @@ use std::sync::atomic::Ordering;
 /// How long a task may run before the status reports it.
 const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
 
-/// How long a leader may execute a value that another replica has executed, at least.
+/// The minimum time that a leader may spend on a value that another replica has already executed.
 const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
-/// How long a task may run before the timeouts of other requests stand still (rule S17).
+/// How long a task may run before other requests' timeouts are paused (rule S17).
 const LONG_TASK: Nanos = Nanos::from_millis(250);
 /// Parts that follow each other within this time are a long command. A longer gap is a fault.
 const PART_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);
@@ -59,14 +59,14 @@ enum State {
 #[derive(Debug)]
 pub(super) struct UnsupportedProtocol;
 
-/// The state machine, or what is known while it is away.
+/// Owns the state machine, and caches a summary of its state for use while a task runs.
 pub(crate) struct Application {
     state: State,
     /// The state after the last task.
     summary: Summary,
     /// When the last value was applied, if it was a part of a longer batch.
     part_applied_at: Option<Nanos>,
-    /// Since when a front end may have kept the main thread from asking for tasks.
+    /// When the current front-end call began, if any. It may delay the start of tasks.
     unattended_since: Option<Nanos>,
     /// Position of the task in its value.
     position: Position,
@@ -225,7 +225,7 @@ impl Application {
     /// What a task works on.
     fn subject(&self, core: &Paxos, slot: Option<Slot>) -> String {
         let Some(slot) = slot else { return "a query or a checkpoint".into() };
-        // Behind parts, the position is one in the resolved batch, which only the task has.
+        // With several parts, `position` refers to the resolved batch, which only the task has.
         let value = self.committed_value(core, slot).filter(|_| !self.summary.has_parts);
         let Some(value) = value else { return format!("slot {slot}") };
         let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];

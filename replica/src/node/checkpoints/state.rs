@@ -514,7 +514,7 @@ impl Checkpoints {
         }
     }
 
-    /// A durable state machine's snapshot is ready, with this number of blocks, or has failed.
+    /// Handles the result of opening a durable state machine's snapshot. The `u64` counts blocks.
     pub(super) fn on_snapshot_opened(
         &mut self,
         opened: io::Result<(CheckpointTaken, u64)>,
@@ -684,7 +684,7 @@ impl Checkpoints {
         let allowance = self.space.allowance(stage, log.get().disk_bytes());
         log.limit_growth(allowance, stage == Stage::AwaitsLog);
 
-        // The bandwidth limit exists to protect log writes, but now they are waiting for it.
+        // Throttling protects log writes, but they are now waiting for this checkpoint.
         if stage == Stage::Begun && allowance == 0 {
             self.worker.hurry();
         }
