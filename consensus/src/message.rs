@@ -407,6 +407,11 @@ pub enum Message {
         /// The record as encoded by [`crate::BootstrapRecord::encode`].
         document: Bytes,
     },
+    /// Where remote clients reach the sender. It precedes the bootstrap record on a connection.
+    ClientAddress {
+        /// `host:port`, in UTF-8.
+        address: Bytes,
+    },
     /// The sender refuses this link, and gives a reason for the operator.
     Goodbye {
         /// The expected receiver.

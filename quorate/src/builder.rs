@@ -356,9 +356,10 @@ impl Builder {
     /// [`Builder::client_secret`] or TLS. A replica with `rdma` or `shared_memory` also serves
     /// clients that way: see [`crate::client::ClientNetwork`].
     ///
-    /// After a membership change, a member without [`Builder::member_data`] publishes this address
-    /// in its place, so that running clients find it. With a wildcard address it publishes the host
-    /// of its peer address, and with port 0 nothing.
+    /// The replica announces this address to its peers, so a client that reaches one member learns
+    /// about the others and can fail over. A wildcard such as `0.0.0.0` is replaced by the host of
+    /// the replica's peer address, and nothing is announced with port 0. If clients must use a
+    /// different address, set it with [`Builder::member_data`], which takes precedence.
     #[cfg(feature = "client")]
     #[must_use]
     pub fn clients(mut self, address: impl Into<String>) -> Self {

@@ -43,3 +43,47 @@ fn an_idle_client_outlives_every_member_that_it_was_given() {
     old.stop();
     client.propose(b"a").wait().unwrap();
 }
+
+#[test]
+fn a_client_with_one_address_fails_over_in_a_cluster_whose_members_never_changed() {
+    let addresses = loopback_addresses(6);
+    let (peers, clients) = addresses.split_at(3);
+    let [first, second, third] =
+        [1, 2, 3].map(|node| start(node, peers, &clients[node as usize - 1]));
+    crate::init(&first);
+    until("the addresses are known", || {
+        first.status().client_addresses().map(|(_, address)| address).eq(clients)
+    });
+    let client = Client::connect([&clients[0]]).unwrap().with_timeout(Duration::from_secs(30));
+    client.propose(b"a").wait().unwrap();
+    second.ready().wait().unwrap();
+    third.ready().wait().unwrap();
+
+    first.stop();
+    client.propose(b"a").wait().unwrap();
+}
+
+#[test]
+fn a_connected_client_learns_about_a_member_that_starts_later() {
+    let addresses = loopback_addresses(6);
+    let (peers, clients) = addresses.split_at(3);
+    let directory = tempfile::tempdir().unwrap();
+    let builder = |node: u16| {
+        let builder = Replica::builder(node).members(peers).segment_bytes(1 << 20);
+        builder.directory(directory.path().join(node.to_string()))
+    };
+    // Replica 3 has no client port at first, and replica 2 never has one.
+    let first = builder(1).clients(&clients[0]).start(Counter::default()).unwrap();
+    let [_second, third] = [2, 3].map(|node| builder(node).start(Counter::default()).unwrap());
+    crate::init(&first);
+    third.ready().wait().unwrap();
+    let client = Client::connect([&clients[0]]).unwrap().with_timeout(Duration::from_secs(30));
+    client.propose(b"a").wait().unwrap();
+
+    third.stop();
+    let _third = builder(3).clients(&clients[2]).start(Counter::default()).unwrap();
+    until("the address is known", || first.status().client_addresses().count() == 2);
+    client.propose(b"a").wait().unwrap();
+    first.stop();
+    client.propose(b"a").wait().unwrap();
+}

@@ -13,8 +13,8 @@ use quorate::{
 };
 use quorate_rig::until;
 use std::io::{self, Cursor, Read};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 /// A state machine of either kind, of which one method always fails.
@@ -380,6 +380,22 @@ fn a_failed_restore_takes_the_replica_out_of_service() {
 }
 
 #[test]
+fn a_failed_restore_blames_the_binary_as_soon_as_ready_fails() {
+    let directory = tempfile::tempdir().unwrap();
+    let replica = Faulty::default().start(builder(&directory)).unwrap();
+    replica.handle().propose(b"a").wait().unwrap();
+    replica.handle().checkpoint().wait().unwrap();
+    replica.stop();
+
+    let machine = Faulty { method: "restore", ..Faulty::default() };
+    let replica = builder(&directory).start(machine).unwrap();
+    assert_eq!(replica.ready().wait(), Err(Failure::Rejected(Reason::StateMachineFailed)));
+    let problem = replica.status().unhealthy_reason();
+    assert!(problem.contains("injected"), "the status is stale: {problem}");
+    assert!(problem.contains("binary") && !problem.contains("disk"), "{problem}");
+}
+
+#[test]
 fn a_failure_at_startup_is_an_error() {
     let in_memory = "describer privileged_commands unresolved_commands checkpoint_format";
     for_each_fault(
@@ -396,13 +412,132 @@ fn a_failure_at_startup_is_an_error() {
 fn an_incomplete_wrapper_does_not_start() {
     let directory = tempfile::tempdir().unwrap();
     let without_inner_mut = || Wrapper::<_>(Wrapper::<_, false>(Faulty::default()));
+    let locked = || Arc::new(Mutex::new(without_inner_mut()));
     for (started, advice) in [
         (builder(&directory).start(without_inner_mut()), "inner_mut"),
         (builder(&directory).start(Durable::new(without_inner_mut())), "inner_mut"),
+        (builder(&directory).start(locked()), "inner_mut"),
+        (builder(&directory).start(Durable::new(locked())), "inner_mut"),
         (builder(&directory).start(Wrapper::<_, true, false>(Faulty::default())), "`checkpoint`"),
     ] {
         assert!(started.unwrap_err().to_string().contains(advice));
     }
+}
+
+#[test]
+fn a_state_machine_behind_a_lock_keeps_its_timers_and_its_access_checks() {
+    fn check(start: impl FnOnce(Builder, Faulty) -> Result<Replica, StartError>) {
+        let directory = tempfile::tempdir().unwrap();
+        let machine = Faulty { method: "next_deadline_ms", ..Faulty::default() };
+        let builder = builder(&directory).clients("127.0.0.1:0");
+        let replica = start(builder, machine.clone()).inspect(crate::init).unwrap();
+        let client = Client::connect([replica.clients_address().unwrap().to_string()]).unwrap();
+        assert_eq!(client.propose(b"!").wait(), Err(Failure::Rejected(Reason::Privileged)));
+        assert_eq!(exercise(&replica.handle()), []);
+        assert!(machine.has_failed.load(SeqCst), "the timers were never consulted");
+    }
+
+    let mutex = |machine| Wrapper::<_>(Arc::new(Mutex::new(machine)));
+    let rw_lock = |machine| Wrapper::<_>(Arc::new(RwLock::new(machine)));
+    check(|builder, machine| builder.start(mutex(machine)));
+    check(|builder, machine| builder.start(rw_lock(machine)));
+    check(|builder, machine| builder.start(Durable::new(mutex(machine))));
+    check(|builder, machine| builder.start(Durable::new(rw_lock(machine))));
+}
+
+#[test]
+fn a_panic_in_a_query_does_not_poison_the_lock() {
+    let directory = tempfile::tempdir().unwrap();
+    let shared =
+        Arc::new(Mutex::new(Faulty { method: "query", panics: true, ..Faulty::default() }));
+    let replica = builder(&directory).start(Arc::clone(&shared)).inspect(crate::init).unwrap();
+    replica.handle().query(b"", Consistency::Linearizable).wait().unwrap_err();
+    assert!(!shared.is_poisoned());
+}
+
+#[test]
+fn a_wrapper_that_returns_itself_from_inner_mut_does_not_start() {
+    /// `inner` returns the field if `WRAPS` is set, and `self` otherwise.
+    struct Cyclic<const WRAPS: bool>(Faulty);
+
+    impl<const WRAPS: bool> StateMachine for Cyclic<WRAPS> {
+        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn inner(&self) -> &dyn StateMachine {
+            if WRAPS { &self.0 } else { self }
+        }
+        fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
+            Some(self)
+        }
+    }
+
+    impl<const WRAPS: bool> DurableStateMachine for Cyclic<WRAPS> {
+        fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+            Ok(None)
+        }
+        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) -> io::Result<()> {
+            Ok(())
+        }
+        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) -> io::Result<()> {
+            Ok(())
+        }
+        fn commit(&mut self, _: &[u8]) -> io::Result<()> {
+            Ok(())
+        }
+        fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
+            self.0.snapshot()
+        }
+        fn install(&mut self, _: &mut ReceivedFiles<'_>) -> io::Result<()> {
+            Ok(())
+        }
+        fn inner(&self) -> &dyn DurableStateMachine {
+            if WRAPS { &self.0 } else { self }
+        }
+        fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
+            Some(self)
+        }
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    for started in [
+        builder(&directory).start(Cyclic::<false>(Faulty::default())),
+        builder(&directory).start(Cyclic::<true>(Faulty::default())),
+        builder(&directory).start(Durable::new(Cyclic::<false>(Faulty::default()))),
+        builder(&directory).start(Durable::new(Cyclic::<true>(Faulty::default()))),
+    ] {
+        let error = started.unwrap_err().to_string();
+        assert!(error.contains("`inner_mut` must not return `self`"), "{error}");
+    }
+}
+
+#[test]
+fn a_view_of_the_wrong_type_fails_its_read_even_if_its_destructor_panics() {
+    struct Explosive;
+
+    impl Drop for Explosive {
+        fn drop(&mut self) {
+            std::panic::resume_unwind(Box::new("injected"));
+        }
+    }
+
+    struct Machine;
+
+    impl StateMachine for Machine {
+        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn inner(&self) -> &dyn StateMachine {
+            self
+        }
+        fn view(&self) -> io::Result<AnyView> {
+            Ok(Box::new(Explosive))
+        }
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    let replica = builder(&directory).start(Machine).inspect(crate::init).unwrap();
+    let failure = replica.handle().view::<u8>(Consistency::Linearizable).wait().unwrap_err();
+    assert!(matches!(failure, Failure::Rejected(Reason::QueryFailed(_))), "{failure}");
+    replica.handle().propose(b"a").wait().unwrap();
 }
 
 #[test]

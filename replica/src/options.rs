@@ -171,7 +171,8 @@ pub struct Internals {
     pub seed: u64,
     /// Known addresses of members. The next membership change publishes them.
     pub addresses: Vec<Address>,
-    /// Where remote clients reach this replica. It is published if the configuration has none.
+    /// Where remote clients reach this replica. It is announced to the peers, and used wherever
+    /// the configuration has no client address for this replica.
     pub client_address: Option<String>,
     /// Asked about 50 times per second, but only once a minute while the replica is quiescent: any
     /// request wakes it. A replica that is not eligible transfers leadership away and does not

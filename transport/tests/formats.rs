@@ -80,6 +80,7 @@ fn messages() -> Vec<Message> {
         MembersRefusal { configuration: 32, is_catching_up: true, reason: bytes() },
         Lead { ballot, newest: last },
         Goodbye { to: NodeId(4), reason: bytes() },
+        ClientAddress { address: bytes() },
     ]
 }
 

@@ -426,6 +426,7 @@ impl Paxos {
             | Message::Fresh { .. }
             | Message::Init { .. }
             | Message::BootstrapRecord { .. }
+            | Message::ClientAddress { .. }
             | Message::SnapshotRequest { .. }
             | Message::SnapshotReply { .. }
             | Message::VoteSeen { .. }

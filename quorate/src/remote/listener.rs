@@ -409,7 +409,9 @@ async fn announce_changes(
         match notification {
             // The members come from the status, which follows a little later.
             Notification::Configured { id, .. } if id > announced => sleep(STATUS_DELAY).await,
-            Notification::CommandBytesMax(_) | Notification::Missed(_) => {}
+            Notification::ClientAddresses
+            | Notification::CommandBytesMax(_)
+            | Notification::Missed(_) => {}
             _ => continue,
         }
         announced = welcome(answers, sender);

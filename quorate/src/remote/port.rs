@@ -28,13 +28,15 @@ impl Builder {
 
     /// Tells the replica which address to publish for its clients.
     pub(crate) fn with_client_address(&self, mut options: NodeOptions) -> NodeOptions {
+        let is_wildcard =
+            |at: &str| at.parse().is_ok_and(|at: SocketAddr| at.ip().is_unspecified());
         options.internal.client_address = self.clients.as_ref().and_then(|address| {
             let (mut host, port) = address.rsplit_once(':').filter(|(_, port)| *port != "0")?;
-            if address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified()) {
+            if is_wildcard(address) {
                 let (_, peer) = self.members.iter().find(|(node, _)| *node == self.node)?;
                 host = peer.rsplit_once(':')?.0;
             }
-            Some(format!("{host}:{port}"))
+            Some(format!("{host}:{port}")).filter(|address| !is_wildcard(address))
         });
         options
     }

@@ -226,8 +226,8 @@ impl ClientState {
             return Err(Reason::WrongCluster { expected, found: cluster.id });
         }
         if cluster.configuration >= self.configuration {
-            self.configuration = cluster.configuration;
             self.learn_addresses(cluster);
+            self.configuration = cluster.configuration;
         }
         let is_member = cluster.members.iter().any(|(member, _)| *member == node);
         if is_member { Ok(()) } else { Err(Reason::NotMember(node)) }
@@ -237,7 +237,11 @@ impl ClientState {
     /// can outlive every member. The address of the current connection stays too.
     fn learn_addresses(&mut self, cluster: &Cluster) {
         let published = || cluster.members.iter().map(|(_, address)| address);
-        for index in (self.given_addresses..self.addresses.len()).rev() {
+        // A replica that has just restarted may not have heard from its peers yet. Its incomplete
+        // list must not make the client forget them.
+        let may_forget =
+            cluster.configuration > self.configuration || published().all(|it| !it.is_empty());
+        for index in (self.given_addresses..self.addresses.len()).rev().filter(|_| may_forget) {
             if index != self.address && !published().any(|it| *it == self.addresses[index]) {
                 self.addresses.remove(index);
                 self.nodes.remove(index);
@@ -533,6 +537,16 @@ mod tests {
         state.nodes.push(Some(NodeId(3)));
         state.leader = Some(NodeId(3));
         assert_eq!(state.leader_address(Nanos::from_millis(60_000)), Some(2), "its successor");
+    }
+
+    #[test]
+    fn an_incomplete_list_of_addresses_does_not_replace_the_learned_ones() {
+        let mut state = ClientState::new(&ClientOptions::new(["a"]), 1);
+        for (announced, expected) in [("b", "b"), ("", "b"), ("c", "c")] {
+            let members = vec![(NodeId(1), "a".into()), (NodeId(2), announced.into())];
+            state.on_cluster(NodeId(1), &Cluster { id: 1, configuration: 1, members }).unwrap();
+            assert_eq!(state.addresses, ["a", expected]);
+        }
     }
 
     #[test]

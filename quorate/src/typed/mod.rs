@@ -68,6 +68,18 @@ const REFUSED: u8 = 1;
 /// could overflow the stack on every replica. It may also have at most 16 values per encoded byte,
 /// plus 65,536, which matters only for collections of empty values.
 ///
+/// **If the state is recursive, such as a tree, `apply` must limit how deeply it is nested.** Reply
+/// with an error to a command that would exceed your limit, for example 100 levels. Derived
+/// `Clone`, `Serialize` and `Deserialize` implementations recurse once per level, and so does
+/// dropping the state. A deep enough state therefore overflows the stack, usually at the next
+/// checkpoint. That aborts the process, which the library cannot prevent, and it happens on every
+/// replica and again after each restart.
+///
+/// To recover, stop all replicas and deploy a fixed binary on each of them. Either make those four
+/// operations iterative, or have `apply` reject the offending commands when the log is replayed.
+/// In the latter case, the limit must still accept every command that precedes any replica's newest
+/// checkpoint, or the replicas will diverge.
+///
 /// # Checkpoints
 ///
 /// A checkpoint clones the state between two commands, and a thread in the background serializes
@@ -191,7 +203,8 @@ impl<M> Debug for TypedContext<M> {
 }
 
 /// Decodes all of `bytes`, for [`TypedStateMachine::from_checkpoint`]. A state may be nested more
-/// deeply than a command, so this has no depth limit: never use it for untrusted input.
+/// deeply than a command, so this has no depth limit: never use it for untrusted input. Deep
+/// nesting can overflow the stack: see [Limits](TypedStateMachine#limits).
 ///
 /// # Errors
 /// When the bytes are no such value.

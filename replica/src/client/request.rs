@@ -77,6 +77,8 @@ pub enum Notification {
     /// The state machine was restored from a checkpoint at this slot. Data that the application
     /// derived from earlier states may be outdated.
     Restored(Slot),
+    /// A peer has announced a new client address: see [`crate::Status::client_addresses`].
+    ClientAddresses,
     /// [`crate::Handle::command_bytes_max`] has changed to this value.
     CommandBytesMax(usize),
     /// [`crate::Handle::availability`] has changed to this value.

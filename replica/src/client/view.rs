@@ -2,6 +2,7 @@
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
+use crate::state::guard::discard;
 use crate::state::state_machine::AnyView;
 use quorate_consensus::Slot;
 
@@ -39,7 +40,9 @@ impl<V: Send + 'static> ViewSender for ReplySender<View<V>> {
     }
 
     fn deliver(self: Box<Self>, outcome: Result<View<AnyView>, Failure>) {
-        let mismatch = |_| {
+        let mismatch = |state: AnyView| {
+            // The caller must get its reply even if the view's destructor panics.
+            discard(state);
             let text = format!("`view` did not return a `{}`", std::any::type_name::<V>());
             Failure::Rejected(Reason::QueryFailed(text))
         };

@@ -58,6 +58,10 @@ pub(super) struct Channels {
     pub(super) was_identified: bool,
     /// This replica has not sent its own bootstrap record yet.
     pub(super) identification_due: bool,
+    /// The client address that the peer sent in the current epoch of the control channel.
+    pub(super) announced_address: Option<String>,
+    /// The same, as of the last time that the peer proved to be in this cluster.
+    pub(super) client_address: Option<String>,
     /// When the newer of the two channels came up.
     pub(super) up_since: Nanos,
     /// The transport reported a write of the peer to its ring.
@@ -133,6 +137,8 @@ impl Channels {
             data_identified: false,
             was_identified: false,
             identification_due: false,
+            announced_address: None,
+            client_address: None,
             up_since: Nanos(0),
             ring_written: false,
             row_written: false,

@@ -14,7 +14,9 @@ use crate::clock::Clock;
 use crate::options::NodeOptions;
 use bytes::BytesMut;
 use channels::Channels;
-use quorate_consensus::{Accept, Buggify, Incarnation, Message, Nanos, NodeId, Origin, Paxos};
+use quorate_consensus::{
+    Accept, Buggify, Configuration, Incarnation, Message, Nanos, NodeId, Origin, Paxos,
+};
 use quorate_pmem_log::Identity;
 use quorate_transport::{Channel, Event, PostError, RegionError, RegionId, Transport, codec};
 
@@ -31,6 +33,8 @@ pub(crate) struct Links {
     options: LinkOptions,
     /// [`Transport::hints`], which does not change.
     has_hints: bool,
+    /// A peer's client address has changed since the last published status.
+    has_new_client_address: bool,
     // Buffers that every turn reuses.
     events: Vec<Event>,
     accept: Accept,
@@ -45,6 +49,8 @@ pub(crate) struct LinkOptions {
     ring_bytes: usize,
     /// Maximum size of a record.
     record_bytes_max: usize,
+    /// Sent to each peer, so that it can tell its remote clients where this replica is.
+    client_address: Option<String>,
     buggify: Buggify,
 }
 
@@ -54,6 +60,7 @@ impl LinkOptions {
             passive: options.passive,
             ring_bytes: options.ring_bytes,
             record_bytes_max: options.batch_bytes_max,
+            client_address: options.internal.client_address.clone(),
             buggify: options.internal.buggify.clone(),
         }
     }
@@ -71,6 +78,7 @@ impl Links {
         }
         Ok(Self {
             has_hints: transport.hints(),
+            has_new_client_address: false,
             transport,
             channels,
             membership_version: None,
@@ -156,6 +164,7 @@ impl Links {
         if let Some(channels) = self.channels_of(peer) {
             channels.control_up = true;
             channels.control_identified = false;
+            channels.announced_address = None;
             channels.identify(now);
         }
     }
@@ -202,7 +211,9 @@ impl Links {
             };
             let transport = self.transport.as_mut();
             let vote = core.and_then(|core| core.vote_seen(channels.peer));
-            let mut messages = vote.iter().chain([&message]);
+            let address = self.options.client_address.clone();
+            let address = address.map(|address| Message::ClientAddress { address: address.into() });
+            let mut messages = vote.iter().chain(&address).chain([&message]);
             let sent = messages
                 .try_for_each(|next| send(transport, &mut self.message, channels.peer, next));
             channels.identification_due = sent.is_err();
@@ -215,7 +226,33 @@ impl Links {
             channels.control_identified = true;
             channels.data_identified = true;
             channels.was_identified = true;
+            if channels.client_address != channels.announced_address {
+                channels.client_address.clone_from(&channels.announced_address);
+                self.has_new_client_address = true;
+            }
         }
+    }
+
+    /// Records a peer's client address. It is not used until the peer has identified itself.
+    pub(crate) fn on_client_address(&mut self, peer: NodeId, address: &[u8]) {
+        if let Some(channels) = self.channels_of(peer)
+            && address.len() <= Configuration::ADDRESS_BYTES_MAX
+        {
+            channels.announced_address = str::from_utf8(address).ok().map(String::from);
+        }
+    }
+
+    /// The client address of this replica or of a peer, if it is known.
+    pub(crate) fn client_address(&self, node: NodeId) -> Option<&String> {
+        if node == self.transport.local() {
+            return self.options.client_address.as_ref();
+        }
+        self.channels.iter().find(|channels| channels.peer == node)?.client_address.as_ref()
+    }
+
+    /// Whether a peer's client address has changed since the last call.
+    pub(crate) fn take_client_address_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_client_address)
     }
 
     /// Whether the peer has sent the bootstrap record of this cluster.

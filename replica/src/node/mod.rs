@@ -408,6 +408,9 @@ impl Node {
             }
             Message::Init { cluster } => self.create_cluster(cluster),
             Message::BootstrapRecord { document } => self.on_bootstrap_record(from, document),
+            Message::ClientAddress { address } => {
+                self.parts.links.on_client_address(from, &address)
+            }
             Message::Goodbye { reason, .. } => {
                 let reason = String::from_utf8_lossy(&reason);
                 tracing::error!(peer = %from, %reason, "the peer rejects this replica");

@@ -1,10 +1,12 @@
 //! What a replica asks its state machine once, at startup.
 
+use crate::state::durable;
 use crate::state::guard::{guard, guard_io};
 use crate::state::state_machine::{
     AnyStateMachine, CommandFilter, Context, Describer, REPLY_BYTES_MAX, StateMachine, wrapped,
 };
 use quorate_consensus::Slot;
+use std::any::{Any, TypeId};
 use std::io;
 
 /// A command's description is cut to this length, because it is copied into every status.
@@ -26,15 +28,17 @@ impl Capabilities {
     pub(crate) fn of(machine: &mut dyn AnyStateMachine) -> io::Result<Self> {
         guard_io(|| {
             if let Some(durable) = machine.as_durable() {
-                durable.check_wrappers()?;
+                durable::check_wrappers(durable.machine())?;
             }
             let machine = machine.methods_mut();
+            // Check first: the default methods recurse forever if `inner_mut` returns `self`.
+            let has_checkpoints = check_wrappers(machine)?;
             let context =
                 Context { slot: Slot::ZERO, time_ms: 0, reply_bytes_max: REPLY_BYTES_MAX };
             let filter = machine.unresolved_commands();
             let resolves = filter.is_some() || machine.resolve(&context, &[], 0).is_some();
             Ok(Self {
-                has_checkpoints: check_wrappers(machine)?,
+                has_checkpoints,
                 checkpoint_format: machine.checkpoint_format(),
                 unresolved: resolves.then_some(filter.unwrap_or(|_| true)),
                 privileged: machine.privileged_commands(),
@@ -55,8 +59,10 @@ impl Capabilities {
 }
 
 /// Checks each layer of `machine`, and returns whether it has checkpoints.
-fn check_wrappers(machine: &mut dyn StateMachine) -> io::Result<bool> {
-    check_inner(wrapped(&*machine, machine.inner()).is_some(), machine.inner_mut().is_some())?;
+pub(super) fn check_wrappers(machine: &mut dyn StateMachine) -> io::Result<bool> {
+    let has_inner = wrapped(&*machine, machine.inner()).is_some();
+    check_inner(identity(&*machine), has_inner, machine.inner_mut().as_deref().map(identity))?;
+    machine.check_locked_wrappers()?;
     let inner_has_checkpoints = machine.inner_mut().map_or(Ok(false), check_wrappers)?;
     match guard(|| machine.checkpoint().is_some()) {
         Ok(false) if inner_has_checkpoints => Err(io::Error::other(
@@ -68,8 +74,25 @@ fn check_wrappers(machine: &mut dyn StateMachine) -> io::Result<bool> {
     }
 }
 
-pub(super) fn check_inner(has_inner: bool, has_inner_mut: bool) -> io::Result<()> {
-    if has_inner == has_inner_mut {
+/// A state machine's address and type. A wrapper can have the same address as its field.
+pub(super) type Identity = (*const (), TypeId);
+
+pub(super) fn identity<M: Any + ?Sized>(machine: &M) -> Identity {
+    (std::ptr::from_ref(machine).cast(), M::type_id(machine))
+}
+
+pub(super) fn check_inner(
+    machine: Identity,
+    has_inner: bool,
+    inner_mut: Option<Identity>,
+) -> io::Result<()> {
+    if inner_mut == Some(machine) {
+        return Err(io::Error::other(
+            "`inner_mut` must not return `self`: return the wrapped state machine, as in \
+             `Some(&mut self.0)`, or remove the method if this is not a wrapper",
+        ));
+    }
+    if has_inner == inner_mut.is_some() {
         return Ok(());
     }
     Err(io::Error::other(

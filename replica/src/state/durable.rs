@@ -3,7 +3,7 @@
 //! `docs/decisions/0044-a-state-on-disk-commits-its-position.md` has the argument.
 
 use crate::checkpoint::view::CheckpointView;
-use crate::state::capabilities::check_inner;
+use crate::state::capabilities::{check_inner, identity};
 use crate::state::guard::guard_io;
 use crate::state::state_machine::{
     AnyStateMachine, AnyView, CommandFilter, Context, Describer, StateMachine, no_view, wrapped,
@@ -83,11 +83,18 @@ pub trait DurableStateMachine: Send + Any {
 
     /// The state machine that this one wraps. **Return `self` unless you are writing a wrapper.**
     /// All optional methods forward to it by default: see [`StateMachine::inner`].
+    /// If it is inside an `Arc<Mutex<M>>` or an `Arc<RwLock<M>>`, return that `Arc`.
     fn inner(&self) -> &dyn DurableStateMachine;
 
     /// The mutable form of [`inner`](Self::inner). A wrapper that omits it does not start.
     fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
         None
+    }
+
+    /// Runs the startup checks on the wrappers inside a lock, which `inner_mut` cannot reach.
+    #[doc(hidden)]
+    fn check_locked_wrappers(&mut self) -> io::Result<()> {
+        Ok(())
     }
 
     /// Lets [`commit`](Self::commit) return without waiting for the disk. Called once.
@@ -148,6 +155,14 @@ pub trait DurableStateMachine: Send + Any {
     fn privileged_commands(&self) -> Option<CommandFilter> {
         wrapped(self, self.inner())?.privileged_commands()
     }
+}
+
+/// Checks each layer of `machine` at startup.
+pub(super) fn check_wrappers(machine: &mut dyn DurableStateMachine) -> io::Result<()> {
+    let has_inner = wrapped(&*machine, machine.inner()).is_some();
+    check_inner(identity(&*machine), has_inner, machine.inner_mut().as_deref().map(identity))?;
+    machine.check_locked_wrappers()?;
+    machine.inner_mut().map_or(Ok(()), check_wrappers)
 }
 
 /// Makes earlier commits durable: see [`DurableStateMachine::syncer`].
@@ -287,15 +302,6 @@ impl Durable {
 
     pub(crate) fn machine(&mut self) -> &mut dyn DurableStateMachine {
         &mut *self.0.machine
-    }
-
-    pub(crate) fn check_wrappers(&mut self) -> io::Result<()> {
-        let mut next = Some(self.machine());
-        while let Some(layer) = next {
-            check_inner(wrapped(&*layer, layer.inner()).is_some(), layer.inner_mut().is_some())?;
-            next = layer.inner_mut();
-        }
-        Ok(())
     }
 
     /// The stored position, made durable. The last process may not have synced it, and it can

@@ -96,6 +96,12 @@ pub trait StateMachine: Send + Any {
     /// of commands must also override the methods that look at commands. One that omits `restore`
     /// fails at its first restore, and leaves the checkpoint intact.
     ///
+    /// **If the wrapped state machine is behind a lock, return the lock**, as in `&self.0`.
+    /// `Arc<Mutex<M>>` and `Arc<RwLock<M>>`, with the locks from `std::sync`, are state machines
+    /// that forward every method to `M`. Returning `self` instead would disable `M`'s timers and
+    /// access checks. Other threads may use the lock to read the state, but must not change it, and
+    /// commands wait while they hold it. With any other lock, forward every method yourself.
+    ///
     /// ```
     /// # use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};
     /// # use bytes::BytesMut;
@@ -119,9 +125,16 @@ pub trait StateMachine: Send + Any {
     /// ```
     fn inner(&self) -> &dyn StateMachine;
 
-    /// The mutable form of [`inner`](Self::inner). Only wrappers implement it.
+    /// The mutable form of [`inner`](Self::inner). Only wrappers implement it, and it must never
+    /// return `self`.
     fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
         None
+    }
+
+    /// Runs the startup checks on the wrappers inside a lock, which `inner_mut` cannot reach.
+    #[doc(hidden)]
+    fn check_locked_wrappers(&mut self) -> io::Result<()> {
+        Ok(())
     }
 
     /// Freezes the current state for a checkpoint. Commands wait until this returns, so share the

@@ -108,6 +108,11 @@ pub enum Problem {
     FrontEndSlow { seconds: u64 },
     #[error("the state is being restored from a checkpoint; reads wait for it")]
     Restoring,
+    #[error(
+        "{cause}. This replica does not vote or serve clients. The checkpoint is intact: fix or \
+         upgrade the binary so that it can restore it, then restart the replica"
+    )]
+    RestoreFailed { cause: String },
     #[error("the last checkpoint failed ({cause}): the log grows until one succeeds")]
     CheckpointFailed { cause: String },
 

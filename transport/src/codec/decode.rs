@@ -193,6 +193,7 @@ impl Cursor {
             }
             kind::INIT => Message::Init { cluster: self.u64()? },
             kind::BOOTSTRAP_RECORD => Message::BootstrapRecord { document: self.rest() },
+            kind::CLIENT_ADDRESS => Message::ClientAddress { address: self.rest() },
             kind::GOODBYE => Message::Goodbye { to: self.node()?, reason: self.rest() },
             kind::SNAPSHOT_REQUEST => Message::SnapshotRequest {
                 at_least: self.slot()?,

@@ -66,6 +66,7 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::Digest { .. } => 52,
         Message::ReadIndexReply { .. } => 25,
         Message::BootstrapRecord { document } => document.len(),
+        Message::ClientAddress { address } => address.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
         Message::MembersRequest { change, .. } => {
             17 + change.staying().map_or(0, |at| at.peer.len() + at.client.len())
@@ -98,6 +99,7 @@ fn kind_of(message: &Message) -> u8 {
         Message::Fresh { .. } => kind::FRESH,
         Message::Init { .. } => kind::INIT,
         Message::BootstrapRecord { .. } => kind::BOOTSTRAP_RECORD,
+        Message::ClientAddress { .. } => kind::CLIENT_ADDRESS,
         Message::Goodbye { .. } => kind::GOODBYE,
         Message::SnapshotRequest { .. } => kind::SNAPSHOT_REQUEST,
         Message::SnapshotReply { .. } => kind::SNAPSHOT_REPLY,
@@ -192,6 +194,7 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
         }
         Message::Init { cluster } => into.put_u64_le(*cluster),
         Message::BootstrapRecord { document } => into.put_slice(document),
+        Message::ClientAddress { address } => into.put_slice(address),
         Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
             for word in [at_least.0, slot.0, *digest, *first] {
                 into.put_u64_le(word);

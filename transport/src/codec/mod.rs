@@ -60,6 +60,7 @@ mod kind {
     pub(super) const MEMBERS_REFUSAL: u8 = 24;
     pub(super) const LEAD: u8 = 32;
     pub(super) const INIT: u8 = 33;
+    pub(super) const CLIENT_ADDRESS: u8 = 34;
 }
 
 #[cfg(test)]

@@ -113,6 +113,7 @@ fn messages() -> impl Strategy<Value = Message> {
             }
         ),
         any::<u64>().prop_map(|cluster| Message::Init { cluster }),
+        blobs().prop_map(|address| Message::ClientAddress { address }),
         blobs().prop_map(|document| Message::BootstrapRecord { document }),
         (any::<u16>(), blobs())
             .prop_map(|(to, reason)| Message::Goodbye { to: NodeId(to), reason }),

@@ -64,9 +64,11 @@ enum Restore {
     AwaitingMachine {
         at_least: Slot,
     },
-    /// The worker has the state machine, so no command or query runs. If restoring an in-memory
-    /// state machine fails, this state is final, because its contents are unknown.
+    /// The worker has the state machine, so no command or query runs.
     Running,
+    /// An in-memory state machine could not be restored. This state is final, because the state
+    /// machine's contents are unknown.
+    Failed,
 }
 
 /// The input of [`Checkpoints::schedule`].
@@ -541,7 +543,15 @@ impl Checkpoints {
 /// Restoring a checkpoint.
 impl Checkpoints {
     pub(crate) fn is_restoring(&self) -> bool {
-        self.restore == Restore::Running
+        matches!(self.restore, Restore::Running | Restore::Failed)
+    }
+
+    pub(crate) fn has_restore_failed(&self) -> bool {
+        self.restore == Restore::Failed
+    }
+
+    pub(super) fn on_restore_failed(&mut self) {
+        self.restore = Restore::Failed;
     }
 
     /// Whether a restore is running or waiting to start.

@@ -26,9 +26,9 @@ const RETRY_DELAY: Nanos = Nanos::from_millis(1_000);
 #[derive(Default)]
 pub(crate) struct Lifecycle {
     waiters: Vec<Waiter>,
-    /// These wait for the next status, so that a health check after `ready` does not see an old
-    /// one.
-    succeeded: Vec<ReplySender<()>>,
+    /// These replies wait for the next status, so that a caller who reads the status after `ready`
+    /// has succeeded or failed does not see an old one.
+    decided: Vec<(ReplySender<()>, Result<(), Failure>)>,
     own_change: Option<Receiver<Result<Configuration, Failure>>>,
     retry_at: Nanos,
     /// Whether the last check wanted a change, which keeps a quiescent replica awake for the retry.
@@ -53,11 +53,11 @@ enum Condition {
 
 impl Lifecycle {
     pub(crate) fn is_idle(&self) -> bool {
-        self.waiters.is_empty() && self.succeeded.is_empty() && !self.wants_change
+        self.waiters.is_empty() && self.decided.is_empty() && !self.wants_change
     }
 
     pub(crate) fn on_status_published(&mut self) {
-        self.succeeded.drain(..).for_each(|reply| drop(reply.send(Ok(()))));
+        self.decided.drain(..).for_each(|(reply, outcome)| drop(reply.send(outcome)));
     }
 
     /// Gives up the replica's own membership change. Returns whether one was in progress.
@@ -108,8 +108,9 @@ impl Running<'_> {
             };
             if outcome.is_err() && can_improve && self.parts.env.now() < waiter.deadline {
                 self.parts.clients.lifecycle.waiters.push(waiter);
-            } else if outcome.is_ok() {
-                self.parts.clients.lifecycle.succeeded.push(waiter.reply);
+            } else if outcome.is_ok() || !can_improve {
+                let outcome = outcome.map_err(Failure::Rejected);
+                self.parts.clients.lifecycle.decided.push((waiter.reply, outcome));
             } else {
                 let _ = waiter.reply.send(outcome.map_err(Failure::Rejected));
             }
@@ -128,7 +129,7 @@ impl Running<'_> {
                 None
             }
             // A failed restore also closes the log, but the disk is not to blame.
-            Some(Reason::LogFailed) if self.parts.checkpoints.is_restoring() => {
+            Some(Reason::LogFailed) if self.parts.checkpoints.has_restore_failed() => {
                 Some(Reason::StateMachineFailed)
             }
             None if self.parts.is_removed(self.core) => Some(Reason::NotMember(self.core.node())),

@@ -49,6 +49,10 @@ impl Parts {
             return Some(Problem::Outdated);
         }
         if let Some(cause) = self.log.failure() {
+            // A failed restore also closes the log, but the disk is not to blame.
+            if self.checkpoints.has_restore_failed() {
+                return Some(Problem::RestoreFailed { cause: cause.into() });
+            }
             return Some(Problem::LogFailed { cause: cause.into() });
         }
         if let Some(cause) = self.log.shortage() {

@@ -1,5 +1,6 @@
 //! The status of a replica.
 
+use crate::client::request::Notification;
 use crate::node::environment::Environment;
 use crate::node::requests::members::completed;
 use crate::node::status::health::carrier_problem;
@@ -180,6 +181,9 @@ impl Node {
         }
         self.parts.env.shared.status.set(status);
         self.parts.clients.lifecycle.on_status_published();
+        if self.parts.links.take_client_address_change() {
+            self.parts.env.shared.notify(Notification::ClientAddresses);
+        }
     }
 
     /// The current status.
@@ -238,6 +242,10 @@ impl Node {
         let known = self.parts.env.options.internal.addresses.iter().chain(&members.addresses);
         for address in known.filter(|at| members.names(at.node)) {
             addresses.insert(address.node, completed(address, addresses.get(&address.node)));
+        }
+        for address in addresses.values_mut().filter(|at| at.client.is_empty()) {
+            let announced = self.parts.links.client_address(address.node);
+            address.client = announced.cloned().unwrap_or_default();
         }
         addresses.into_values().collect()
     }

@@ -102,6 +102,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::Fresh { .. } => "Fresh",
         Message::Init { .. } => "Init",
         Message::BootstrapRecord { .. } => "BootstrapRecord",
+        Message::ClientAddress { .. } => "ClientAddress",
         Message::Goodbye { .. } => "Goodbye",
         Message::SnapshotRequest { .. } => "SnapshotRequest",
         Message::SnapshotReply { .. } => "SnapshotReply",
@@ -163,6 +164,7 @@ pub fn message(message: &Message) -> String {
         | Message::Fresh { .. }
         | Message::Init { .. }
         | Message::BootstrapRecord { .. }
+        | Message::ClientAddress { .. }
         | Message::SnapshotRequest { .. }
         | Message::SnapshotReply { .. }
         | Message::Goodbye { .. } => kind.to_owned(),

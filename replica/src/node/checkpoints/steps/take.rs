@@ -271,6 +271,10 @@ impl Running<'_> {
             Ok(None) => self.parts.checkpoints.end_restore(None),
             // The state may be half restored. The restore never ends, so that no task can see it.
             Err(error) => {
+                // If the log failed first, that remains the problem to report.
+                if !self.parts.log.has_failed() {
+                    self.parts.checkpoints.on_restore_failed();
+                }
                 self.leave_quorum(&format!("the state machine could not be restored from {error}"));
             }
         }
