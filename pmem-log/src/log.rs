@@ -370,6 +370,15 @@ impl Log {
         Maintenance::new(Arc::clone(&self.allocator), notify)
     }
 
+    /// Keeps up to `bytes` of trimmed segments for reuse, and never fewer than two. Surplus ones
+    /// are removed, by the [`Maintenance`] if there is one.
+    ///
+    /// A new segment is filled with zeros first, which doubles the bytes written. To avoid that,
+    /// pass at least as much as one trim frees.
+    pub fn keep_spares(&self, bytes: u64) {
+        self.allocator.keep_spares(bytes);
+    }
+
     /// As [`Log::trim`], but keeps the newest segments up to `tail_bytes`, rounded up, for replicas
     /// that are slightly behind.
     ///

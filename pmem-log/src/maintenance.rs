@@ -28,7 +28,7 @@ impl Maintenance {
     #[must_use]
     pub fn is_due(&self) -> bool {
         let pending = self.allocator.pending();
-        pending.prepare_segment || !pending.removals.is_empty()
+        pending.prepare_segment || !pending.removals.is_empty() || pending.has_surplus_spares
     }
 
     /// Prepares the next segment, if it is missing. Returns whether it was missing.
@@ -52,8 +52,8 @@ impl Maintenance {
         }
     }
 
-    /// Removes one trimmed segment. Returns its size in bytes, or `None` if there is none to
-    /// remove.
+    /// Recycles or removes one trimmed segment. Returns the bytes that this freed, or `None` if
+    /// there was nothing to do.
     ///
     /// This is not urgent: the log removes trimmed segments itself when the medium is full, and
     /// when it is opened the next time.

@@ -16,12 +16,12 @@ use pending::PendingWork;
 use quorate_consensus::Ballot;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
-/// The number of trimmed segments kept for reuse.
-const SPARES_MAX: usize = 2;
+/// The number of trimmed segments that are always kept for reuse. See [`crate::Log::keep_spares`].
+const SPARES_MIN: usize = 2;
 /// Bytes of zeros written in one step of preparing a segment. A batch that arrives meanwhile waits
 /// about a millisecond.
 const FILL_STEP_BYTES: u64 = 256 << 10;
@@ -60,6 +60,7 @@ pub(crate) struct SegmentAllocator {
     /// memory earlier, so it needs [`crate::Log::prefault`].
     pub(crate) prefaults: AtomicBool,
     spares: Mutex<Spares>,
+    spares_max: AtomicUsize,
     pending: Mutex<PendingWork>,
 }
 
@@ -106,7 +107,7 @@ impl SegmentAllocator {
             let number = u64::from_str_radix(&name[SPARE_PREFIX.len()..], 16).unwrap_or(u64::MAX);
             let area = medium.open(name)?;
             let usable = area.bytes() == geometry.segment_bytes && number < STATED_MAX;
-            if usable && spares.ready.len() < SPARES_MAX && !area.has_bad_block() {
+            if usable && spares.ready.len() < SPARES_MIN && !area.has_bad_block() {
                 spares.next_number = spares.next_number.max(number + 1);
                 // An earlier process created it: its contents are unknown.
                 spares.ready.push(Spare { name: name.clone(), area, recycled: true });
@@ -124,6 +125,7 @@ impl SegmentAllocator {
             geometry,
             superblock: Mutex::new(superblock),
             spares: Mutex::new(spares),
+            spares_max: AtomicUsize::new(SPARES_MIN),
             pending: Mutex::default(),
         })
     }
@@ -337,34 +339,58 @@ impl SegmentAllocator {
         }
 
         for segment in retired {
-            self.recycle(segment).or_else(tolerate_shortage)?;
+            // Each rename syncs the directory, so only the spares needed soon are made here.
+            let retired = match self.recycle(&segment, SPARES_MIN) {
+                Ok(false) => self.discard(segment),
+                recycled => recycled.map(drop),
+            };
+            retired.or_else(tolerate_shortage)?;
         }
         Ok(())
     }
 
-    fn recycle(&self, segment: Retired) -> io::Result<()> {
+    /// Turns the segment into a spare, unless there are `spares_max` already. Returns whether it
+    /// did.
+    fn recycle(&self, segment: &Retired, spares_max: usize) -> io::Result<bool> {
         let mut spares = self.spares();
         let usable = segment.area.bytes() == self.geometry.segment_bytes;
-        if !usable || spares.ready.len() >= SPARES_MAX || segment.area.has_bad_block() {
-            drop(spares);
-            return self.discard(segment);
+        if !usable || spares.ready.len() >= spares_max || segment.area.has_bad_block() {
+            return Ok(false);
         }
 
         let name = segment_name(segment.number);
         let spare = spare_name(spares.next_number);
         self.medium.rename(&name, &spare)?;
         spares.next_number += 1;
-        spares.ready.push(Spare { name: spare, area: segment.area, recycled: true });
-        Ok(())
+        spares.ready.push(Spare { name: spare, area: Arc::clone(&segment.area), recycled: true });
+        Ok(true)
     }
 
-    /// Removes the segment, or queues it for [`crate::Maintenance`].
+    /// See [`crate::Log::keep_spares`].
+    pub(crate) fn keep_spares(&self, bytes: u64) {
+        let count = usize::try_from(bytes.div_ceil(self.geometry.segment_bytes));
+        let count = count.unwrap_or(usize::MAX).max(SPARES_MIN);
+        if self.spares_max.swap(count, Ordering::Relaxed) <= count {
+            return;
+        }
+
+        let mut pending = self.pending();
+        pending.has_surplus_spares = true;
+        let notify = pending.notify.clone();
+        drop(pending);
+        match notify {
+            Some(notify) => notify(),
+            None => while self.remove_pending().is_some() {},
+        }
+    }
+
+    /// Recycles or removes the segment, or queues it for [`crate::Maintenance`].
     fn discard(&self, segment: Retired) -> io::Result<()> {
         let notify = {
             let mut pending = self.pending();
             let Some(notify) = pending.notify.clone() else {
                 drop(pending);
-                return self.remove(segment).map(drop);
+                return self.recycle_or_remove(segment).map(drop);
             };
             pending.removals.push_back(segment);
             notify
@@ -384,22 +410,48 @@ impl SegmentAllocator {
         notify();
     }
 
-    /// Removes one queued segment. Returns its size in bytes, or `None` if none is queued. If the
-    /// removal fails, the next opening removes the file.
+    /// Recycles or removes one queued segment, or removes one surplus spare. Returns the bytes that
+    /// this freed, or `None` if there was nothing to do. If it fails, the next opening removes the
+    /// file.
     pub(crate) fn remove_pending(&self) -> Option<u64> {
-        let segment = self.pending().removals.pop_front()?;
-        let number = segment.number;
-        let removed = self.remove(segment);
+        let segment = self.pending().removals.pop_front();
+        let removed = match segment {
+            Some(segment) => self.recycle_or_remove(segment),
+            None => {
+                self.take_surplus_spare().map(|spare| self.remove(&spare.name, &*spare.area))?
+            }
+        };
         Some(removed.unwrap_or_else(|error| {
-            tracing::warn!(segment = number, %error, "cannot remove a trimmed log segment");
+            tracing::warn!(%error, "cannot remove a trimmed log segment");
             0
         }))
     }
 
-    fn remove(&self, segment: Retired) -> io::Result<u64> {
-        let bytes = segment.area.bytes();
-        self.medium.remove(&segment_name(segment.number))?;
-        Ok(bytes)
+    fn take_surplus_spare(&self) -> Option<Spare> {
+        // Cleared first, so that a concurrent `keep_spares` is not missed.
+        if !std::mem::take(&mut self.pending().has_surplus_spares) {
+            return None;
+        }
+        let mut spares = self.spares();
+        let has_surplus = spares.ready.len() > self.spares_max.load(Ordering::Relaxed);
+        let spare = spares.ready.pop_if(|_| has_surplus)?;
+        drop(spares);
+        self.pending().has_surplus_spares = true;
+        Some(spare)
+    }
+
+    fn recycle_or_remove(&self, segment: Retired) -> io::Result<u64> {
+        match self.recycle(&segment, self.spares_max.load(Ordering::Relaxed)) {
+            Ok(true) => Ok(0),
+            // A rename can need space, which a removal does not.
+            Err(error) if !is_shortage(&error) => Err(error),
+            _ => self.remove(&segment_name(segment.number), &*segment.area),
+        }
+    }
+
+    fn remove(&self, name: &str, area: &dyn Area) -> io::Result<u64> {
+        self.medium.remove(name)?;
+        Ok(area.bytes())
     }
 }
 

@@ -270,6 +270,44 @@ fn maintenance_removes_trimmed_segments_one_by_one() {
     }
 }
 
+#[test]
+fn trimmed_segments_are_kept_for_reuse_until_the_limit_is_lowered() {
+    for place in Place::all() {
+        let (mut log, _) = place.open();
+        let maintenance = log.maintenance(Arc::new(|| {}));
+        let mut slots = 1..;
+        let mut append_and_trim = |log: &mut Log| {
+            for slot in slots.by_ref().take(300) {
+                append_durably(log, Record::Entry(entry(slot, 1, 3000)), slot - 1);
+            }
+            log.trim(Slot(slots.start - 5)).unwrap();
+            eventually("the segments are queued", || maintenance.is_due());
+            // A sync thread retires the segments before it writes the next group.
+            let slot = slots.next().unwrap();
+            append_durably(log, Record::Entry(entry(slot, 1, 8)), slot - 1);
+            std::iter::from_fn(|| maintenance.remove_one()).sum::<u64>()
+        };
+
+        log.keep_spares(u64::MAX);
+        assert_eq!(append_and_trim(&mut log), 0, "nothing is removed");
+        let files = place.files();
+        assert_eq!(append_and_trim(&mut log), 0);
+        assert!(place.files() <= files + 1, "the second round has reused the segments");
+
+        log.keep_spares(0);
+        assert!(maintenance.is_due());
+        while maintenance.remove_one().is_some() {}
+        maintenance.prepare();
+        assert!(!maintenance.is_due());
+        assert!(place.files() <= files - 7, "{} of {files} files are left", place.files());
+        let first = log.first_slot().0;
+        drop((log, maintenance));
+        let (log, recovered) = place.open();
+        assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+        assert_eq!(read_all(&log, first).len() as u64, slots.start - first);
+    }
+}
+
 /// With maintenance, the next segment exists before it is needed, also without a sync thread.
 #[test]
 fn maintenance_prepares_the_next_segment() {

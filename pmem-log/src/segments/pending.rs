@@ -15,8 +15,10 @@ pub(crate) struct Retired {
 /// The queue of [`crate::Maintenance`].
 #[derive(Default)]
 pub(crate) struct PendingWork {
-    /// Trimmed segments whose files are to be removed.
+    /// Trimmed segments whose files are to be recycled or removed.
     pub(crate) removals: VecDeque<Retired>,
+    /// Whether there may be more spares than the log should keep.
+    pub(crate) has_surplus_spares: bool,
     /// Whether the next segment is to be prepared.
     pub(crate) prepare_segment: bool,
     /// Callback for new work. Without one the log does the work itself.

@@ -117,6 +117,12 @@ impl Space {
         self.usage.is_some_and(|usage| usage.spare() < usage.reserved() / 4)
     }
 
+    /// Whether there is room to keep trimmed segments for reuse. This ends well before space is
+    /// low.
+    pub(crate) fn is_ample(&self) -> bool {
+        self.usage.is_some_and(|usage| usage.spare() >= usage.reserved())
+    }
+
     /// Whether the log has no space beyond the reserve, not even for a peer that catches up.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.usage.is_some_and(|usage| usage.spare() == 0)

@@ -676,6 +676,12 @@ impl Checkpoints {
             self.space.measure(now, log, self.newest_slot(), self.newest_bytes());
         }
 
+        // A checkpoint frees the log that was written since the previous one. That exceeds the
+        // threshold under load, hence the factor. Spares never raise the peak disk usage, since
+        // each of them was part of the log.
+        let freed = self.policy.log_bytes.max(self.newest_bytes()).saturating_mul(2);
+        log.keep_spares(if self.space.is_ample() { freed } else { 0 });
+
         let is_needed = self.space.is_low() && !self.will_restore();
         if is_needed && self.worker.summary().installed.len() > 1 {
             self.worker.submit(Job::RemoveOlder { now });
