@@ -29,6 +29,13 @@ pub fn seeded(seed: u64, bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(seed, bytes)
 }
 
+/// [`seeded`] for an input of constant length, for which the compiler drops most of the code.
+#[inline(never)]
+#[must_use]
+pub fn seeded_array<const BYTES: usize>(seed: u64, bytes: &[u8; BYTES]) -> u64 {
+    XxHash3_64::oneshot_with_seed(seed, bytes)
+}
+
 /// Computes [`seeded`] incrementally. The result does not depend on how the input is split.
 pub struct Stream(XxHash3_64);
 

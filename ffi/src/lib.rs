@@ -3,6 +3,7 @@
 //! * [`cache`]: stores that bypass the CPU cache, for persistent memory. The standard library has
 //!   no intrinsic for them.
 //! * [`thread`]: starts threads and processes with a defined stack, signal mask and CPU affinity.
+//! * `allocator` (feature `mimalloc`): keeps the allocator from stalling a replica's thread.
 //! * `memory` (feature `memory`): memory that others may write while this process reads it.
 //! * `pool` (the same feature): buffers from which a device sends without a copy.
 //! * `verbs` (feature `rdma`): safe objects over libibverbs and librdmacm, which are loaded at run
@@ -13,6 +14,8 @@
 //! This crate holds no policy. Each `unsafe` block states its obligation and why it holds.
 //! `AUDIT.md` lists the obligations, with the tests that would notice a breach.
 
+#[cfg(feature = "mimalloc")]
+pub mod allocator;
 pub mod cache;
 #[cfg(feature = "memory")]
 pub mod memory;

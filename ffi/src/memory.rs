@@ -206,8 +206,8 @@ impl SharedMemory {
 
     #[inline]
     fn word(&self, offset: usize) -> &AtomicU64 {
-        match self.words()[..self.length / 8].get(offset / 8) {
-            Some(word) if offset.is_multiple_of(8) => word,
+        match self.words().get(offset / 8) {
+            Some(word) if offset.is_multiple_of(8) && offset + 8 <= self.length => word,
             _ => self.reject(offset, size_of::<u64>()),
         }
     }

@@ -8,12 +8,17 @@
 //!   `signalfd` work as if Quorate were not there. A write to a closed pipe fails with `EPIPE`
 //!   instead of killing the process (signal(7)).
 //! * **The main thread's CPU affinity,** which is what `taskset` sets, minus any [`DedicatedCore`].
+//!
+//! Creating a thread takes up to 200 µs, as long as dozens of commits. A replica's thread therefore
+//! leaves that to a [`Launcher`].
 
 use parking_lot::Mutex;
 use rustix::process::{Pid, getpid};
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
+use std::cell::RefCell;
 use std::io;
 use std::process::{Child, Command};
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel, sync_channel};
 use std::thread::{Builder, JoinHandle, Scope, ScopedJoinHandle};
 
 const STACK_BYTES: usize = 8 << 20;
@@ -30,8 +35,13 @@ const UNBLOCKED: [i32; 8] = [
     libc::SIGTRAP,
 ];
 
-/// The cores that are reserved for one thread each.
-static DEDICATED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
+static CORES: Mutex<Cores> = Mutex::new(Cores { dedicated: Vec::new(), sharers: Vec::new() });
+
+thread_local! {
+    static SHARER: Sharer = Sharer::register();
+    /// The queue of the [`Launcher`] that creates this thread's background threads.
+    static LAUNCHER: RefCell<Option<Sender<Launch>>> = const { RefCell::new(None) };
+}
 
 /// Starts a thread.
 ///
@@ -42,6 +52,86 @@ pub fn spawn<T: Send + 'static>(
     run: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
     with_builder(name.into(), |builder| builder.spawn(on_shared_cores(run)))
+}
+
+/// Starts a thread whose result is not needed. If the current thread has a [`Launcher`], this only
+/// queues the request. Callers limit the number of their threads, which bounds that queue.
+///
+/// # Errors
+/// If there is no launcher, and the system cannot create a thread.
+pub fn spawn_background(
+    name: &'static str,
+    run: impl FnOnce() + Send + 'static,
+) -> io::Result<Background> {
+    let (is_running, ended) = channel();
+    let work: Box<dyn FnOnce() + Send> = Box::new(move || {
+        // Dropped after everything that `run` owns, even if it panics.
+        let _is_running = is_running;
+        run();
+    });
+    let launch = Launch { name, work };
+    let rejected = match LAUNCHER.with_borrow(Option::clone) {
+        Some(launcher) => launcher.send(launch).err().map(|error| error.0),
+        None => Some(launch),
+    };
+    if let Some(Launch { name, work }) = rejected {
+        spawn(name, work)?;
+    }
+    Ok(Background(Mutex::new(ended)))
+}
+
+/// The work of a thread from [`spawn_background`]. Dropping this does not stop it.
+#[derive(Debug)]
+pub struct Background(Mutex<Receiver<()>>);
+
+impl Background {
+    /// Whether the work has returned or panicked.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.0.lock().try_recv() == Err(TryRecvError::Disconnected)
+    }
+
+    /// Waits until the work has returned or panicked, and has dropped all that it owned.
+    pub fn join(self) {
+        let _ = self.0.into_inner().recv();
+    }
+}
+
+struct Launch {
+    name: &'static str,
+    work: Box<dyn FnOnce() + Send>,
+}
+
+/// A thread that creates threads on behalf of others. It ends when this value has been dropped and
+/// all threads that [use](Launcher::attach) it have ended.
+#[derive(Clone, Debug)]
+pub struct Launcher(Sender<Launch>);
+
+impl Launcher {
+    /// Starts the launcher, and also returns its thread.
+    ///
+    /// # Errors
+    /// If the system cannot create a thread.
+    pub fn start(name: impl Into<String>) -> io::Result<(Self, JoinHandle<()>)> {
+        let (sender, launches) = channel();
+        let thread = spawn(name, move || launches.into_iter().for_each(Self::launch))?;
+        Ok((Self(sender), thread))
+    }
+
+    /// Routes the current thread's calls of [`spawn_background`] through this launcher.
+    pub fn attach(self) {
+        LAUNCHER.set(Some(self.0));
+    }
+
+    /// The requester can no longer be given an error, so if the system is out of threads, the
+    /// launcher does the work itself.
+    fn launch(Launch { name, work }: Launch) {
+        let (sender, receiver) = sync_channel::<Box<dyn FnOnce() + Send>>(1);
+        let _ = spawn(name, move || receiver.into_iter().for_each(|work| work()));
+        if let Err(unsent) = sender.send(work) {
+            let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(unsent.0));
+        }
+    }
 }
 
 /// Starts a thread that may borrow from `scope`.
@@ -58,12 +148,15 @@ pub fn spawn_scoped<'scope, T: Send + 'scope>(
 
 /// Starts a process that stays off the dedicated cores, and that `kill` can stop.
 ///
+/// The child inherits the signal mask, so this thread accepts signals during the call. Do not use
+/// it in a process that relies on `sigwait` or `signalfd`.
+///
 /// # Errors
 /// Those of [`Command::spawn`].
 pub fn spawn_child(command: &mut Command) -> io::Result<Child> {
-    // A failed write may have left one of these pending for this thread.
+    // These two stay blocked: a failed write may have left one pending, which would kill us.
     let _mask = SignalMask::block(|signal| [libc::SIGPIPE, libc::SIGXFSZ].contains(&signal));
-    command.spawn().inspect(|child| use_shared_cores(Some(Pid::from_child(child))))
+    command.spawn().inspect(|child| CORES.lock().place(&[Pid::from_child(child)]))
 }
 
 fn with_builder<T>(name: String, spawn: impl FnOnce(Builder) -> T) -> T {
@@ -74,18 +167,68 @@ fn with_builder<T>(name: String, spawn: impl FnOnce(Builder) -> T) -> T {
 
 fn on_shared_cores<T>(run: impl FnOnce() -> T) -> impl FnOnce() -> T {
     || {
-        use_shared_cores(None);
+        avoid_dedicated_cores();
         run()
     }
 }
 
-/// Moves a process, or the current thread, to the cores that are not dedicated, if there are any.
-fn use_shared_cores(process: Option<Pid>) {
-    let Ok(all) = sched_getaffinity(Some(getpid())) else { return };
-    let mut shared = all;
-    DEDICATED.lock().iter().for_each(|core| shared.unset(*core));
-    // If this fails, the inherited affinity remains, which only costs latency.
-    let _ = sched_setaffinity(process, if shared.count() > 0 { &shared } else { &all });
+/// Keeps the current thread off every [`DedicatedCore`], including those that are claimed later.
+/// Threads that this module starts do so automatically.
+pub fn avoid_dedicated_cores() {
+    SHARER.with(|_| ());
+}
+
+struct Cores {
+    /// The cores that are reserved for one thread each.
+    dedicated: Vec<usize>,
+    /// The threads that share the other cores.
+    sharers: Vec<Pid>,
+}
+
+impl Cores {
+    /// Moves threads or processes to the cores that are not dedicated, if there are any.
+    fn place(&self, tasks: &[Pid]) {
+        let Ok(all) = sched_getaffinity(Some(getpid())) else { return };
+        let mut shared = all;
+        self.dedicated.iter().for_each(|core| shared.unset(*core));
+        for task in tasks {
+            // If this fails, the previous affinity remains, which only costs latency.
+            let _ = sched_setaffinity(Some(*task), if shared.count() > 0 { &shared } else { &all });
+        }
+    }
+}
+
+/// A thread's entry in [`Cores::sharers`], which must go before the kernel can reuse its ID.
+struct Sharer(Pid);
+
+impl Sharer {
+    fn register() -> Self {
+        let mut cores = CORES.lock();
+        cores.sharers.push(gettid());
+        cores.place(&[gettid()]);
+        Self(gettid())
+    }
+}
+
+impl Drop for Sharer {
+    fn drop(&mut self) {
+        CORES.lock().sharers.retain(|thread| *thread != self.0);
+    }
+}
+
+/// Calls `install`, which installs signal handlers, and then ignores `SIGHUP` again if this process
+/// ignored it before. That keeps nohup(1) working.
+pub fn keeping_hangup_ignored<T>(install: impl FnOnce() -> T) -> T {
+    // SAFETY: `sigaction` consists of integers and optional pointers, so all zeros is valid.
+    let mut before: libc::sigaction = unsafe { std::mem::zeroed() };
+    // SAFETY: without a new action, the call only fills `before`, which outlives it.
+    unsafe { libc::sigaction(libc::SIGHUP, std::ptr::null(), &mut before) };
+    let installed = install();
+    if before.sa_sigaction == libc::SIG_IGN {
+        // SAFETY: ignoring a signal runs no code.
+        unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
+    }
+    installed
 }
 
 /// Restores the current thread's signal mask when dropped.
@@ -116,7 +259,7 @@ impl Drop for SignalMask {
     }
 }
 
-/// A core that is reserved for the current thread. Threads started later stay off it.
+/// A core that is reserved for the current thread. Quorate's other threads stay off it.
 #[derive(Debug)]
 pub struct DedicatedCore(usize);
 
@@ -130,8 +273,8 @@ impl DedicatedCore {
             let text = format!("`dedicated_core` is {core}, {why}: choose another core");
             io::Error::new(io::ErrorKind::InvalidInput, text)
         };
-        let mut dedicated = DEDICATED.lock();
-        if dedicated.contains(&core) {
+        let mut cores = CORES.lock();
+        if cores.dedicated.contains(&core) {
             return Err(unusable("which another replica of this process occupies"));
         }
         let mut only = CpuSet::new();
@@ -139,14 +282,18 @@ impl DedicatedCore {
             only.set(core);
         }
         sched_setaffinity(None, &only).map_err(|_| unusable("on which this process cannot run"))?;
-        dedicated.push(core);
+        cores.dedicated.push(core);
+        cores.sharers.retain(|thread| *thread != gettid());
+        cores.place(&cores.sharers);
         Ok(Self(core))
     }
 }
 
 impl Drop for DedicatedCore {
     fn drop(&mut self) {
-        DEDICATED.lock().retain(|core| *core != self.0);
+        let mut cores = CORES.lock();
+        cores.dedicated.retain(|core| *core != self.0);
+        cores.place(&cores.sharers);
     }
 }
 
@@ -171,6 +318,22 @@ mod tests {
         let ignores_kill = is_blocked(&child.id().to_string(), libc::SIGTERM);
         child.kill().and_then(|()| child.wait()).unwrap();
         assert_eq!((inside, mask(), ignores_kill), ([true, true, false], before, false));
+    }
+
+    #[test]
+    fn a_launcher_creates_the_background_threads_of_an_attached_thread() {
+        let (queue, launches) = channel();
+        let (ran, has_run) = channel();
+        let request = move || {
+            Launcher(queue).attach();
+            spawn_background("work", move || ran.send(()).unwrap()).unwrap()
+        };
+        let background = spawn("replica", request).unwrap().join().unwrap();
+        assert!(!background.is_finished());
+
+        Launcher::launch(launches.try_recv().expect("the request is only queued"));
+        background.join();
+        assert_eq!(has_run.try_recv(), Ok(()));
     }
 
     #[test]

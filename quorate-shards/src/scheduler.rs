@@ -19,6 +19,7 @@ use super::links::{Multiplexer, SHARDS_MAX, ShardError, ShardId, ShardTransport}
 use crossbeam_queue::ArrayQueue;
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::{Nanos, NodeId};
+use quorate_ffi::thread::Background;
 use quorate_replica::threads::{Hosted, Parking, Replicas};
 use quorate_replica::{Clock, Node, Task, Turn};
 use quorate_transport::Wake;
@@ -27,7 +28,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Maximum time that the host's thread blocks.
@@ -102,10 +102,7 @@ pub struct Scheduler {
     /// a successor would otherwise run beside the old state machine, and receive its task.
     ended: Option<Shard>,
     /// The threads that drop shards; `None` in the simulator.
-    closing: Option<Vec<JoinHandle<()>>>,
-    /// Whether the transport reports the writes of peers. Without that, every turn visits all
-    /// shards.
-    hints: bool,
+    closing: Option<Vec<Background>>,
     now: Nanos,
     stopping: Arc<AtomicBool>,
 }
@@ -223,9 +220,6 @@ impl Replicas for Scheduler {
             self.timers.remove(&(due, id));
             ids.push(id);
         }
-        if !self.hints {
-            ids.extend(self.shards.keys());
-        }
 
         for id in ids.drain(..) {
             self.begin_shard(id, clock);
@@ -295,7 +289,7 @@ impl Replicas for Scheduler {
             self.stop_shard(id);
         }
         for thread in closing {
-            let _ = thread.join();
+            thread.join();
         }
         self.multiplexer.flush();
     }
@@ -315,7 +309,6 @@ impl Scheduler {
         multiplexer.drive();
         let stopping = Arc::new(AtomicBool::new(false));
         let scheduler = Self {
-            hints: multiplexer.hints(),
             multiplexer: multiplexer.clone(),
             ready: Arc::clone(&ready),
             orders: receiver,
@@ -451,6 +444,6 @@ impl Scheduler {
         let Some(threads) = &mut self.closing else { return release() };
         threads.retain(|thread| !thread.is_finished());
         // Without a thread, the closure and its shard are dropped here.
-        threads.extend(quorate_ffi::thread::spawn("quorate-close", release));
+        threads.extend(quorate_ffi::thread::spawn_background("quorate-close", release));
     }
 }

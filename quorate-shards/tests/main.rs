@@ -8,4 +8,5 @@ mod hosts;
 mod members;
 mod runner;
 mod scheduling;
+mod shared_memory;
 mod tcp;

@@ -32,6 +32,16 @@ impl Clock {
         Self { now, wall_ms }
     }
 
+    /// The next reading after this one. The wall clock has a resolution of a millisecond, so it is
+    /// read again only when the monotonic clock has reached another one. That can hide a suspension
+    /// of the machine for as long, so a replica with leases must use [`Clock::read`] (rule R11).
+    #[inline]
+    pub(crate) fn advance(self, start: Instant) -> Self {
+        let now = elapsed(start);
+        let is_same_millisecond = now.0 / 1_000_000 == self.now.0 / 1_000_000;
+        if is_same_millisecond { Self { now, ..self } } else { Self::read(start) }
+    }
+
     /// Wall clock minus monotonic clock, in nanoseconds. Constant while both run correctly.
     pub(crate) fn offset(&self) -> i128 {
         i128::from(self.wall_ms) * 1_000_000 - i128::from(self.now.0)

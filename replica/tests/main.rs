@@ -12,6 +12,7 @@ mod divergence;
 mod large_values;
 mod new_leader;
 mod passive;
+mod paused;
 mod recovery;
 mod removal;
 mod replies;

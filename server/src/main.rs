@@ -7,6 +7,7 @@ use quorate_cli::arguments::{Cli, Command, ConfigCommand};
 use quorate_cli::config::Config;
 use quorate_cli::local::cluster;
 use quorate_cli::{command_docs, doctor, hint, logging};
+use quorate_ffi::allocator::avoid_stalls;
 use quorate_server::backup;
 use quorate_server::node::serve;
 use quorate_server::offline::{log_command, recover, replay, restore};
@@ -26,9 +27,12 @@ fn main() -> ExitCode {
     }
 
     let cli = Cli::parse();
+    // This must precede all threads, including the one for log lines.
+    let runs_replica = matches!(cli.command, Command::Serve(_) | Command::BenchAgent);
+    let allocator_error = runs_replica.then(avoid_stalls).and_then(Result::err);
     // New files contain data of users, or the way to it.
     umask(Mode::RWXG | Mode::RWXO);
-    let code = run(&cli).unwrap_or_else(|error| {
+    let code = run(&cli, allocator_error).unwrap_or_else(|error| {
         logging::print(&format!("error: {}", chain(&error)));
         if let Some(hint) = hint::find(&error) {
             logging::print(&format!("hint: {hint}"));
@@ -52,11 +56,14 @@ fn chain(error: &anyhow::Error) -> String {
     text
 }
 
-fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
+fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<ExitCode> {
     // These commands end connections on purpose, and print what matters.
     let quiet =
         matches!(cli.command, Command::Doctor(_) | Command::BenchAgent) && cli.log == "info";
     logging::start(if quiet { "error" } else { &cli.log }, cli.log_format)?;
+    if let Some(error) = allocator_error {
+        tracing::warn!(%error, "cannot tune the memory allocator; expect occasional latency spikes");
+    }
     match &cli.command {
         Command::Cluster(args) => cluster::run(args, &cli.log),
         Command::Serve(args) => {

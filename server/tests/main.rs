@@ -35,6 +35,7 @@ mod process_space;
 mod process_status;
 mod process_storage;
 mod process_subscriptions;
+mod process_threads;
 mod process_time;
 mod process_tls;
 mod process_upgrade;

@@ -30,7 +30,8 @@ fn runtime_wake_ups(process: u32) -> u64 {
 
 #[test]
 fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
-    let cluster = Cluster::start("event-loop-stages", "memory");
+    let mut cluster = Cluster::prepare("event-loop-stages", "memory", |at| at.client.threads = 1);
+    cluster.start_all();
     let leader = cluster.leader();
     let process = cluster.report(leader).unwrap().process;
     let mut client = Client::new(&cluster.address(leader));

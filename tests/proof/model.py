@@ -361,7 +361,11 @@ def learner(system, y):
 def storage(system, y):
     @system.action
     def sync(do, n):
-        """Records become durable in order, so that the disk is an earlier state of the memory."""
+        """Records become durable in order, so that the disk is an earlier state of the memory.
+
+        The step has no guard. A follower with its log in memory takes it as soon as it accepts
+        (A5): its "disk" is then all that the process holds, and a crash is the loss of that disk.
+        """
         def is_marked(s):
             is_lowest = Or(y.marked(n, s) == NONE, y.entry(n, s) < y.marked(n, s))
             return And(s <= y.commit_slot(n), y.entry(n, s) != NONE, is_lowest)

@@ -173,7 +173,7 @@ impl Planner<'_> {
     ) -> Option<RegionId> {
         let mut first_piece = 0;
         for write in &sends.writes {
-            let grant = self.grants.iter().find(|grant| grant.region == write.region);
+            let grant = Grant::find(self.grants, write.region);
             let Some(grant) = grant else { return Some(write.region) };
             let pieces = sends.pieces.range(first_piece..first_piece + write.pieces);
             first_piece += write.pieces;

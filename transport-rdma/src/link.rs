@@ -146,6 +146,7 @@ pub(crate) struct Link {
     pub(crate) port: u8,
     peer_mailbox: Remote,
     request_bytes_max: usize,
+    /// Sorted by region.
     grants: Vec<Grant>,
     missing_grant: Option<MissingGrant>,
 
@@ -175,7 +176,13 @@ pub(crate) struct Link {
 
 impl Link {
     /// The link of an end whose probe has succeeded.
-    pub(crate) fn new(end: End, peer_mailbox: Remote, grants: Vec<Grant>, now: Instant) -> Self {
+    pub(crate) fn new(
+        end: End,
+        peer_mailbox: Remote,
+        mut grants: Vec<Grant>,
+        now: Instant,
+    ) -> Self {
+        grants.sort_by_key(|grant| grant.region);
         let End { pair, connection, queue, mailbox, address, port, message_bytes, is_iwarp } = end;
         Self {
             pair,
@@ -257,7 +264,7 @@ impl Link {
         if !fits || self.is_iwarp || !self.sends.is_empty() || self.free_requests() == 0 {
             return None;
         }
-        let grant = self.grants.iter().find(|grant| grant.region == region)?;
+        let grant = Grant::find(&self.grants, region)?;
 
         // An end that may block needs the completion of each write that does not wake the peer: see
         // `wakeup.rs`. Any other completion would only interrupt its sleep.
@@ -316,9 +323,9 @@ impl Link {
 
     /// Adds a grant of the peer, or replaces an earlier one for the same region.
     pub(crate) fn add_grant(&mut self, grant: Grant) {
-        match self.grants.iter_mut().find(|known| known.region == grant.region) {
-            Some(known) => *known = grant,
-            None => self.grants.push(grant),
+        match self.grants.binary_search_by_key(&grant.region, |known| known.region) {
+            Ok(at) => self.grants[at] = grant,
+            Err(at) => self.grants.insert(at, grant),
         }
         if self.missing_grant.is_some_and(|missing| missing.region == grant.region) {
             self.missing_grant = None;

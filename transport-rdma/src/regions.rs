@@ -9,7 +9,7 @@ use quorate_transport::{RegionError, RegionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// This number of regions are searched one by one, and the others in the map.
+/// Up to this many regions are searched one by one, and more in the map.
 const SCANNED_MAX: usize = 8;
 
 /// A region's memory, lent to the TCP transport.
@@ -44,6 +44,13 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
+    /// Finds the grant for `region` in `grants`, which are sorted by region. A host of shards has
+    /// thousands.
+    #[inline]
+    pub(crate) fn find(grants: &[Self], region: RegionId) -> Option<&Self> {
+        grants.binary_search_by_key(&region, |grant| grant.region).ok().map(|at| &grants[at])
+    }
+
     /// The target of a write. The peer's device checks the bounds of the region.
     pub(crate) const fn at(&self, offset: u64) -> Remote {
         Remote { address: self.address.wrapping_add(offset), key: self.key }
@@ -315,8 +322,12 @@ impl Regions {
     #[inline]
     pub(crate) fn memory(&self, region: RegionId) -> &SharedMemory {
         // A replica has two regions per peer, for which a scan is fastest. Shards have thousands.
-        let scanned = self.memories.iter().take(SCANNED_MAX).find(|(id, _)| *id == region);
-        scanned.map_or_else(|| self.search_memory(region), |(_, memory)| memory)
+        if self.memories.len() <= SCANNED_MAX
+            && let Some((_, memory)) = self.memories.iter().find(|(id, _)| *id == region)
+        {
+            return memory;
+        }
+        self.search_memory(region)
     }
 
     #[cold]

@@ -66,7 +66,7 @@ impl Resolver {
         let (sender, answer) = mpsc::sync_channel(1);
         let look_up = self.look_up;
         let question = name.to_owned();
-        let thread = quorate_ffi::thread::spawn("quorate-resolver", move || {
+        let thread = quorate_ffi::thread::spawn_background("quorate-resolver", move || {
             if sender.send(look_up(&question)).is_ok() {
                 waker.wake();
             }

@@ -103,7 +103,7 @@ impl RowWriter {
         ];
         let mut words = words.map(u64::to_le_bytes);
         let bytes = words.as_flattened_mut();
-        let checksum = checksum::seeded(self.incarnation.0, &bytes[8..]);
+        let checksum = row_checksum(self.incarnation, bytes);
         bytes[..8].copy_from_slice(&checksum.to_le_bytes());
 
         let rare = Some([row.heartbeat, row.flags.0, row.incarnation.0, high_halves]);
@@ -113,6 +113,13 @@ impl RowWriter {
         self.posted = rare;
         Ok(op)
     }
+}
+
+/// The checksum of all of a row but its first word, which is where the checksum goes.
+#[inline]
+fn row_checksum(incarnation: Incarnation, row: &[u8]) -> u64 {
+    let covered: &[u8; ROW_BYTES - 8] = row.last_chunk().expect("a whole row");
+    checksum::seeded_array(incarnation.0, covered)
 }
 
 /// Reads the row that one peer publishes here.
@@ -152,7 +159,8 @@ impl RowReader {
         if self.is_ready(transport) { self.read(transport) } else { None }
     }
 
-    fn read(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
+    /// As [`RowReader::poll`], for a caller that has just seen [`RowReader::is_ready`].
+    pub fn read(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
         let mut bytes = [0; ROW_BYTES];
         transport.copy_out(self.region, 0, &mut bytes);
         let [sequence, clock_ms] = [0, 4].map(|at| {
@@ -162,7 +170,7 @@ impl RowReader {
         if sequence <= self.sequence {
             return None;
         }
-        if checksum::seeded(self.incarnation.0, &bytes[8..]) != word64(&bytes, 0) {
+        if row_checksum(self.incarnation, &bytes) != word64(&bytes, 0) {
             return None;
         }
 

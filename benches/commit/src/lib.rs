@@ -8,10 +8,12 @@
 mod cluster;
 mod latency;
 mod lockstep;
+mod shards;
 
 pub use cluster::{Mode, Nothing, two_cores};
 pub use latency::{Latency, Load, follow, measure};
 pub use lockstep::run_lockstep;
+pub use shards::measure_shard;
 
 /// The command of every measurement.
 pub const COMMAND: [u8; 64] = [7; 64];

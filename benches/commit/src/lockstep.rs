@@ -4,32 +4,30 @@
 //! The front ends pass a baton. A commit is then exactly: a turn of the leader that proposes, a
 //! turn of the follower, a turn of the leader that commits, and a pass of the leader's front end.
 //!
-//! `.ci/instructions` relies on two names: it ignores everything below `keep_in_step`, and starts a
-//! new profile of a thread at each call of `next_phase`. The phases are: the start, the counted
-//! commits, the idle polls.
+//! `.ci/instructions` splits its profile at the calls of `keep_in_step` and `Stepper::run`, so it
+//! relies on these names.
 
 use crate::COMMAND;
 use crate::cluster::{Cluster, FOLLOWER, LEADER, Mode, Nothing};
 use anyhow::{Context, Result, ensure};
-use parking_lot::{Condvar, Mutex};
 use quorate::Failure;
 use quorate::front_end::{FrontEnd, LocalClient};
 use quorate::options::NodeOptions;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 /// Commits before the count, in which buffers reach their final size.
 const WARM_UP_COMMITS: u64 = 2_000;
-const IDLE_POLLS: u64 = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Runs `commits` commits in lockstep, and then idle polls.
+/// Runs `commits` commits in lockstep. With `pauses`, it prints a line after the warm-up and waits
+/// for one on standard input, so that a profiler can start.
 ///
 /// # Errors
 /// If a replica cannot start, a command fails, or the replicas do not use shared memory.
-pub fn run_lockstep(mode: Mode, commits: u64) -> Result<()> {
+pub fn run_lockstep(mode: Mode, commits: u64, pauses: bool) -> Result<()> {
     let (cluster, _directory) = Cluster::create(mode)?;
     let shared = Arc::new(Shared::default());
     let (report, results) = channel();
@@ -40,7 +38,7 @@ pub fn run_lockstep(mode: Mode, commits: u64) -> Result<()> {
             phase: Phase::Starting,
             commits_total: WARM_UP_COMMITS + commits,
             commits: 0,
-            polls: 0,
+            pauses,
             report: report.clone(),
         };
         Ok(cluster.builder(node)?.adjust(slow_timers).front_end(stepper).start(Nothing)?)
@@ -51,7 +49,7 @@ pub fn run_lockstep(mode: Mode, commits: u64) -> Result<()> {
     cluster.wait_until_connected(&leader)?;
     shared.has_started.store(true, Ordering::Relaxed);
     let wait = || results.recv_timeout(TIMEOUT).context("the replicas made no progress");
-    let outcome = (0..2).try_for_each(|_| wait()?.context("a command failed"));
+    let outcome = wait().and_then(|outcome| outcome.context("a command failed"));
     // A replica that waits for the baton could not stop.
     shared.release();
     outcome?;
@@ -81,8 +79,6 @@ enum Baton {
 #[derive(Default)]
 struct Shared {
     has_started: AtomicBool,
-    /// The leader's number of commits, as of its last poll.
-    commits: AtomicU64,
     baton: Mutex<Baton>,
     passed: Condvar,
 }
@@ -90,16 +86,16 @@ struct Shared {
 impl Shared {
     /// Passes the baton from `own` to `other`, and blocks until it returns.
     fn pass(&self, own: Baton, other: Baton) {
-        let mut baton = self.baton.lock();
+        let mut baton = self.baton.lock().expect("no holder panics");
         if *baton == own {
             *baton = other;
             self.passed.notify_all();
         }
-        self.passed.wait_while(&mut baton, |baton| *baton == other);
+        drop(self.passed.wait_while(baton, |baton| *baton == other));
     }
 
     fn release(&self) {
-        *self.baton.lock() = Baton::Released;
+        *self.baton.lock().expect("no holder panics") = Baton::Released;
         self.passed.notify_all();
     }
 }
@@ -107,9 +103,7 @@ impl Shared {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Starting,
-    WarmingUp,
     Committing,
-    Idle,
     Done,
 }
 
@@ -120,8 +114,7 @@ struct Stepper {
     phase: Phase,
     commits_total: u64,
     commits: u64,
-    /// Since the last proposal, or since the start of the phase `Idle`.
-    polls: u64,
+    pauses: bool,
     report: Sender<Result<(), Failure>>,
 }
 
@@ -129,50 +122,29 @@ impl Stepper {
     /// Returns whether the first command is due.
     #[inline(never)]
     fn keep_in_step(&mut self) -> bool {
-        self.polls += 1;
         match self.phase {
             Phase::Starting if self.shared.has_started.load(Ordering::Relaxed) => {
-                self.phase = Phase::WarmingUp;
+                self.phase = Phase::Committing;
                 return self.node == LEADER;
             }
-            Phase::WarmingUp | Phase::Committing if self.node == LEADER => self.step_leader(),
-            Phase::WarmingUp | Phase::Committing => {
-                self.shared.pass(Baton::Follower, Baton::Leader);
-                self.update_phase(self.shared.commits.load(Ordering::Relaxed));
-            }
-            Phase::Idle if self.polls == IDLE_POLLS => {
-                self.next_phase(Phase::Done);
-                drop(self.report.send(Ok(())));
-            }
-            Phase::Starting | Phase::Idle | Phase::Done => {}
+            Phase::Committing if self.node == LEADER => self.step_leader(),
+            Phase::Committing => self.shared.pass(Baton::Follower, Baton::Leader),
+            Phase::Starting | Phase::Done => {}
         }
         false
     }
 
     fn step_leader(&mut self) {
-        self.shared.commits.store(self.commits, Ordering::Relaxed);
-        self.update_phase(self.commits);
-        if self.phase == Phase::Idle {
-            self.shared.release();
-        } else if self.polls != 2 {
-            // The second poll follows the turn that commits: the follower has nothing to do then.
+        if self.commits >= WARM_UP_COMMITS && std::mem::take(&mut self.pauses) {
+            println!("warmed up");
+            let _ = std::io::stdin().read_line(&mut String::new());
+        }
+        if self.commits == self.commits_total {
+            self.phase = Phase::Done;
+            drop(self.report.send(Ok(())));
+        } else {
             self.shared.pass(Baton::Leader, Baton::Follower);
         }
-    }
-
-    fn update_phase(&mut self, commits: u64) {
-        if self.phase == Phase::WarmingUp && commits >= WARM_UP_COMMITS {
-            self.next_phase(Phase::Committing);
-        }
-        if commits == self.commits_total {
-            self.polls = 0;
-            self.next_phase(Phase::Idle);
-        }
-    }
-
-    #[inline(never)]
-    fn next_phase(&mut self, phase: Phase) {
-        self.phase = std::hint::black_box(phase);
     }
 }
 
@@ -190,7 +162,6 @@ impl FrontEnd for Stepper {
         }
         if self.commits < self.commits_total {
             client.propose(self.commits, &COMMAND);
-            self.polls = 0;
         }
     }
 }

@@ -2,14 +2,16 @@
 #![forbid(unsafe_code)]
 
 use anyhow::{Result, bail};
-use quorate_benches_commit::{Latency, Load, follow, measure, run_lockstep};
+use quorate_benches_commit::{Latency, Load, follow, measure, measure_shard, run_lockstep};
 use std::process::Command;
 use std::time::Duration;
 
 const USAGE: &str = "usage: quorate-benches-commit COMMAND
 
   latency MODE SECONDS [RATE]  Measure in a closed loop, or at RATE commands per second
-  lockstep MODE COMMITS        Alternate the replicas, for .ci/instructions
+  shards IDLE SECONDS          Measure one shard next to IDLE idle ones
+  lockstep MODE COMMITS        Alternate the replicas, for .ci/instructions. With --pause, wait for
+                               a line of input after the warm-up
 
 MODE is memory, emulated or passive.";
 
@@ -20,7 +22,16 @@ fn main() -> Result<()> {
         ["latency", mode, seconds, rate] => {
             print_latency(mode, seconds, Load::FixedRate(rate.parse()?))
         }
-        ["lockstep", mode, commits] => run_lockstep(mode.parse()?, commits.parse()?),
+        ["lockstep", mode, commits] => run_lockstep(mode.parse()?, commits.parse()?, false),
+        ["lockstep", mode, commits, "--pause"] => {
+            run_lockstep(mode.parse()?, commits.parse()?, true)
+        }
+        ["shards", idle, seconds] => {
+            let median =
+                measure_shard(idle.parse()?, Duration::try_from_secs_f64(seconds.parse()?)?)?;
+            println!("next to {idle} idle shards: p50 {:.2} µs", median.as_secs_f64() * 1e6);
+            Ok(())
+        }
         ["follow", ..] => follow(&arguments[1..]),
         _ => bail!(USAGE),
     }

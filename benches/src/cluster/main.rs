@@ -133,6 +133,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> anyhow::Result<()> {
     let cli = Cli::parse();
+    quorate_ffi::allocator::avoid_stalls()?;
     logging::start(&cli.log, LogFormat::Text)?;
     match &cli.command {
         Command::Bench(args) => throughput::run(args),

@@ -40,6 +40,14 @@ impl Paxos {
         self.state.acceptor.durable_through() >= self.state.acceptor.emitted()
     }
 
+    /// The number of the only persist that is not durable yet, if there is exactly one.
+    #[inline]
+    #[must_use]
+    pub fn sole_pending_persist(&self) -> Option<crate::PersistNumber> {
+        let emitted = self.state.acceptor.emitted();
+        (emitted.0 == self.state.acceptor.durable_through().0 + 1).then_some(emitted)
+    }
+
     /// Whether a message, a read of the log or a notice waits, also one that is held back.
     #[inline]
     #[must_use]

@@ -218,8 +218,8 @@ impl LeadershipTransfer<'_> {
     /// leadership (rule C8).
     pub(super) fn step_down_if_removed(&mut self) {
         let Member { node, incarnation } = self.state.me();
-        if self.state.configurations.is_final(self.state.commit_slot)
-            && !self.state.configurations.latest().votes(node, incarnation)
+        if !self.state.configurations.latest().votes(node, incarnation)
+            && self.state.configurations.is_final(self.state.commit_slot)
             && self.state.role.leader().is_some_and(|leader| leader.transfer.is_none())
             && self.begin_transfer(None, true).is_err()
         {

@@ -87,7 +87,8 @@ use timers::{ElectionTimer, OwnRow, Quiescence, RoundCeiling, StallMonitor, Time
 ///   they return nothing, before the thread blocks.
 /// * *Durability rule*: make persists durable in the order in which they are polled, and report
 ///   them with [`Paxos::on_persisted`] only then. Messages that depend on a persist are held back
-///   until it is reported. All polled effects may be sent at once. A log record carries
+///   until it is reported. If the log is in this process's memory, a persist is durable as soon
+///   as it is emitted. All polled effects may be sent at once. A log record carries
 ///   [`State::log_commit_slot`], and no higher commit slot.
 ///
 /// Queries that change nothing, such as [`State::commit_slot`], are those of [`State`].

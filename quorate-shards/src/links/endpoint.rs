@@ -153,8 +153,9 @@ impl Transport for ShardTransport {
         self.multiplexer.lock().transport.buffer_pool()
     }
 
+    /// If the shared transport has no hints, the multiplexer derives them from activity lists.
     fn hints(&self) -> bool {
-        self.multiplexer.hints()
+        true
     }
 
     fn reset(&mut self, peer: NodeId, reason: &str) {

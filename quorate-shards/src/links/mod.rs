@@ -22,6 +22,7 @@
 //! [`Transport::revoke`](quorate_transport::Transport::revoke), the data channel fails for all
 //! shards. Replicas do not revoke grants of current members.
 
+mod activity;
 mod detach;
 mod detachments;
 mod endpoint;

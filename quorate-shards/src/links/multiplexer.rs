@@ -1,5 +1,6 @@
 //! [`Multiplexer`]: the links of one process, shared by its shards.
 
+use super::activity::{ActivityReader, ActivityWriter, Written};
 use super::detachments::{DetachMessages, Detachments};
 use super::{SHARDS_MAX, ShardError, ShardId, ShardTransport, shard_of};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -42,6 +43,8 @@ pub struct Multiplexer {
 
 pub(super) struct Inner {
     pub(super) transport: Box<dyn Transport>,
+    /// Whether the hosts exchange activity lists, because the transport does not report writes.
+    pub(super) uses_activity_lists: bool,
     pub(super) links: BTreeMap<NodeId, Link>,
     pub(super) shards: BTreeMap<ShardId, Shard>,
     /// The peers that the transport was created with. Used by shards without a list of their own.
@@ -81,6 +84,9 @@ pub(super) struct Link {
     /// The last write of this epoch, and the last accepted one.
     pub(super) last_posted: OpNumber,
     pub(super) last_accepted: OpNumber,
+    activity_writer: ActivityWriter,
+    /// `None` until a shard has this peer, since only then does the list have a region.
+    pub(super) activity_reader: Option<ActivityReader>,
 }
 
 /// A shard of this process.
@@ -125,6 +131,7 @@ impl Multiplexer {
         let unreachable = initial_peers.iter().map(|peer| (*peer, None)).collect();
         let random = Randomness::new(seed);
         let inner = Inner {
+            uses_activity_lists: !transport.hints(),
             transport,
             links,
             shards: BTreeMap::new(),
@@ -207,9 +214,7 @@ impl Multiplexer {
 
     /// Sends what the shards have posted.
     pub fn flush(&self) {
-        let mut inner = self.lock();
-        inner.send_announcements();
-        inner.transport.flush();
+        self.lock().flush();
     }
 
     /// Blocks until something arrives, [`Multiplexer::waker`] is used, or the timeout expires.
@@ -229,12 +234,6 @@ impl Multiplexer {
     #[must_use]
     pub fn waker(&self) -> Arc<dyn Wake> {
         Arc::clone(&self.waker)
-    }
-
-    /// See [`Transport::hints`]. Without hints, each shard must check its regions after every poll.
-    #[must_use]
-    pub fn hints(&self) -> bool {
-        self.lock().transport.hints()
     }
 
     /// Locks the links. Usually one thread drives all shards and finds the lock free. Another
@@ -288,8 +287,21 @@ impl Inner {
 
     pub(super) fn flush_undriven(&mut self) {
         if self.undriven_since.is_some() {
-            self.send_announcements();
-            self.transport.flush();
+            self.flush();
+        }
+    }
+
+    fn flush(&mut self) {
+        self.send_announcements();
+        self.send_activity_lists();
+        self.transport.flush();
+    }
+
+    fn send_activity_lists(&mut self) {
+        for (peer, link) in &mut self.links {
+            if let Some(epoch) = link.data {
+                link.activity_writer.send(self.transport.as_mut(), *peer, epoch);
+            }
         }
     }
 
@@ -297,14 +309,38 @@ impl Inner {
         self.now = now;
         let mut events = std::mem::take(&mut self.events);
         self.transport.poll(&mut events);
-        let came = !events.is_empty();
+        let mut came = !events.is_empty();
         for event in events.drain(..) {
             self.on_event(event);
         }
         self.events = events;
+        // A list that found the send queue full goes first, before the shards fill it again.
+        self.send_activity_lists();
+        came |= self.read_activity_lists();
         self.end_pauses();
         self.try_other_addresses();
         self.send_announcements();
+        came
+    }
+
+    /// Wakes the shards that peers have written to. Returns whether a list arrived.
+    fn read_activity_lists(&mut self) -> bool {
+        let mut came = false;
+        for (&peer, link) in &mut self.links {
+            let (Some(reader), Some(epoch)) = (&mut link.activity_reader, link.data) else {
+                continue;
+            };
+            match reader.poll(self.transport.as_ref(), peer, epoch) {
+                None => continue,
+                Some(Written::Any) => self.shards.values_mut().for_each(|it| it.on_written(peer)),
+                Some(Written::These(ids)) => {
+                    for id in ids {
+                        self.shards.get_mut(&id).into_iter().for_each(|it| it.on_written(peer));
+                    }
+                }
+            }
+            came = true;
+        }
         came
     }
 
@@ -400,6 +436,8 @@ impl Inner {
                 link.data = None;
                 link.writes.clear();
                 link.accepted = 0;
+                link.activity_writer = ActivityWriter::default();
+                link.activity_reader.iter_mut().for_each(|it| *it = ActivityReader::default());
                 (link.last_posted, link.last_accepted) = (OpNumber(0), OpNumber(0));
             }
         }
@@ -625,6 +663,9 @@ impl Inner {
         if let Some(link) = self.links.get_mut(&peer) {
             link.writes.push_back((number, id, own));
             link.last_posted = number;
+            if self.uses_activity_lists {
+                link.activity_writer.on_write(id);
+            }
         }
         own
     }
@@ -694,6 +735,15 @@ impl Shard {
         let event = Event::Receiving { peer, channel };
         if !self.events.iter().rev().take(16).any(|earlier| *earlier == event) {
             self.events.push(event);
+        }
+    }
+
+    /// An activity list does not name the region, so the shard checks all that `peer` may write.
+    fn on_written(&mut self, peer: NodeId) {
+        if self.attachments.contains_key(&peer) {
+            let granted = self.regions.iter().filter(|(_, (_, writers))| writers.contains(&peer));
+            self.events.extend(granted.map(|(&region, _)| Event::Written { peer, region }));
+            self.ready.wake();
         }
     }
 

@@ -1,7 +1,7 @@
 //! The peers of shards. The links keep a peer as long as one shard has it.
 
-use super::ShardId;
 use super::multiplexer::{Attachment, Inner, Link};
+use super::{ShardId, activity};
 use quorate_consensus::{Nanos, NodeId};
 use quorate_transport::PeerError;
 
@@ -42,6 +42,15 @@ impl Inner {
                 // The new address gets the full time.
                 unreachable.entry(peer).and_modify(|since| *since = None);
             }
+        }
+
+        if self.uses_activity_lists
+            && let Some(link) = self.links.get_mut(&peer)
+        {
+            activity::open(self.transport.as_mut(), peer).map_err(|error| {
+                PeerError::Unusable(peer, address.to_owned(), error.to_string())
+            })?;
+            link.activity_reader.get_or_insert_default();
         }
 
         let local_epoch = self.random.word();
@@ -88,7 +97,9 @@ impl Inner {
             return false;
         }
 
-        self.links.remove(&peer);
+        if self.links.remove(&peer).is_some_and(|link| link.activity_reader.is_some()) {
+            activity::close(self.transport.as_mut(), peer);
+        }
         self.unreachable.remove(&peer);
         true
     }

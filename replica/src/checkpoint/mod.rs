@@ -39,6 +39,7 @@ use crate::status::CheckpointTaken;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
+use quorate_ffi::thread::{Background, spawn_background};
 use quorate_pmem_log::{
     Checkpoint, CheckpointError, CheckpointId, CheckpointStore, Maintenance, ScrubPiece,
 };
@@ -47,7 +48,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 pub use image::IMAGE_PIECE_BYTES;
@@ -170,7 +170,7 @@ struct Queue {
     running: bool,
     /// See [`CheckpointSteps::hurry`].
     is_hurried: bool,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Background>,
     stop: bool,
 }
 
@@ -287,7 +287,7 @@ impl CheckpointSteps {
         let thread = self.shared.queue().thread.take();
         if let Some(thread) = thread {
             // The panic hook has reported a panic of the thread.
-            let _ = thread.join();
+            thread.join();
         }
     }
 
@@ -298,8 +298,7 @@ impl CheckpointSteps {
         let Some(bytes_per_second) = queue.drive else { return };
 
         let steps = self.clone();
-        match quorate_ffi::thread::spawn("quorate-checkpoint", move || steps.run(bytes_per_second))
-        {
+        match spawn_background("quorate-checkpoint", move || steps.run(bytes_per_second)) {
             Ok(thread) => {
                 queue.running = true;
                 queue.thread = Some(thread);

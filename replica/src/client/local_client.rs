@@ -2,7 +2,7 @@
 
 use crate::client::commands::Commands;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::request::{Body, Caller, Proposal};
+use crate::client::request::{Body, Caller, Proposal, Request, Terms};
 use crate::options::nanos;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::take_item;
@@ -22,8 +22,8 @@ pub(crate) type LocalOutcome = (u64, Result<Reply, Failure>);
 /// requests of a `Handle`.
 #[derive(Debug, Default)]
 pub struct LocalClient {
-    /// Each with its own timeout, if it has one.
-    pub(crate) proposals: VecDeque<(Proposal, Option<Nanos>)>,
+    /// A request's timeout counts only if it is explicit: the replica knows the default.
+    pub(crate) proposals: VecDeque<Request>,
     timeout: Option<Nanos>,
     pub(crate) outcomes: VecDeque<LocalOutcome>,
 }
@@ -47,7 +47,10 @@ impl LocalClient {
 
     #[inline]
     fn push(&mut self, caller: Caller, count: u32, commands: Commands) {
-        self.proposals.push_back((Proposal { count, commands, fence: None, caller }, self.timeout));
+        let timeout = self.timeout.unwrap_or_default();
+        let terms = Terms { is_explicit: self.timeout.is_some(), ..Terms::new(timeout) };
+        let body = Body::Proposal(Proposal { count, commands, fence: None, caller });
+        self.proposals.push_back(Request { terms, body });
     }
 
     /// Sets the timeout of the following proposals: see [`crate::Handle::with_timeout`].
@@ -118,6 +121,14 @@ impl Callers {
         }
         self.failed += 1;
         body.fail(failure);
+    }
+
+    /// As [`Callers::reject`], for a proposal of a [`LocalClient`].
+    #[cold]
+    pub(crate) fn reject_local(&mut self, body: &Body, reason: Reason) {
+        if let Body::Proposal(Proposal { caller: Caller::Local { id, is_single }, .. }) = *body {
+            self.fail(Caller::Local { id, is_single }, Failure::Rejected(reason));
+        }
     }
 
     pub(crate) fn fail(&mut self, caller: Caller, failure: Failure) {

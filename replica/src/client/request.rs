@@ -439,7 +439,7 @@ impl Shared {
         let was_stopped = self.stopping.swap(true, Ordering::AcqRel);
         let problem = if was_stopped { Problem::Stopped } else { Problem::Panicked };
         let before = self.status.get();
-        self.status.set(Status {
+        self.status.set(move || Status {
             role: RoleName::Follower,
             leader: None,
             votes: false,

@@ -35,8 +35,11 @@ pub(crate) struct Links {
     has_hints: bool,
     /// A peer's client address has changed since the last published status.
     has_new_client_address: bool,
-    // Buffers that every turn reuses.
+    /// Whether this turn has put off its poll of the transport.
+    is_poll_postponed: bool,
+    /// Events that were polled and are not processed yet.
     events: Vec<Event>,
+    // Buffers that every turn reuses.
     accept: Accept,
     message: BytesMut,
 }
@@ -83,6 +86,7 @@ impl Links {
             channels,
             membership_version: None,
             options,
+            is_poll_postponed: false,
             events: Vec::new(),
             accept: Accept::default(),
             message: BytesMut::new(),
@@ -117,25 +121,66 @@ impl Links {
         self.has_hints
     }
 
-    /// Whether an event, a record or a row may have arrived.
+    /// Whether a turn must begin with [`Links::poll_events`] and [`Links::identify`].
     #[inline]
-    pub(crate) fn has_input(&mut self) -> bool {
-        if self.transport.has_events() {
-            return true;
-        }
+    pub(crate) fn has_events(&mut self) -> bool {
+        self.transport.has_events()
+            || self.channels.iter().any(|it| it.identification_due && it.control_up)
+    }
+
+    /// Whether a record or a row may have arrived. If so, this notes where, as a hint would.
+    #[inline]
+    pub(crate) fn find_input(&mut self) -> bool {
         let transport = self.transport.as_ref();
-        self.channels.iter().any(|channels| {
-            channels.identification_due && channels.control_up
-                || channels.data_up
-                    && (channels.ring_reader.is_ready(transport)
-                        || channels.row_reader.is_ready(transport))
-        })
+        let mut is_found = false;
+        for channels in self.channels.iter_mut().filter(|channels| channels.data_up) {
+            if channels.ring_reader.is_ready(transport) {
+                (channels.ring_written, is_found) = (true, true);
+            }
+            if channels.row_reader.is_ready(transport) {
+                (channels.row_written, is_found) = (true, true);
+            }
+        }
+        is_found
     }
 
     /// Collects the events of the transport. Returns whether there are any.
+    ///
+    /// The transport assumes that the events of one poll are processed before the next one (see
+    /// [`Transport::grant_for_epoch`]), so this does not poll while there are some.
     #[inline]
     pub(crate) fn poll_events(&mut self) -> bool {
-        self.transport.poll(&mut self.events);
+        self.is_poll_postponed = false;
+        if self.events.is_empty() {
+            self.transport.poll(&mut self.events);
+        }
+        !self.events.is_empty()
+    }
+
+    /// Whether an earlier poll has left events.
+    #[inline]
+    pub(crate) fn has_polled_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
+    /// Leaves this turn's poll to [`Links::finish_turn`]. Returns false if it cannot, because an
+    /// earlier poll has left events.
+    #[inline]
+    pub(crate) fn postpone_poll(&mut self) -> bool {
+        self.is_poll_postponed = true;
+        self.events.is_empty()
+    }
+
+    /// Sends what the turn has posted, and then makes a postponed poll. Returns whether events are
+    /// waiting for the next turn.
+    #[inline]
+    pub(crate) fn finish_turn(&mut self) -> bool {
+        self.transport.flush();
+        if self.is_poll_postponed {
+            self.poll_events();
+            // A poll may queue writes of its own.
+            self.transport.flush();
+        }
         !self.events.is_empty()
     }
 

@@ -13,15 +13,22 @@ const RECEIVED_BYTES_PER_TURN: u64 = 4 << 20;
 
 impl Links {
     /// Processes the records and rows that peers wrote. Returns whether there were any. Takes
-    /// records until they exceed `room` bytes.
-    pub(crate) fn receive(&mut self, core: &mut Paxos, now: Nanos, room: usize) -> bool {
-        let hints = self.has_hints;
+    /// records until they exceed `room` bytes. With `only_found` it reads only the rings and rows
+    /// in which [`Links::find_input`] has found something.
+    pub(crate) fn receive(
+        &mut self,
+        core: &mut Paxos,
+        now: Nanos,
+        room: usize,
+        only_found: bool,
+    ) -> bool {
+        let hints = self.has_hints || only_found;
         let mut busy = false;
         for at in 0..self.channels.len() {
             if self.channels[at].data_up && self.channels[at].data_identified {
                 // Without room the ring fills up, and the leader stops.
                 busy |= self.receive_records(core, at, now, hints, room);
-                busy |= self.receive_row(core, at, now, hints);
+                busy |= self.receive_row(core, at, now, hints, only_found);
             }
         }
         busy
@@ -42,9 +49,6 @@ impl Links {
             return false;
         }
         channels.ring_written = false;
-        if !channels.ring_reader.is_ready(self.transport.as_ref()) {
-            return false;
-        }
 
         let peer = channels.peer;
         let end = channels.ring_reader.consumed() + RECEIVED_BYTES_PER_TURN.min(room as u64);
@@ -71,7 +75,14 @@ impl Links {
         busy
     }
 
-    fn receive_row(&mut self, core: &mut Paxos, at: usize, now: Nanos, hints: bool) -> bool {
+    fn receive_row(
+        &mut self,
+        core: &mut Paxos,
+        at: usize,
+        now: Nanos,
+        hints: bool,
+        is_found: bool,
+    ) -> bool {
         let channels = &mut self.channels[at];
         let is_due = channels.row_written || !hints || self.options.buggify.has(Point::ExtraLook);
         if !is_due || self.options.buggify.has(Point::LateLook) {
@@ -80,9 +91,9 @@ impl Links {
         channels.row_written = false;
 
         let peer = channels.peer;
-        let Some((row, credit)) = channels.row_reader.poll(self.transport.as_ref()) else {
-            return false;
-        };
+        let (reader, transport) = (&mut channels.row_reader, self.transport.as_ref());
+        let row = if is_found { reader.read(transport) } else { reader.poll(transport) };
+        let Some((row, credit)) = row else { return false };
         channels.clock_ms = Some(row.clock_ms).filter(|clock_ms| *clock_ms > 0);
         let records_lost = channels.on_credit(now, &row, credit);
         core.on_row(now, peer, row);

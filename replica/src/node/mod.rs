@@ -32,7 +32,7 @@ use crate::checkpoint::CheckpointSteps;
 use crate::client::handle::Handle;
 use crate::client::local_client::LocalClient;
 use crate::client::outcome::Reason;
-use crate::client::request::{Body, Request, Shared, Terms};
+use crate::client::request::Shared;
 use crate::clock::Clock;
 use crate::options::NodeOptions;
 use crate::state::state_machine::AnyStateMachine;
@@ -61,6 +61,13 @@ pub struct Node {
     phase: Phase,
     /// Whether the last turn has left nothing to do.
     is_settled: bool,
+    /// Whether [`Node::has_work`] has just found work that does not depend on the transport's
+    /// events.
+    can_react: bool,
+    /// Whether the last turn has skipped its input in favor of the front end's proposals.
+    has_skipped_input: bool,
+    /// Whether this turn sends after its tasks instead of before them.
+    is_send_postponed: bool,
 }
 
 /// A replica bootstraps at most once in the life of its directory, and then runs.
@@ -101,7 +108,14 @@ impl Node {
     ) -> Result<Self, NodeError> {
         let mut parts = Parts::open(options, transport, log, recovered, machine)?;
         let phase = parts.start()?;
-        Ok(Self { parts, phase, is_settled: false })
+        Ok(Self {
+            parts,
+            phase,
+            is_settled: false,
+            can_react: false,
+            has_skipped_input: false,
+            is_send_postponed: false,
+        })
     }
 
     /// The interface for clients in this process.
@@ -170,10 +184,19 @@ impl Node {
     /// may check its sockets only there. It may block only after a turn that was not busy.
     #[inline]
     pub fn has_work(&mut self) -> bool {
-        !self.is_settled
-            || self.parts.links.has_input()
-            || !self.parts.env.shared.requests.is_empty()
-            || self.parts.checkpoints.worker().has_results()
+        let Parts { links, env, checkpoints, .. } = &mut self.parts;
+        if !self.is_settled {
+            return true;
+        }
+        // Where a poll is what receives the data, as over TCP, a turn must begin with it.
+        if links.has_hints() {
+            return links.has_events()
+                || links.find_input()
+                || !env.shared.requests.is_empty()
+                || checkpoints.worker().has_results();
+        }
+        self.can_react = links.find_input() || !env.shared.requests.is_empty();
+        self.can_react || links.has_events() || checkpoints.worker().has_results()
     }
 
     /// Takes the proposals of `client` for the next turn, and passes it the outcomes that have
@@ -183,14 +206,10 @@ impl Node {
         let Parts { inbox, env, clients, application, .. } = &mut self.parts;
         application.on_front_end_call(env.now());
         let callers = &mut clients.sessions.callers;
-        while let Some((proposal, timeout)) = client.proposals.pop_front() {
+        if !client.proposals.is_empty() {
             self.is_settled = false;
-            let terms = Terms::new(timeout.unwrap_or(env.shared.request_timeout));
-            let body = Body::Proposal(proposal);
-            match env.shared.quota.reserve(&body) {
-                Ok(()) => inbox.push_undated(Request { terms, body }),
-                Err(reason) => callers.reject(body, reason),
-            }
+            let Shared { quota, request_timeout, .. } = &*env.shared;
+            inbox.take_undated(&mut client.proposals, *request_timeout, quota, callers);
         }
 
         let outcomes = &mut callers.outcomes;
@@ -226,33 +245,60 @@ impl Node {
     /// Runs a turn up to the work for the state machine ([`Node::next_task`]), in the order of the
     /// data path: receive, decide, send. Returns whether there was anything to do.
     ///
-    /// The tasks come last, so that no vote and no record waits for the state machine.
+    /// The tasks come last, so that no vote and no record waits for the state machine. Unless a
+    /// timer is due, the turn first deals with what started it: the front end's proposals, or input
+    /// that [`Node::has_work`] found in memory. It then leaves polling the transport, which can
+    /// take system calls, to [`Node::end_turn`].
     pub fn begin_turn(&mut self, clock: Clock) -> bool {
         let has_jumped = self.parts.env.set_clock(clock);
         let counters = &mut self.parts.metrics.counters;
         counters.steps += 1;
         self.parts.has_late_arrivals = false;
-        self.parts.inbox.date(clock.now);
+        let has_proposals = self.parts.inbox.date(clock.now);
         self.parts.application.renew_budget(counters.commands_applied);
         self.parts.clients.reads.renew_budget();
+
+        // A front end that proposes in every pass must not starve the input.
+        let may_skip_input = has_proposals && !self.has_skipped_input;
+        let can_react = std::mem::take(&mut self.can_react);
+        let mut has_reacted = false;
         if let Some(mut running) = self.running() {
             running.read_clock(has_jumped);
+            has_reacted = (may_skip_input || can_react) && running.react(may_skip_input);
         }
+        self.has_skipped_input = may_skip_input && has_reacted;
 
+        // A reaction counts as work, so the thread does not block after it. That matters, because
+        // the postponed poll may consume the wake-up for a record that this turn has not read.
+        let mut busy = has_reacted || self.take_all_input();
+
+        self.parts.take_requests();
+        let Some(mut running) = self.running() else { return busy };
+        let replies_first = has_reacted && running.has_only_replies_left();
+        if replies_first {
+            running.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
+        } else {
+            busy |= running.send();
+        }
+        self.is_send_postponed = replies_first;
+        busy
+    }
+
+    /// Takes everything that has arrived, and runs the timers. Returns whether anything had.
+    #[inline]
+    fn take_all_input(&mut self) -> bool {
+        // A postponed poll may have left events. The process may have been paused since then, so
+        // the timers still need a fresh poll.
+        let mut busy = self.parts.links.has_polled_events() && self.receive_events();
         // Events come before rings and rows: they begin and end the epochs in which those are
         // valid. This step and the next one can end the bootstrap.
-        let mut busy = self.receive_events();
+        busy |= self.receive_events();
         match self.running() {
             Some(mut running) => {
-                busy |= running.take_input();
+                busy |= running.take_input(false);
                 running.run_timers();
             }
             None => self.continue_bootstrap(),
-        }
-
-        self.parts.take_requests();
-        if let Some(mut running) = self.running() {
-            busy |= running.send();
         }
         busy
     }
@@ -284,10 +330,27 @@ impl Node {
         }
     }
 
-    /// Ends a turn: sends what it wrote. `busy` states whether it had work, tasks included.
+    /// If outcomes are waiting for the front end, sends what the turn wrote and returns true. The
+    /// caller may then skip [`Node::end_turn`], but never twice in a row.
+    #[inline]
+    pub fn hand_over_replies(&mut self) -> bool {
+        let has_replies = !self.parts.clients.sessions.callers.outcomes.is_empty();
+        if has_replies {
+            self.parts.links.transport.flush();
+            self.is_settled = false;
+        }
+        has_replies
+    }
+
+    /// Ends a turn: sends what it wrote, and does the housekeeping that no commit waits for. `busy`
+    /// states whether it had work, tasks included.
     pub fn end_turn(&mut self, mut busy: bool) -> Turn {
+        if std::mem::take(&mut self.is_send_postponed) {
+            busy |= self.running().is_some_and(|mut running| running.send());
+        }
         // Last, so that one system call per peer carries all that this turn has produced.
-        self.parts.links.transport.flush();
+        let has_events = self.parts.links.finish_turn();
+        busy |= has_events;
 
         let now = self.parts.env.now();
         let mut next = now + CHECK_INTERVAL;
@@ -297,7 +360,7 @@ impl Node {
             let timeout = running.core.poll_timeout();
             busy |= timeout <= now + Nanos(1);
             next = running.next_turn(timeout);
-            self.is_settled = running.is_settled();
+            self.is_settled = !has_events && running.is_settled();
         }
         self.report(busy);
         Turn { busy, next }

@@ -1,10 +1,12 @@
 //! A turn of a running replica: the order of its steps, and the reasons for that order.
 //!
-//! [`crate::Node::begin_turn`] calls the methods from `read_clock` to `send`, in the order of this
-//! file. Then the state machine runs its tasks, and the turn ends.
+//! A full [`crate::Node::begin_turn`] runs `read_clock`, `take_input`, `run_timers` and `send`.
+//! Then the state machine runs its tasks, and the turn ends. A reacting turn runs `react` instead
+//! of the middle two, and may postpone `send` until after the tasks.
 //!
 //! A step runs only if it is due, and the condition for that stands here, before the call. A commit
-//! takes three turns, of which each needs few steps (decision 39).
+//! takes three turns, of which each needs few steps (decision 39). The steps that it does not need
+//! run after its write has been posted: see [`Running::react`].
 
 use crate::client::outcome::Reason;
 use crate::node::integrity::divergence::Agreement;
@@ -40,17 +42,35 @@ impl Running<'_> {
         }
     }
 
+    /// Takes only what has started this turn, so that its write is posted as early as possible.
+    /// With `skips_input` that is the front end's proposals, and otherwise the records, rows and
+    /// requests. Returns false if the turn must take all its input instead.
+    ///
+    /// To the protocol, input that is left for the next turn is a message that arrives a little
+    /// later. Timers are different: they must not expire while heartbeats wait unread.
+    #[inline]
+    pub(crate) fn react(&mut self, skips_input: bool) -> bool {
+        let now = self.parts.env.now();
+        let is_timer_due = now >= self.core.poll_timeout() || self.parts.are_checks_due();
+        if is_timer_due || !self.parts.links.postpone_poll() {
+            return false;
+        }
+        self.core.update_time(now);
+        skips_input || self.take_input(true) || !self.parts.env.shared.requests.is_empty()
+    }
+
     /// Passes everything that has arrived to the core: records and rows, finished fsyncs, results
     /// of the checkpoint worker. Returns whether there was anything.
     ///
     /// This precedes the timers. After a pause of this process they would otherwise expire although
-    /// the heartbeats that satisfy them are waiting in memory.
-    pub(crate) fn take_input(&mut self) -> bool {
+    /// the heartbeats that satisfy them are waiting in memory. For `only_found`, see
+    /// [`crate::links::Links::receive`].
+    pub(crate) fn take_input(&mut self, only_found: bool) -> bool {
         let room = self.room();
         let Parts { links, env, .. } = self.parts;
         // A ring counts as granted before its first record is read (rule B1).
         links.report_grants(self.core);
-        let mut busy = links.receive(self.core, env.now(), room);
+        let mut busy = links.receive(self.core, env.now(), room, only_found);
 
         // The log comes before the checkpoints: one of them may wait for this fsync (rule K9).
         if self.parts.log.has_sync_thread() && !self.parts.log.is_settled(self.core) {
@@ -168,6 +188,18 @@ impl Running<'_> {
         busy
     }
 
+    /// Whether this leader has just committed all that it had proposed, and no peer or request is
+    /// waiting for it. What [`Running::send`] would do is then only housekeeping.
+    #[inline]
+    pub(crate) fn has_only_replies_left(&self) -> bool {
+        self.core.is_leader()
+            && self.parts.inbox.len() == 0
+            && self.core.applied_slot() < self.core.commit_slot()
+            && self.core.commit_slot() == self.core.last_slot()
+            && !self.core.has_due_rows()
+            && !self.core.has_rare_effects()
+    }
+
     /// Whether there may be something to propose or to forward, or another replica to send it to.
     #[inline]
     fn has_commands_or_new_route(&self) -> bool {
@@ -197,6 +229,9 @@ impl Running<'_> {
 
         // Records were shipped first, so that the followers' logs work in parallel with this one.
         if !self.parts.log.is_settled(self.core) {
+            if !self.core.is_leader() && self.parts.log.is_volatile_and_writable() {
+                self.vote_before_append();
+            }
             busy |= self.append();
             busy |= self.flush();
         } else {
@@ -224,6 +259,20 @@ impl Running<'_> {
         // Last, since it resets channels on which the calls above may still have sent.
         links.renew_fenced(self.core);
         busy
+    }
+
+    /// Votes for a single record before it is copied to a volatile log (rule A5). The core already
+    /// holds it, and such a log survives nothing that the core does not. The caller appends it
+    /// next. If that fails, [`crate::node::log::ReplicaLog`] keeps the record and retries.
+    #[inline]
+    fn vote_before_append(&mut self) {
+        let Some(number) = self.core.sole_pending_persist() else { return };
+        self.core.on_persisted(number);
+        // A notice must be processed before any row, so it takes the usual order.
+        if !self.core.has_rare_effects() {
+            let flags = self.row_flags();
+            self.parts.links.send_rows(self.core, self.parts.env.clock, flags);
+        }
     }
 
     /// How many bytes of further records this replica can take.
@@ -332,12 +381,16 @@ impl Parts {
 
     /// Whether the periodic checks are due. If so, their next interval begins.
     pub(crate) fn begin_checks(&mut self) -> bool {
-        let now = self.env.now();
-        let is_due = now.since(self.checked_at) >= CHECK_INTERVAL;
+        let is_due = self.are_checks_due();
         if is_due {
-            self.checked_at = now;
+            self.checked_at = self.env.now();
         }
         is_due
+    }
+
+    #[inline]
+    fn are_checks_due(&self) -> bool {
+        self.env.now().since(self.checked_at) >= CHECK_INTERVAL
     }
 
     /// How long a quiescent replica may sleep after this turn. A turn skips the periodic checks and

@@ -1,7 +1,9 @@
 //! Distributions of latencies and sizes.
 
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// Upper bounds of the buckets in [`Buckets`].
 pub const BUCKET_BOUNDS: [u64; 20] = [
@@ -83,22 +85,33 @@ impl Buckets {
     }
 }
 
-/// A distribution to which values are added.
-#[derive(Clone, Debug)]
+/// The replica's thread waits for a reader only after buffering this many different values.
+const RUNS_MAX: usize = 4096;
+
+/// The recording side of a distribution, for the replica's thread.
+#[derive(Debug)]
 pub(crate) struct Distribution {
-    histogram: Histogram<u64>,
-    buckets: Buckets,
-    /// Counts of the smallest values that are not in the two above yet. Only where a commit takes
+    totals: Totals,
+    /// Counts of the smallest values that are not in `totals` yet. Only where a commit takes
     /// microseconds does the cost of recording it matter.
     small: [u64; 16],
+    /// Larger values that are not in `totals` yet, each with its count. The requests of a batch
+    /// mostly have the same latency.
+    runs: Vec<(u64, u64)>,
 }
+
+/// The values of a [`Distribution`]. Computing their quantiles takes tens of microseconds, so the
+/// thread that reads the status does that.
+#[derive(Clone, Debug)]
+pub(crate) struct Totals(Arc<Mutex<(Histogram<u64>, Buckets)>>);
 
 impl Distribution {
     pub(crate) fn new() -> Self {
         // One microsecond to one hour at two digits: 20 KiB, never growing.
         let histogram =
             Histogram::new_with_max(3_600_000_000, 2).expect("the bounds are legal constants");
-        Self { histogram, buckets: Buckets::default(), small: [0; _] }
+        let totals = Totals(Arc::new(Mutex::new((histogram, Buckets::default()))));
+        Self { totals, small: [0; _], runs: Vec::new() }
     }
 
     /// Adds a value. 0 counts as 1.
@@ -106,32 +119,45 @@ impl Distribution {
     pub(crate) fn record(&mut self, value: u64) {
         match usize::try_from(value).ok().and_then(|value| self.small.get_mut(value)) {
             Some(count) => *count += 1,
-            None => self.record_many(value, 1),
+            None => self.record_large(value),
         }
     }
 
     #[inline(never)]
-    fn record_many(&mut self, value: u64, times: u64) {
-        self.histogram.saturating_record_n(value, times);
-        self.buckets.record_many(value, times);
+    fn record_large(&mut self, value: u64) {
+        match self.runs.last_mut() {
+            Some((last, times)) if *last == value => *times += 1,
+            _ => {
+                self.merge_runs();
+                self.runs.push((value, 1));
+            }
+        }
     }
 
-    /// Saves [`Distribution::quantiles`] a copy.
-    pub(crate) fn merge_small_values(&mut self) {
+    /// Moves the runs to the totals, unless a reader is using those.
+    fn merge_runs(&mut self) {
+        let must_wait = self.runs.len() >= RUNS_MAX;
+        let totals = if must_wait { Some(self.totals.0.lock()) } else { self.totals.0.try_lock() };
+        let Some(mut totals) = totals else { return };
+        for (value, times) in self.runs.drain(..) {
+            totals.0.saturating_record_n(value, times);
+            totals.1.record_many(value, times);
+        }
+    }
+
+    /// Brings the totals up to date, and returns them.
+    pub(crate) fn publish(&mut self) -> Totals {
         let counts = (0u64..).zip(std::mem::take(&mut self.small));
-        for (value, times) in counts.filter(|(_, times)| *times > 0) {
-            self.record_many(value.max(1), times);
-        }
+        self.runs
+            .extend(counts.filter(|run| run.1 > 0).map(|(value, times)| (value.max(1), times)));
+        self.merge_runs();
+        self.totals.clone()
     }
+}
 
+impl Totals {
     pub(crate) fn quantiles(&self) -> Quantiles {
-        if self.small.iter().any(|count| *count > 0) {
-            let mut merged = self.clone();
-            merged.merge_small_values();
-            return merged.quantiles();
-        }
-
-        let histogram = &self.histogram;
+        let (histogram, buckets) = &*self.0.lock();
         if histogram.is_empty() {
             return Quantiles::default();
         }
@@ -142,7 +168,7 @@ impl Distribution {
             p99: histogram.value_at_quantile(0.99),
             p999: histogram.value_at_quantile(0.999),
             max: histogram.max(),
-            buckets: self.buckets,
+            buckets: *buckets,
         }
     }
 }
@@ -157,7 +183,7 @@ mod tests {
         for value in [0, 5, 6, 10_000_000, 10_000_001] {
             distribution.record(value);
         }
-        let Quantiles { count, buckets, .. } = distribution.quantiles();
+        let Quantiles { count, buckets, .. } = distribution.publish().quantiles();
         assert_eq!((count, buckets.sum), (5, 20_000_013));
         assert_eq!(buckets.counts[..3], [2, 1, 0]);
         // The largest value is in no bucket.
@@ -165,16 +191,27 @@ mod tests {
     }
 
     #[test]
+    fn a_reader_neither_blocks_recording_nor_loses_values() {
+        let mut distribution = Distribution::new();
+        let totals = distribution.publish();
+        let reading = totals.0.lock();
+        (100..200).for_each(|value| distribution.record(value));
+        distribution.publish();
+        drop(reading);
+        assert_eq!(distribution.publish().quantiles().count, 100);
+    }
+
+    #[test]
     fn quantiles_of_an_interval_ignore_earlier_values() {
         let mut distribution = Distribution::new();
         distribution.record(1_000_000);
-        let earlier = distribution.quantiles().buckets;
+        let earlier = distribution.publish().quantiles().buckets;
         assert_eq!(earlier.since(&earlier).quantile(0.5), None);
 
         for _ in 0..100 {
             distribution.record(60);
         }
-        let interval = distribution.quantiles().buckets.since(&earlier);
+        let interval = distribution.publish().quantiles().buckets.since(&earlier);
         assert_eq!(interval.sum, 6_000);
         // In the middle, and near the end, of the bucket from 50 to 100.
         assert_eq!((interval.quantile(0.5), interval.quantile(0.99)), (Some(75), Some(99)));

@@ -17,7 +17,7 @@ use quorate_pmem_log::{Durability, LogStatistics, MediumKind};
 use quorate_transport::LinkStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// A replica at one moment.
 ///
@@ -314,7 +314,7 @@ pub struct Latencies {
 }
 
 /// The distributions behind [`Latencies`] and [`Status::batch_commands`].
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Histograms {
     /// Microseconds.
     pub(crate) request: Distribution,
@@ -331,35 +331,26 @@ impl Histograms {
         let empty = Distribution::new;
         Self { request: empty(), commit: empty(), batch: empty(), log_fsync: empty() }
     }
-
-    pub(crate) fn merge_small_values(&mut self) {
-        let Self { request, commit, batch, log_fsync } = self;
-        [request, commit, batch, log_fsync].into_iter().for_each(Distribution::merge_small_values);
-    }
-
-    pub(crate) fn latencies(&self) -> Latencies {
-        Latencies {
-            request: self.request.quantiles(),
-            commit: self.commit.quantiles(),
-            log_fsync: self.log_fsync.quantiles(),
-        }
-    }
 }
 
+/// A status whose quantiles are computed by its first reader, and not by the replica's thread.
+type LazyStatus = LazyLock<Status, Box<dyn FnOnce() -> Status + Send>>;
+
 /// The newest status. The replica's thread renews it a few times per second.
-#[derive(Clone, Debug)]
-pub(crate) struct SharedStatus(Arc<Mutex<Status>>);
+#[derive(Debug)]
+pub(crate) struct SharedStatus(Mutex<Arc<LazyStatus>>);
 
 impl SharedStatus {
     pub(crate) fn new(status: Status) -> Self {
-        Self(Arc::new(Mutex::new(status)))
+        Self(Mutex::new(Arc::new(LazyLock::new(Box::new(|| status)))))
     }
 
     pub(crate) fn get(&self) -> Status {
-        self.0.lock().clone()
+        let newest = Arc::clone(&self.0.lock());
+        Status::clone(&newest)
     }
 
-    pub(crate) fn set(&self, status: Status) {
-        *self.0.lock() = status;
+    pub(crate) fn set(&self, complete: impl FnOnce() -> Status + Send + 'static) {
+        *self.0.lock() = Arc::new(LazyLock::new(Box::new(complete)));
     }
 }

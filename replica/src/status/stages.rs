@@ -78,6 +78,12 @@ struct Sample {
 pub(crate) struct Stages {
     sample: Option<Sample>,
     next_at: Nanos,
+    pub(crate) completed: CompletedSamples,
+}
+
+/// The samples that have passed all stages.
+#[derive(Clone, Default)]
+pub(crate) struct CompletedSamples {
     /// Microseconds, in the order of [`Stage::ALL`].
     recent: [VecDeque<u64>; Stage::ALL.len()],
     /// Without the percentiles.
@@ -115,6 +121,24 @@ impl Stages {
         self.sample = None;
     }
 
+    fn record(&mut self) {
+        let Some(sample) = self.sample.take() else { return };
+        for (stage, reached_at) in Stage::ALL.into_iter().zip(sample.reached_at) {
+            // A cluster of one has no followers.
+            let Some(reached_at) = reached_at else { continue };
+            let micros = reached_at.since(sample.received_at).0 / 1_000;
+            let recent = &mut self.completed.recent[stage as usize];
+            recent.truncate(RECENT_SAMPLES - 1);
+            recent.push_front(micros);
+
+            let latency = self.completed.totals.entry(stage).or_default();
+            latency.count += 1;
+            latency.buckets.record(micros);
+        }
+    }
+}
+
+impl CompletedSamples {
     /// The latencies of the stages that a sample has reached.
     pub(crate) fn latencies(&self) -> BTreeMap<Stage, StageLatency> {
         let mut latencies = self.totals.clone();
@@ -126,22 +150,6 @@ impl Stages {
             latency.p99 = *recent.select_nth_unstable(rank(99)).1;
         }
         latencies
-    }
-
-    fn record(&mut self) {
-        let Some(sample) = self.sample.take() else { return };
-        for (stage, reached_at) in Stage::ALL.into_iter().zip(sample.reached_at) {
-            // A cluster of one has no followers.
-            let Some(reached_at) = reached_at else { continue };
-            let micros = reached_at.since(sample.received_at).0 / 1_000;
-            let recent = &mut self.recent[stage as usize];
-            recent.truncate(RECENT_SAMPLES - 1);
-            recent.push_front(micros);
-
-            let latency = self.totals.entry(stage).or_default();
-            latency.count += 1;
-            latency.buckets.record(micros);
-        }
     }
 }
 
@@ -164,9 +172,9 @@ mod tests {
         (0..2_000).for_each(|millis| write(&mut stages, millis, 900));
         (2_000..3_000).for_each(|millis| write(&mut stages, millis, millis / 10));
 
-        let persisted = stages.latencies()[&Stage::Persisted];
+        let persisted = stages.completed.latencies()[&Stage::Persisted];
         assert_eq!((persisted.count, persisted.p50, persisted.p99), (300, 249, 298));
-        assert_eq!(stages.latencies()[&Stage::Replied].p99, 20);
-        assert!(!stages.latencies().contains_key(&Stage::Voted));
+        assert_eq!(stages.completed.latencies()[&Stage::Replied].p99, 20);
+        assert!(!stages.completed.latencies().contains_key(&Stage::Voted));
     }
 }

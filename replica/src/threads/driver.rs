@@ -19,7 +19,7 @@ use crate::node::Turn;
 use crate::options::nanos;
 use crate::state::guard;
 use parking_lot::{Mutex, MutexGuard};
-use quorate_ffi::thread::DedicatedCore;
+use quorate_ffi::thread::{DedicatedCore, Launcher};
 use quorate_transport::Wake;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -89,6 +89,11 @@ pub trait Replicas: Send + 'static {
     /// should. The tasks then get as much time as it took, and 10 ms more.
     const IS_MANY: bool = false;
 
+    /// Whether a replica may hold a lease, and so needs both clocks in every turn.
+    fn uses_leases(&self) -> bool {
+        true
+    }
+
     /// See [`crate::Node::has_work`].
     fn has_work(&mut self) -> bool {
         true
@@ -118,6 +123,11 @@ pub trait Replicas: Send + 'static {
 
     /// Takes back what a task has used.
     fn complete(&mut self, task: Self::Task);
+
+    /// See [`crate::Node::hand_over_replies`].
+    fn hand_over_replies(&mut self) -> bool {
+        false
+    }
 
     /// Ends a turn. `busy` states whether it had work, tasks included.
     fn end_turn(&mut self, busy: bool) -> Turn;
@@ -154,8 +164,8 @@ struct Shared<R: Replicas> {
 /// The threads of one replica, or of many. Dropping it does not stop them.
 #[derive(Debug)]
 pub struct Driver {
-    main: Option<JoinHandle<()>>,
-    standby: Option<JoinHandle<()>>,
+    /// The main thread, the standby thread and their launcher; `None` once they are joined.
+    threads: Option<[JoinHandle<()>; 3]>,
 }
 
 impl Driver {
@@ -176,10 +186,13 @@ impl Driver {
             handover: Handover::new(),
             start,
         });
+        let (launcher, launcher_thread) = Launcher::start("quorate-launch")?;
+        let standby_launcher = launcher.clone();
         let standby = Arc::clone(&shared);
         let service = front_end.as_ref().and_then(|front_end| front_end.standby());
         let standby = quorate_ffi::thread::spawn(format!("{name}-standby"), move || {
             guard::mark_replica_thread();
+            standby_launcher.attach();
             let service = service.map(Service::new);
             // Without this thread, the next slow task would stop the votes.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| standby.stand_by(service))) {
@@ -192,6 +205,7 @@ impl Driver {
         let (placed, placement) = sync_channel(1);
         let main = quorate_ffi::thread::spawn(name, move || {
             guard::mark_replica_thread();
+            launcher.attach();
             let core = match polling {
                 Polling::Adaptive(_) => Ok(None),
                 Polling::OnCore(core) => DedicatedCore::claim(core).map(Some),
@@ -212,7 +226,7 @@ impl Driver {
             }
         })?;
 
-        let mut driver = Self { main: Some(main), standby: Some(standby) };
+        let mut driver = Self { threads: Some([main, standby, launcher_thread]) };
         if let Ok(Err(error)) = placement.recv() {
             driver.join();
             return Err(error);
@@ -222,22 +236,24 @@ impl Driver {
 
     /// Whether the main thread runs.
     pub fn is_running(&self) -> bool {
-        self.main.as_ref().is_some_and(|main| !main.is_finished())
+        self.threads.as_ref().is_some_and(|[main, ..]| !main.is_finished())
     }
 
     /// Waits until the replicas have stopped. They must be stopping already, and awake. That
     /// includes the task of a state machine that is still busy, unless the caller is a state
     /// machine, or runs on one of these threads.
     pub fn join(&mut self) {
-        let (Some(main), Some(standby)) = (self.main.take(), self.standby.take()) else { return };
+        let Some([main, standby, launcher]) = self.threads.take() else { return };
         let caller = std::thread::current().id();
-        if guard::is_executing() || [&main, &standby].iter().any(|it| it.thread().id() == caller) {
+        let is_own = [&main, &standby, &launcher].iter().any(|it| it.thread().id() == caller);
+        if guard::is_executing() || is_own {
             return;
         }
         // The panic hook has reported a panic of a thread.
         standby.thread().unpark();
         let _ = standby.join();
         let _ = main.join();
+        let _ = launcher.join();
     }
 }
 
@@ -252,6 +268,7 @@ impl<R: Replicas> Shared<R> {
         let replicas = held.take();
         // After a panic, the destructors may panic, too.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(replicas)));
+        drop(held);
     }
 
     /// The main thread. It holds the replicas, except during a task or a pass of the front end. The
@@ -261,9 +278,12 @@ impl<R: Replicas> Shared<R> {
             Polling::Adaptive(limit) => Some(Spin::new(nanos(limit))),
             Polling::OnCore(_) => None,
         };
+        let mut has_skipped_end = false;
         let mut held = self.lock();
+        let uses_leases = held.as_ref().is_some_and(R::uses_leases);
+        let mut clock = Clock::read(self.start);
         while let Some(replicas) = held.as_mut() {
-            let clock = Clock::read(self.start);
+            clock = if uses_leases { Clock::read(self.start) } else { clock.advance(self.start) };
             let mut busy = replicas.begin_turn(clock);
             let protocol_time = if R::IS_MANY { self.since(clock) } else { Duration::ZERO };
 
@@ -279,6 +299,16 @@ impl<R: Replicas> Shared<R> {
             }
 
             let Some(replicas) = held.as_mut() else { return };
+            // A reply, and the proposal that often follows it, go before the housekeeping. The next
+            // turn makes up for it while that proposal is in flight.
+            has_skipped_end = !has_skipped_end && replicas.hand_over_replies();
+            if has_skipped_end && let Some(service) = &mut service {
+                replicas.exchange(&mut service.client);
+                held = self.run_front_end(held, standby, service);
+                spin.iter_mut().for_each(|spin| spin.on_work(clock.now));
+                continue;
+            }
+
             let turn = replicas.end_turn(busy);
             if replicas.is_stopping() {
                 replicas.stop();
@@ -307,11 +337,22 @@ impl<R: Replicas> Shared<R> {
             }
 
             if is_due && let Some(service) = &mut service {
-                held = self.execute(held, standby, || service.run());
-                held.iter_mut().for_each(|replicas| service.submit(replicas));
+                held = self.run_front_end(held, standby, service);
                 spin.iter_mut().for_each(|spin| spin.on_work(clock.now));
             }
         }
+    }
+
+    #[inline(always)]
+    fn run_front_end<'a>(
+        &'a self,
+        held: MutexGuard<'a, Option<R>>,
+        standby: &Thread,
+        service: &mut Service,
+    ) -> MutexGuard<'a, Option<R>> {
+        let mut held = self.execute(held, standby, || service.run());
+        held.iter_mut().for_each(|replicas| service.submit(replicas));
+        held
     }
 
     /// Polls until a turn or a pass of the front end is due. Returns whether it is the pass.
@@ -388,7 +429,8 @@ impl<R: Replicas> Shared<R> {
             let Some(mut held) = self.replicas.try_lock() else { return };
             // It may also have come back, panicked and released the lock since the check above.
             let Some(replicas) = held.as_mut().filter(|_| !has_ended()) else { return };
-            let busy = replicas.begin_turn(Clock::read(self.start));
+            let clock = Clock::read(self.start);
+            let busy = replicas.begin_turn(clock);
             let turn = replicas.end_turn(busy);
             if replicas.is_stopping() {
                 replicas.stop();

@@ -72,6 +72,10 @@ impl Hosted {
 impl Replicas for Hosted {
     type Task = Task;
 
+    fn uses_leases(&self) -> bool {
+        !self.node.options().lease.is_zero()
+    }
+
     #[inline]
     fn has_work(&mut self) -> bool {
         self.node.has_work()
@@ -105,6 +109,11 @@ impl Replicas for Hosted {
 
     fn complete(&mut self, task: Task) {
         self.node.complete(task);
+    }
+
+    #[inline]
+    fn hand_over_replies(&mut self) -> bool {
+        self.node.hand_over_replies()
     }
 
     fn end_turn(&mut self, busy: bool) -> Turn {

@@ -179,7 +179,7 @@ pub struct ClientConfig {
     /// Maximum size of a value in a new cluster; by default 16 MiB, or less with little memory.
     #[serde(with = "units::size")]
     pub value_bytes_max: Option<usize>,
-    /// Threads of the front end; 0 for one per core, at most 4.
+    /// Threads for client connections; 0 to choose from the available CPUs.
     pub threads: usize,
     /// Request timeout.
     #[serde(with = "units::duration")]

@@ -36,6 +36,7 @@ const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(500);
 /// A replica as a [`Backend`] of the front end.
 #[derive(Clone, Debug)]
 pub struct ReplicaBackend {
+    node: NodeId,
     handle: Handle,
     /// The same for the requests of clients, which can turn to another replica.
     relay: Handle,
@@ -65,6 +66,7 @@ impl ReplicaBackend {
         broker: Arc<Broker>,
     ) -> Self {
         Self {
+            node: health.replica.status().node,
             handle: health.replica.clone(),
             relay: health.replica.for_relay(),
             on_follower,
@@ -143,7 +145,8 @@ impl ReplicaBackend {
 
     /// Rejects a command at a follower in `Redirect` mode.
     fn check_leader(&self) -> Result<(), SubmitError> {
-        if self.on_follower == OnFollower::Forward {
+        // This runs for every batch, so the common cases must not copy the status.
+        if self.on_follower == OnFollower::Forward || self.handle.leader() == Some(self.node) {
             return Ok(());
         }
         let status = self.handle.status();
@@ -230,7 +233,7 @@ impl ReplicaBackend {
             let is_up = status.peers.iter().any(|peer| peer.node.0 == node && peer.link.data_up);
             status.role == RoleName::Leader && !is_up
         };
-        self.broker.report(self.handle.status().node.0, propose, is_lost).await;
+        self.broker.report(self.node.0, propose, is_lost).await;
     }
 
     fn submit_error(failure: Failure) -> SubmitError {

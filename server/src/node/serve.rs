@@ -26,6 +26,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Maximum number of front-end threads if the configuration does not set it.
 const THREADS_MAX: usize = 4;
+/// From this many CPUs on, client threads do all client I/O by default. That relieves the replica's
+/// thread but takes about a third more CPU time in total, which only pays with cores to spare.
+const LARGE_HOST_CPUS: usize = 4;
 /// Length of the accept queue. When it is full the kernel drops a client's first packet, and the
 /// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
 const BACKLOG: u32 = 4096;
@@ -45,26 +48,44 @@ pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let mut config = config.clone();
     config.limits.memory_bytes.get_or_insert_with(|| memory::available_bytes(1));
 
-    let threads = match config.client.threads {
-        0 => default_threads(),
-        threads => threads,
-    };
+    // This honours the CPU affinity and the cgroup's CPU quota.
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let threads = ClientThreads::choose(config.client.threads, cpus);
+    let ClientThreads { count, uses_replica_thread } = threads;
+    tracing::info!(cpus, count, uses_replica_thread, "starting the client threads");
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(threads)
+        .worker_threads(count)
         .thread_name("quorate-client")
+        .on_thread_start(quorate_ffi::thread::avoid_dedicated_cores)
         .enable_all()
         .build()
         .context("cannot start the threads of the front end")?;
-    let ran = runtime.block_on(run(&config, stop_with_stdin));
+    let ran = runtime.block_on(run(&config, threads, stop_with_stdin));
     // A thread may still read from standard input.
     runtime.shutdown_background();
     ran
 }
 
-/// One core is for the replica's thread: a second idle thread for clients is woken in vain.
-fn default_threads() -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores - 1).clamp(1, THREADS_MAX)
+/// Which threads serve client connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct ClientThreads {
+    count: usize,
+    /// Whether busy connections move to the replica's thread, which saves two thread switches per
+    /// request but limits the server to one core.
+    uses_replica_thread: bool,
+}
+
+impl ClientThreads {
+    /// `configured` is `client.threads`. The default leaves one CPU to the replica's thread.
+    fn choose(configured: usize, cpus: usize) -> Self {
+        match configured {
+            0 => Self {
+                count: (cpus - 1).clamp(1, THREADS_MAX),
+                uses_replica_thread: cpus < LARGE_HOST_CPUS,
+            },
+            count => Self { count, uses_replica_thread: count == 1 },
+        }
+    }
 }
 
 /// Raises the soft limit of open files to the hard limit. The usual soft limit of 1024 is less than
@@ -77,7 +98,7 @@ fn raise_descriptor_limit() {
     }
 }
 
-async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
+async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> Result<()> {
     let stop = stop_request(stop_with_stdin)?;
     let is_starting = Arc::new(AtomicBool::new(true));
     let interrupts = Arc::clone(&is_starting);
@@ -88,8 +109,9 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
             std::process::exit(0);
         }
     });
-    let event_loop = EventLoop::new(tokio::runtime::Handle::current())?;
-    let settings = Arc::new(front_end_settings(config, &event_loop)?);
+    let new_event_loop = || EventLoop::new(tokio::runtime::Handle::current());
+    let event_loop = threads.uses_replica_thread.then(new_event_loop).transpose()?;
+    let settings = Arc::new(front_end_settings(config, event_loop)?);
     let (publisher, dispatcher) = pubsub::new(config.limits.scale());
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
@@ -100,8 +122,7 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let statistics = Arc::new(statistics);
     let sentinel = listen_as_sentinel(config)?;
     let streams = listen_over_rdma(&config.client)?;
-    let (listener, replica, health) =
-        start(config, &settings, publisher, event_loop, &statistics).await?;
+    let (listener, replica, health) = start(config, &settings, publisher, &statistics).await?;
     is_starting.store(false, Ordering::Release);
 
     let handle = replica.handle();
@@ -152,7 +173,6 @@ async fn start(
     config: &Config,
     settings: &resp::Settings,
     publisher: Publisher,
-    event_loop: Arc<EventLoop>,
     statistics: &Arc<resp::Statistics>,
 ) -> Result<(TcpListener, Replica, Arc<Health>)> {
     let Some(own) = config.member(config.replica.node) else {
@@ -188,7 +208,7 @@ async fn start(
         users: Arc::clone(&settings.users),
         statistics: Arc::clone(statistics),
     };
-    let replica = start_replica(config, machine, event_loop, &mut checked)?;
+    let replica = start_replica(config, machine, settings.event_loop.clone(), &mut checked)?;
     let handle = replica.handle();
     let health = Health::new(handle.clone(), keyspace, checked);
     started.get_or_init(|| Monitored {
@@ -276,15 +296,17 @@ fn listen_over_rdma(_config: &ClientConfig) -> Result<Option<Box<dyn resp::Strea
 fn start_replica(
     config: &Config,
     machine: KvMachine,
-    event_loop: Arc<EventLoop>,
+    event_loop: Option<Arc<EventLoop>>,
     checked: &mut Checked,
 ) -> Result<Replica> {
     let mut builder = network(config)
-        .front_end(event_loop.front_end())
         .medium(config.replica.durability)
         .directory(&config.replica.directory)
         .segment_bytes(config.unstable.segment_bytes)
         .options(config.node_options());
+    if let Some(event_loop) = event_loop {
+        builder = builder.front_end(event_loop.front_end());
+    }
     if let Some(file) = &config.replica.secret_file {
         builder = builder.secret(read_secret(file)?);
     }
@@ -429,7 +451,10 @@ fn connections_max(configured: usize, descriptors: u64) -> usize {
     configured.min(possible)
 }
 
-fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<resp::Settings> {
+fn front_end_settings(
+    config: &Config,
+    event_loop: Option<Arc<EventLoop>>,
+) -> Result<resp::Settings> {
     let users = Arc::new(users(config)?);
     let tls = certificates(client_certificate_files(config))?
         .map(|certificates| resp::Tls { certificates, is_required: config.client.tls_only });
@@ -446,7 +471,7 @@ fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<re
         allows_scripts: config.client.scripts,
         sentinel_name: config.client.sentinel_name.clone(),
         tls,
-        event_loop: Some(Arc::clone(event_loop)),
+        event_loop,
         ..resp::Settings::default()
     })
 }
@@ -500,6 +525,17 @@ mod tests {
 
     fn builder() -> quorate::Builder {
         Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory)
+    }
+
+    #[test]
+    fn only_small_hosts_and_a_single_client_thread_use_the_thread_of_the_replica() {
+        let choose = |configured, cpus| {
+            let threads = ClientThreads::choose(configured, cpus);
+            (threads.count, threads.uses_replica_thread)
+        };
+        let defaults = [1, 2, 3, 4, 64].map(|cpus| choose(0, cpus));
+        assert_eq!(defaults, [(1, true), (1, true), (2, true), (3, false), (4, false)]);
+        assert_eq!([choose(1, 64), choose(2, 2)], [(1, true), (2, false)]);
     }
 
     #[test]

@@ -592,7 +592,7 @@ pub(crate) fn free_database(database: Database) {
 
 fn free_in_background(data: impl Send + 'static) {
     // Without another thread it is freed here.
-    let _ = quorate_ffi::thread::spawn("free", move || drop(data));
+    let _ = quorate_ffi::thread::spawn_background("free", move || drop(data));
 }
 
 /// What a key counts for in [`Store::memory_bytes`].

@@ -17,6 +17,8 @@ pub(crate) struct Tasks {
     running: Option<(Task, u64)>,
     /// [`Turn::next`] of the last turn.
     next: Nanos,
+    /// Whether the last turn has gone to the front end without its housekeeping.
+    has_skipped_end: bool,
 }
 
 /// What happened to the slow task in a turn.
@@ -32,7 +34,7 @@ pub(crate) enum SlowTask {
 
 impl Tasks {
     pub(crate) fn new(random: Random) -> Self {
-        Self { random, running: None, next: Nanos(0) }
+        Self { random, running: None, next: Nanos(0), has_skipped_end: false }
     }
 
     /// When the running task ends, in the time of the world.
@@ -89,6 +91,10 @@ impl Tasks {
             task.run();
             node.complete(task);
             busy = true;
+        }
+        self.has_skipped_end = !self.has_skipped_end && node.hand_over_replies();
+        if self.has_skipped_end {
+            return (Turn { busy: true, next: clock.now }, SlowTask::None);
         }
         (node.end_turn(busy), SlowTask::None)
     }

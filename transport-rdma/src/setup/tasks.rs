@@ -51,7 +51,7 @@ impl Tasks {
             drop(running);
             waker.wake();
         };
-        let thread = quorate_ffi::thread::spawn("quorate-verbs", run);
+        let thread = quorate_ffi::thread::spawn_background("quorate-verbs", run);
         thread.map(|_| task).map_err(|error| SetupError::Thread { error })
     }
 }

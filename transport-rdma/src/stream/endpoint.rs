@@ -104,7 +104,7 @@ impl Endpoint {
         let result = Arc::clone(&inbox);
 
         let dial = move || result.push(endpoint.dial(from, to, &private_data, deadline));
-        if let Err(error) = quorate_ffi::thread::spawn("quorate-verbs", dial) {
+        if let Err(error) = quorate_ffi::thread::spawn_background("quorate-verbs", dial) {
             inbox.push(Err(error));
         }
         Connecting(inbox)

@@ -75,7 +75,12 @@ const TRAILER_BYTES: usize = 8;
 /// The checksum of a header and its table. It does not match in another epoch (contract TC5).
 #[inline]
 fn header_checksum(incarnation: Incarnation, header: &[u8], table: &[u8]) -> u64 {
-    checksum::seeded(checksum::seeded(incarnation.0, &header[..CHECKSUM_OFFSET]), table)
+    let covered: &[u8; CHECKSUM_OFFSET] = header.first_chunk().expect("a whole header");
+    let seed = checksum::seeded_array(incarnation.0, covered);
+    match <&[u8; TABLE_ENTRY_BYTES]>::try_from(table) {
+        Ok(single_entry) => checksum::seeded_array(seed, single_entry),
+        Err(_) => checksum::seeded(seed, table),
+    }
 }
 
 /// Offset of the trailer in a record.

@@ -72,10 +72,7 @@ fn commit_latency(mode: Mode, load: Load, time: Duration) -> Result<Latency> {
         Load::FixedRate(rate) => rate.get(),
     };
     let nanos = time.as_nanos().to_string();
-    let mut leader =
-        Helper::command(&["one-sided-leader", mode.name(), &nanos, &rate.to_string()])?;
-    // As docs/latency.md advises. The first use of a huge page can take milliseconds.
-    leader.env("MIMALLOC_ALLOW_THP", "0");
+    let leader = Helper::command(&["one-sided-leader", mode.name(), &nanos, &rate.to_string()])?;
     let output = Process::start(leader)?.output()?;
     let [p50_us, p95_us, p99_us, p999_us, commands_per_second] =
         serde_json::from_str(&output).context("the leader has no result")?;

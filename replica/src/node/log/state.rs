@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::{Entry, Incarnation, Nanos, Paxos, Persist, Repair, Run, Slot};
-use quorate_pmem_log::{Damage, Log, LogError, Lsn, Recovered};
+use quorate_pmem_log::{Damage, Durability, Log, LogError, Lsn, Recovered};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -43,6 +43,7 @@ pub(crate) struct ReplicaLog {
     /// What recovery found at startup. The identity and `valid_from` are kept up to date.
     recovered: Recovered,
     condition: Condition,
+    is_volatile: bool,
     /// Emitted by the core and not appended, since the log was full or slow.
     unappended: Option<Persist>,
     /// Bytes that are appended and not durable; `None` on a medium that leaves none.
@@ -59,6 +60,7 @@ impl ReplicaLog {
     pub(crate) fn new(log: Log, recovered: Recovered, options: &NodeOptions) -> Self {
         Self {
             unsynced: log.unsynced_bytes(),
+            is_volatile: log.durability() == Durability::Volatile && log.unsynced_bytes().is_none(),
             window: disk_window(options),
             log,
             recovered,
@@ -131,6 +133,12 @@ impl ReplicaLog {
     /// Whether nothing waits for space or for a repair.
     pub(crate) fn is_idle(&self) -> bool {
         self.unappended.is_none() && matches!(self.condition, Condition::Writable)
+    }
+
+    /// Whether the log is in this process's memory, and has appended all that it was given.
+    #[inline]
+    pub(crate) fn is_volatile_and_writable(&self) -> bool {
+        self.is_volatile && self.is_idle() && self.allowance > 0
     }
 
     /// Whether records become durable between two flushes.

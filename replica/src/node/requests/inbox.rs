@@ -116,19 +116,43 @@ impl Inbox {
         }
     }
 
-    /// Takes commands between two turns, where the replica does not know the time.
+    /// Takes a front end's commands between two turns, where the replica does not know the time.
+    /// Rejects those that exceed the quota.
     #[inline]
-    pub(crate) fn push_undated(&mut self, request: Request) {
-        self.writes.push_back(request);
-        self.undated += 1;
+    pub(crate) fn take_undated(
+        &mut self,
+        requests: &mut VecDeque<Request>,
+        default_timeout: Nanos,
+        quota: &Quota,
+        callers: &mut Callers,
+    ) {
+        requests.retain_mut(|Request { terms, body }| {
+            if !terms.is_explicit {
+                terms.timeout = default_timeout;
+            }
+            let Err(reason) = quota.reserve(body) else { return true };
+            callers.reject_local(body, reason);
+            false
+        });
+
+        self.undated += requests.len();
+        // A request has several cache lines, so this avoids moving it if possible.
+        if self.writes.is_empty() {
+            std::mem::swap(&mut self.writes, requests);
+        } else {
+            self.writes.append(requests);
+        }
     }
 
-    /// A turn begins: it is the arrival of the commands that came since the last one.
+    /// A turn begins: it is the arrival of the commands that came since the last one. Returns
+    /// whether there are any.
     #[inline]
-    pub(crate) fn date(&mut self, now: Nanos) {
-        for request in self.writes.iter_mut().rev().take(std::mem::take(&mut self.undated)) {
-            request.terms.arrived_at = now;
+    pub(crate) fn date(&mut self, now: Nanos) -> bool {
+        let undated = std::mem::take(&mut self.undated);
+        for index in self.writes.len().saturating_sub(undated)..self.writes.len() {
+            self.writes[index].terms.arrived_at = now;
         }
+        undated > 0
     }
 
     #[inline]

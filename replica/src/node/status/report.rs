@@ -6,9 +6,10 @@ use crate::node::requests::members::completed;
 use crate::node::status::health::carrier_problem;
 use crate::node::{Node, Phase};
 use crate::options::NodeOptions;
+use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, Stages};
 use crate::status::{
-    Availability, CheckpointStatus, Counters, Histograms, PeerStatus, Problem, Status,
+    Availability, CheckpointStatus, Counters, Histograms, Latencies, PeerStatus, Problem, Status,
 };
 use quorate_consensus::Address;
 use quorate_consensus::{
@@ -149,9 +150,9 @@ pub(crate) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         counters: metrics.counters,
         log: log.statistics(),
         checkpoints: CheckpointStatus::default(),
-        latencies: metrics.histograms.latencies(),
-        stages: metrics.stages.latencies(),
-        batch_commands: metrics.histograms.batch.quantiles(),
+        latencies: Latencies::default(),
+        stages: BTreeMap::new(),
+        batch_commands: Quantiles::default(),
     }
 }
 
@@ -171,7 +172,6 @@ impl Node {
         if let Some(core) = self.phase.core() {
             self.parts.metrics.commits.sample(core, before, now);
         }
-        self.parts.metrics.histograms.merge_small_values();
         let status = self.status();
         if self.parts.metrics.problem != status.problem {
             self.parts.metrics.problem.clone_from(&status.problem);
@@ -179,14 +179,22 @@ impl Node {
             // fall asleep before its checks have seen the new one.
             self.parts.checked_at = Nanos(0);
         }
-        self.parts.env.shared.status.set(status);
+
+        let Histograms { request, commit, log_fsync, batch } = &mut self.parts.metrics.histograms;
+        let totals = [request, commit, log_fsync, batch].map(Distribution::publish);
+        let samples = self.parts.metrics.stages.completed.clone();
+        self.parts.env.shared.status.set(move || {
+            let [request, commit, log_fsync, batch_commands] = totals.map(|it| it.quantiles());
+            let latencies = Latencies { request, commit, log_fsync };
+            Status { latencies, stages: samples.latencies(), batch_commands, ..status }
+        });
         self.parts.clients.lifecycle.on_status_published();
         if self.parts.links.take_client_address_change() {
             self.parts.env.shared.notify(Notification::ClientAddresses);
         }
     }
 
-    /// The current status.
+    /// The current status, without latencies and batch sizes. [`crate::Handle::status`] has those.
     #[must_use]
     pub fn status(&self) -> Status {
         let mut status =

@@ -134,8 +134,7 @@ struct World {
 impl World {
     fn new(seed: u64, shape: Shape, trace: bool) -> Self {
         let mut random = Random::split(seed, 4);
-        // Without hints each turn visits all shards, which makes the run slow.
-        let count = random.pick(&[2, 3, 5, 8, 20]).min(if shape.net.hints { 20 } else { 3 });
+        let count = random.pick(&[2, 3, 5, 8, 20]);
         let net = Net::new(HOSTS, shape.net.clone(), Random::split(seed, 3));
         Self {
             now: 0,

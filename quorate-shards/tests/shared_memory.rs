@@ -1,0 +1,56 @@
+//! Idle shards next to an active one, over one-sided writes.
+
+use quorate::options::MediumKind;
+use quorate::{Handle, Replica};
+use quorate_rig::machines::Counter;
+use quorate_rig::{loopback_addresses, until};
+use quorate_shards::Host;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Starts three hosts with `count` shards each. Returns them, and each shard's three handles.
+fn start(device: &Path, count: u16) -> (Vec<Host>, Vec<Vec<Handle>>) {
+    let addresses = loopback_addresses(3);
+    let host = |node| {
+        let builder = Replica::builder(node).members(&addresses).medium(MediumKind::Memory);
+        Host::start(builder.shared_memory(device)).unwrap()
+    };
+    let hosts: Vec<Host> = (1..=3).map(host).collect();
+    let open = |shard| -> Vec<Handle> {
+        let open = |host: &Host| host.open(shard, Counter::default()).unwrap();
+        hosts.iter().map(open).inspect(quorate_rig::init).collect()
+    };
+    let shards: Vec<_> = (0..count).map(open).collect();
+    for handles in &shards {
+        handles[0].with_timeout(quorate_rig::TIMEOUT).propose(b"+").wait().unwrap();
+    }
+    until("all links use shared memory", || {
+        let mut peers = shards[0].iter().flat_map(|handle| handle.status().peers);
+        peers.all(|peer| peer.link.data_up && peer.link.carrier == "shm")
+    });
+    (hosts, shards)
+}
+
+/// Commits in the first shard until a while passes in which none of the others runs a turn.
+fn until_others_are_left_alone(shards: &[Vec<Handle>]) {
+    let turns = || shards[1..].iter().flatten().map(|it| it.status().counters.steps).sum::<u64>();
+    until("the idle shards run no turn while one is active", || {
+        let before = turns();
+        // A shard that runs turns publishes its status every 50 ms.
+        let start = Instant::now();
+        while start.elapsed() < Duration::from_millis(300) {
+            shards[0][0].propose(b"+").wait().unwrap();
+        }
+        turns() == before
+    });
+}
+
+#[test]
+fn idle_shards_run_no_turns_for_an_active_one_and_wake_up_for_their_own_commands() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_hosts, shards) = start(&directory.path().join("device"), 4);
+    until_others_are_left_alone(&shards);
+    for handles in &shards[1..] {
+        assert_eq!(handles[1].propose(b"+").wait().unwrap(), "2");
+    }
+}

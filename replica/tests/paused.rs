@@ -1,0 +1,31 @@
+//! A replica whose process was paused must read the waiting heartbeats before it runs its timers.
+
+use quorate_consensus::{Nanos, RoleName};
+use quorate_replica::LocalClient;
+use quorate_rig::machines::Nothing;
+use quorate_rig::{Driven, Start, Turns, members};
+use quorate_support::network::MemoryNetwork;
+
+/// A turn that reacts to a proposal polls last, and leaves those events to the next turn.
+#[test]
+fn a_follower_that_was_paused_right_after_a_proposal_starts_no_election() {
+    let network = MemoryNetwork::new(1);
+    let nodes = members().into_iter().map(|node| Start::of(node).node_in(&network, Nothing));
+    let mut cluster = Driven::new(nodes, Nanos::from_millis(5));
+    cluster.within(10_000, "a leader", |cluster| cluster.leader().is_some());
+    let follower = (cluster.leader().unwrap() + 1) % 3;
+    let mut client = LocalClient::default();
+
+    // Each round pauses at another point between two heartbeats.
+    for round in 0..10 {
+        cluster.turns(50 + round);
+        client.propose(round as u64, b"x");
+        cluster.nodes[follower].as_mut().unwrap().exchange(&mut client);
+        cluster.turn();
+        cluster.pause_only(&[follower]);
+        cluster.turns(200);
+        cluster.pause_only(&[]);
+        cluster.turn();
+        assert_eq!(cluster.core(follower).role(), RoleName::Follower, "round {round}");
+    }
+}
