@@ -202,10 +202,12 @@ fn erdma_carries_the_messages_too() {
 fn doctor_fails_if_rdma_is_requested_and_would_fall_back() {
     for (name, code) in [("mana", 0), ("efa", 1)] {
         let (cluster, _cards) = prepare(name);
-        let mut doctor = Command::new(QUORATE);
-        doctor.args(["doctor", "--quick", "--transport", "rdma"]);
-        let output = doctor.envs(cluster.replicas[0].environment.clone()).output().unwrap();
-        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        for (request, code) in [("--transport=rdma", code), ("--device=mistyped", 1)] {
+            let mut doctor = Command::new(QUORATE);
+            doctor.args(["doctor", "--quick", request]);
+            let output = doctor.envs(cluster.replicas[0].environment.clone()).output().unwrap();
+            assert_eq!(output.status.code(), Some(code), "{output:?}");
+        }
     }
 }
 

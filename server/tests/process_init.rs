@@ -112,3 +112,22 @@ fn local_cluster_in_memory_is_new_at_each_start() {
         assert!(printed.contains("a new, empty cluster"), "{printed}");
     }
 }
+
+#[test]
+fn nohup_keeps_a_local_cluster_running() {
+    let root = Directory::new("init-nohup");
+    let port = free_base_port();
+    let mut command = Command::new("nohup");
+    command.args([QUORATE, "cluster", "--durability=memory", "--base-port", &port.to_string()]);
+    command.arg("--dir").arg(root.path().join("cluster"));
+    command.stdout(File::create(root.path().join("output")).unwrap());
+    let mut process = Process::start(command).unwrap();
+    Client::new(&format!("127.0.0.1:{port}")).insist("SET key value");
+
+    let status = fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
+    let ignored = u64::from_str_radix(ignored.trim(), 16).unwrap();
+    assert_eq!(ignored >> (Signal::HUP.as_raw() - 1) & 1, 1);
+    kill_process(Pid::from_raw(process.id() as i32).unwrap(), Signal::INT).unwrap();
+    assert!(process.wait().success());
+}

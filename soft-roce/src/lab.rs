@@ -248,7 +248,7 @@ impl Builder {
         let agent =
             agent.to_str().context("the path of the program is not UTF-8")?.replace('\'', r"'\''");
         let script = format!(
-            "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root\n\
+            "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/tmp\n\
              '{agent}' agent\n\
              echo \"the agent ended: $?\"\n\
              echo o >/proc/sysrq-trigger\nsleep 60\n"

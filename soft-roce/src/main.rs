@@ -168,7 +168,7 @@ fn check(install: bool) -> Result<ExitCode> {
         println!("Only the tests also need: {}", found.missing_for_tests.join(" "));
     }
     if !found.complete() {
-        println!("Virtual machines cannot run.\n{}", found.summary());
+        println!("Virtual machines cannot run yet.\n{}", found.summary());
         return Ok(ExitCode::FAILURE);
     }
 

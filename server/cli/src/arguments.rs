@@ -471,7 +471,7 @@ pub struct DoctorArgs {
     /// Skip each RDMA device's fence test and conformance suite, which take up to a minute.
     #[arg(long)]
     pub quick: bool,
-    /// Check only this RDMA device.
+    /// Check only this RDMA device, and fail unless it is usable.
     #[arg(long, value_name = "NAME")]
     pub device: Option<String>,
     /// Fail unless this transport is usable [default: the one in --config].

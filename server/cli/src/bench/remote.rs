@@ -26,12 +26,13 @@ static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Makes a signal fail the current request, so that the hosts are clean when this process exits.
 pub(super) fn catch_interrupts() -> Result<()> {
-    Ok(ctrlc::set_handler(|| {
+    let on_signal = || {
         IS_INTERRUPTED.store(true, Ordering::Relaxed);
         // A host that hangs cleans up when it notices the closed connection.
         std::thread::sleep(2 * EXIT_TIMEOUT);
         std::process::exit(2);
-    })?)
+    };
+    Ok(quorate_ffi::thread::keeping_hangup_ignored(|| ctrlc::set_handler(on_signal))?)
 }
 
 pub(super) fn check_interrupt() -> Result<()> {
@@ -129,7 +130,7 @@ impl Host {
     pub(super) fn start_agent(&self) -> Result<Agent> {
         let script = format!(
             "ulimit -l \"$(ulimit -Hl)\"; cd {} && \
-             MIMALLOC_ALLOW_THP=0 exec ./quorate-bench bench-agent",
+             exec ./quorate-bench bench-agent",
             quoted(&self.directory)
         );
         Agent::start(self.ssh.as_deref(), &self.destination, &script)

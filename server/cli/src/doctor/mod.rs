@@ -72,7 +72,10 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
     let media = media(args.dir.as_deref(), found)?;
     clock(found);
     let config = args.config.as_deref().map(Config::read).transpose()?;
-    let wanted = args.transport.or(config.as_ref().map(|config| config.replica.transport));
+    // Naming a device asks for RDMA, so a dead or mistyped NIC must not pass.
+    let of_device = args.device.as_ref().map(|_| TransportKind::Rdma);
+    let wanted =
+        args.transport.or(of_device).or(config.as_ref().map(|config| config.replica.transport));
     let (transports, passive, mut is_sound) = transports(args, found);
     let selected = match args.config.as_deref().zip(config.as_ref()) {
         Some((file, config)) => selection(file, config, found)?,

@@ -38,7 +38,8 @@ pub fn run(args: &ClusterArgs, log_filter: &str) -> Result<ExitCode> {
     }
     let interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&interrupted);
-    ctrlc::set_handler(move || flag.store(true, Ordering::Release))
+    let on_signal = move || flag.store(true, Ordering::Release);
+    quorate_ffi::thread::keeping_hangup_ignored(|| ctrlc::set_handler(on_signal))
         .context("cannot install a handler for Ctrl-C")?;
 
     let directory = ClusterDirectory::lock(manifest::directory(args.dir.as_deref())?)?;
