@@ -13,15 +13,19 @@ fn a_follower_that_was_paused_right_after_a_proposal_starts_no_election() {
     let nodes = members().into_iter().map(|node| Start::of(node).node_in(&network, Nothing));
     let mut cluster = Driven::new(nodes, Nanos::from_millis(5));
     cluster.within(10_000, "a leader", |cluster| cluster.leader().is_some());
-    let follower = (cluster.leader().unwrap() + 1) % 3;
+    let leader = cluster.leader().unwrap();
+    let follower = (leader + 1) % 3;
     let mut client = LocalClient::default();
 
-    // Each round pauses at another point between two heartbeats.
-    for round in 0..10 {
-        cluster.turns(50 + round);
+    for round in 0..12 {
+        cluster.turns(50);
+        // The leader is briefly silent, so that no leftover event is a heartbeat.
+        cluster.pause_only(&[leader]);
+        cluster.turns(1 + round);
         client.propose(round as u64, b"x");
         cluster.nodes[follower].as_mut().unwrap().exchange(&mut client);
         cluster.turn();
+
         cluster.pause_only(&[follower]);
         cluster.turns(200);
         cluster.pause_only(&[]);
