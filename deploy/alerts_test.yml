@@ -92,3 +92,19 @@ tests:
             exp_annotations:
               summary: a reaches replica 2 over TCP instead of RDMA.
               action: Run `quorate status`, which shows the reason, and `quorate doctor` on both hosts.
+
+  - name: a backup from any replica counts, also after a restart; a cluster without backups is quiet
+    interval: 1h
+    input_series:
+      - {series: 'quorate_backup_last_success_time_seconds{job="quorate", instance="a"}', values: 0 3600x30}
+      - {series: 'quorate_backup_last_success_time_seconds{job="quorate", instance="b"}', values: 0 0 0 10800 0x27}
+      - {series: 'quorate_backup_last_success_time_seconds{job="quorate-cache", instance="c"}', values: 0x31}
+    alert_rule_test:
+      - {eval_time: 28h, alertname: QuorateBackupStale}
+      - eval_time: 30h
+        alertname: QuorateBackupStale
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate}
+            exp_annotations:
+              summary: The last successful backup is more than 26 hours old.
+              action: Check the job that runs `quorate backup`.

@@ -117,3 +117,12 @@ groups:
         annotations:
           summary: The replicas have different users.
           action: Give all the same file, and send each `ACL LOAD`.
+
+      # The metric restarts at 0 with its replica, so look back. A cluster without any backup in the
+      # last week is assumed not to have scheduled ones.
+      - alert: QuorateBackupStale
+        expr: time() - max by (job) (max_over_time(quorate_backup_last_success_time_seconds[7d]) > 0) > 26 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: The last successful backup is more than 26 hours old.
+          action: Check the job that runs `quorate backup`.

@@ -3,7 +3,9 @@
 //! The replica first reads at the current commit slot, so that it has applied every acknowledged
 //! write, then takes a checkpoint and sends its blocks. The reply to `QUORATE BACKUP` is a sequence
 //! of integers (the size of the checkpoint, which grows while it is written) and of bulk strings
-//! with the blocks. Then the connection closes. An error ends the reply early.
+//! with the blocks. Then the connection closes. An error ends the reply early. Once the backup is
+//! durable, the client sends `QUORATE BACKUP DONE`, which sets the last-success metric: the replica
+//! cannot know whether the blocks that it sent were stored.
 //!
 //! # Why a backup is the blocks of a checkpoint
 //!
@@ -21,6 +23,7 @@
 use crate::progress::{Progress, megabytes};
 use anyhow::{Context, Result, bail};
 use quorate::backup::{self, Source};
+use quorate::status::RoleName;
 use quorate::{Bytes, Handle};
 use quorate_cli::admin;
 use quorate_cli::arguments::BackupArgs;
@@ -29,7 +32,7 @@ use quorate_resp::files;
 use quorate_store::{Limits, rdb};
 use std::fs::{self, File};
 use std::io::IsTerminal;
-use std::io::{self, BufRead, Read, Write};
+use std::io::{self, BufRead, Read, Seek, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -82,20 +85,21 @@ impl Write for BulkStrings {
 /// Runs the command.
 ///
 /// # Errors
-/// When the replica has no quorum, the connection breaks, or the file cannot be written. The file
-/// then does not exist, or is unchanged.
+/// When no replica delivers a backup, or the file cannot be written. The file then does not exist,
+/// or is unchanged.
 pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let started = Instant::now();
+    let addresses = addresses(args)?;
     let destination = Destination::of(&args.file)
         .with_context(|| format!("cannot write {}", args.file.display()))?;
     let is_stream = matches!(destination, Destination::Stream(_));
-    let fetched = match destination {
-        Destination::Stream(stream) => fetch(args, &stream),
-        Destination::File(path) => fetch_into_file(args, &path),
-    };
+    let fetched = destination.write(|file| fetch_from_any(&addresses, args.rdb, file));
 
-    let (id, bytes) =
+    let (address, (id, bytes)) =
         fetched.with_context(|| format!("no backup was written to {}", args.file.display()))?;
+    if let Err(error) = admin::confirm_backup(address) {
+        tracing::warn!(%error, "the backup is complete, but {address} did not record its success");
+    }
     let text = format!(
         "{}: {} MB in {:.1} s, all writes up to slot {} of cluster {:016x}\n",
         args.file.display(),
@@ -110,6 +114,33 @@ pub fn run(args: &BackupArgs) -> Result<ExitCode> {
         false => io::stdout().write_all(text.as_bytes()),
     };
     Ok(ExitCode::SUCCESS)
+}
+
+/// The replicas to try, in order.
+fn addresses(args: &BackupArgs) -> Result<Vec<String>> {
+    // Otherwise `quorate backup HOST:PORT` would back up the default cluster into that "file".
+    let name = args.file.to_string_lossy();
+    let has_port = name.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if args.replicas.is_none() && args.cluster.is_empty() && has_port && !name.contains('/') {
+        bail!("{name} looks like an address: add the name of the backup file after it");
+    }
+
+    let mut addresses = match &args.replicas {
+        Some(list) => list.split(',').map(Into::into).collect(),
+        None => args.cluster.addresses()?,
+    };
+    if addresses.len() > 1 {
+        // Prefer a healthy follower, since a checkpoint competes with the log for the disk.
+        let mut polls = admin::poll(&addresses);
+        polls.sort_by_key(|poll| match poll.reachable() {
+            Some(status) if status.leader.is_some() => {
+                (0, status.problem.is_some(), status.role == RoleName::Leader)
+            }
+            _ => (1, false, false),
+        });
+        addresses = polls.into_iter().map(|poll| poll.address).collect();
+    }
+    Ok(addresses)
 }
 
 /// Where a backup goes.
@@ -141,6 +172,59 @@ impl Destination {
             false => Ok(Self::Stream(File::options().write(true).open(path)?)),
         }
     }
+
+    /// Calls `fill` to write the contents. A regular file is durable when this returns, and is
+    /// unchanged after an error.
+    fn write<T>(self, fill: impl FnOnce(&mut Output<'_>) -> Result<T>) -> Result<T> {
+        let path = match self {
+            Self::Stream(file) => return fill(&mut Output::new(&file, false)),
+            Self::File(path) => path,
+        };
+        let file =
+            files::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
+        let filled = fill(&mut Output::new(&file, true)).and_then(|filled| {
+            files::finish(&path, &file)?;
+            Ok(filled)
+        });
+        if filled.is_err() {
+            // Report the first error. `quorate restore` rejects a partial backup anyway.
+            let _ = fs::remove_file(files::unfinished(&path));
+        }
+        filled
+    }
+}
+
+/// An open [`Destination`].
+struct Output<'a> {
+    file: &'a File,
+    can_rewind: bool,
+    is_empty: bool,
+    has_failed: bool,
+}
+
+impl<'a> Output<'a> {
+    fn new(file: &'a File, can_rewind: bool) -> Self {
+        Self { file, can_rewind, is_empty: true, has_failed: false }
+    }
+
+    /// Discards a partial backup. Returns whether another attempt can succeed.
+    fn reset(&mut self) -> bool {
+        let mut file = self.file;
+        let mut rewind = || file.set_len(0).and_then(|()| file.rewind()).is_ok();
+        !self.has_failed && (self.is_empty || self.can_rewind && rewind())
+    }
+}
+
+impl Write for Output<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.is_empty &= bytes.is_empty();
+        self.file.write_all(bytes).inspect_err(|_| self.has_failed = true)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Links that one path may lead through, as in Linux.
@@ -164,36 +248,40 @@ fn check_links(path: &Path, depth: u32) -> Result<()> {
     Ok(())
 }
 
-fn fetch_into_file(args: &BackupArgs, path: &Path) -> Result<(Source, u64)> {
-    let file = files::create(path).with_context(|| format!("cannot write {}", path.display()))?;
-    let fetched = fetch(args, &file).and_then(|fetched| {
-        files::finish(path, &file)?;
-        Ok(fetched)
-    });
-    if fetched.is_err() {
-        // Report the first error. The rest of a backup is rejected by `quorate restore`.
-        let _ = fs::remove_file(files::unfinished(path));
+/// Tries the replicas in order. Returns the one that delivered the backup.
+fn fetch_from_any<'a>(
+    addresses: &'a [String],
+    as_rdb: bool,
+    output: &mut Output<'_>,
+) -> Result<(&'a str, (Source, u64))> {
+    for (number, address) in (1..).zip(addresses) {
+        match fetch(address, as_rdb, output) {
+            Ok(fetched) => return Ok((address, fetched)),
+            Err(error) if number < addresses.len() && output.reset() => {
+                tracing::warn!("{error:#}; trying the next replica");
+            }
+            Err(error) => return Err(error),
+        }
     }
-    fetched
+    bail!("the configuration lists no members")
 }
 
-/// Writes a backup to `file`, and verifies it. Returns its size.
-fn fetch(args: &BackupArgs, file: &File) -> Result<(Source, u64)> {
-    let address = &args.addr;
+/// Writes a backup to `output`, and verifies it. Returns its size.
+fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<(Source, u64)> {
     let reply = admin::backup(address).with_context(|| format!("cannot reach {address}"))?;
     let input = Blocks { reply, left: 0, progress: Progress::new("received") };
-    let copied = if args.rdb { convert(input, file) } else { copy(input, file) };
+    let copied = if as_rdb { convert(input, output) } else { copy(input, output) };
     copied.with_context(|| format!("the transfer from {address} failed"))
 }
 
-fn copy(input: impl Read, file: &File) -> Result<(Source, u64)> {
+fn copy(input: impl Read, file: impl Write) -> Result<(Source, u64)> {
     let mut tee = Tee { input, output: file }.take(u64::MAX);
     let id = backup::verify(&mut tee)?;
     Ok((id, u64::MAX - tee.limit()))
 }
 
 /// Writes a backup as an RDB file. The size is that of the backup.
-fn convert(input: impl Read, file: &File) -> Result<(Source, u64)> {
+fn convert(input: impl Read, file: impl Write) -> Result<(Source, u64)> {
     let mut input = input.take(u64::MAX);
     let mut machine = KvMachine::new(Limits::default());
     let id = backup::load(&mut input, &mut machine)?;
@@ -272,6 +360,21 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_partial_backup_is_discarded_from_a_file_but_ends_a_stream() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut output = Output::new(file.as_file(), true);
+        output.write_all(b"partial").unwrap();
+        assert!(output.reset());
+        output.write_all(b"new").unwrap();
+        assert_eq!(fs::read(file.path()).unwrap(), b"new");
+
+        let mut stream = Output::new(file.as_file(), false);
+        assert!(stream.reset());
+        stream.write_all(b"partial").unwrap();
+        assert!(!stream.reset());
+    }
 
     #[test]
     fn blocks_are_read_from_the_reply_and_errors_end_it() {

@@ -2,10 +2,12 @@
 //! used.
 
 use crate::process::client::{Client, Reply};
-use crate::process::{Cluster, quorate};
+use crate::process::{Cluster, QUORATE, quorate};
+use crate::process_monitoring::{get, start_with_endpoints};
 use quorate::status::{Problem, Status};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -122,6 +124,39 @@ fn incomplete_backup_is_rejected_and_leaves_nothing() {
     ran(&["restore", &text(&file), "--dir", &text(&directory)], 0);
     let printed = ran(&["restore", &text(&file), "--dir", &text(&directory)], 2);
     assert!(printed.contains("there is a cluster in"), "{printed}");
+}
+
+#[test]
+fn backup_skips_a_stopped_replica_and_records_only_a_stored_backup() {
+    let (mut cluster, endpoints) = start_with_endpoints("backup-any");
+    let stopped = cluster.follower(&[]);
+    let follower = cluster.follower(&[stopped]);
+    assert!(Client::new(&cluster.address(follower)).insist("SET key value").is_ok());
+    cluster.kill(stopped);
+    let has_succeeded = || {
+        let (_, page) = get(&endpoints[usize::from(follower) - 1], "/metrics");
+        let line = page.lines().find(|line| line.starts_with("quorate_backup_last_success"));
+        !line.expect("the metric").ends_with(" 0")
+    };
+
+    // The replica sends all of this backup, but it is not stored.
+    let printed = ran(&["backup", &cluster.address(follower), "/dev/full"], 2);
+    assert!(printed.contains("No space left") && !has_succeeded(), "{printed}");
+    let printed = ran(&["backup", &cluster.address(follower)], 2);
+    assert!(printed.contains("looks like an address"), "{printed}");
+
+    let file = text(&cluster.root.path().join("backup"));
+    let list = [stopped, follower].map(|node| cluster.address(node)).join(",");
+    ran(&["backup", &list, &file], 0);
+    assert!(has_succeeded());
+    ran(&["backup", "--addr", &list, &file], 0);
+
+    let config = text(&cluster.replica(1).file);
+    let directory = text(&cluster.root.path().join("restored"));
+    let pipeline = r#""$0" backup --config "$1" - | "$0" restore - --dir "$2""#;
+    let output = Command::new("sh").args(["-c", pipeline, QUORATE, &config, &directory]).output();
+    let output = output.expect("a shell");
+    assert!(output.status.success(), "{output:?}");
 }
 
 // Rule N8.

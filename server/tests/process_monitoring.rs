@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// Status code and text of a reply over HTTP.
-fn get(address: &str, path: &str) -> (u16, String) {
+pub(crate) fn get(address: &str, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("the endpoint listens");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("open");
     let mut reply = String::new();
@@ -22,7 +22,7 @@ fn get(address: &str, path: &str) -> (u16, String) {
 }
 
 /// A cluster that is ready, and the HTTP addresses of its replicas.
-fn start_with_endpoints(name: &str) -> (Cluster, Vec<String>) {
+pub(crate) fn start_with_endpoints(name: &str) -> (Cluster, Vec<String>) {
     let ports = process::Ports::reserve();
     let endpoints: Vec<_> = (1..=3).map(|node| ports.client(node)).collect();
     let mut cluster = Cluster::prepare(name, "file", |config| {

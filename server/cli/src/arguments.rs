@@ -338,10 +338,11 @@ pub struct CheckpointArgs {
 
 /// `quorate backup`
 #[derive(Debug, Args)]
+#[command(allow_missing_positional = true)]
 pub struct BackupArgs {
-    /// Client address of any replica.
-    #[arg(value_name = "HOST:PORT")]
-    pub addr: String,
+    /// Short for --addr. If a replica fails, the next one is tried.
+    #[arg(value_name = "HOST:PORT", conflicts_with_all = ["addr", "config", "dir"])]
+    pub replicas: Option<String>,
     /// The backup, or `-` for standard output. An existing file is replaced when the new backup is
     /// complete.
     #[arg(value_name = "FILE")]
@@ -350,13 +351,16 @@ pub struct BackupArgs {
     /// all data in its memory.
     #[arg(long)]
     pub rdb: bool,
+    /// The cluster.
+    #[command(flatten)]
+    pub cluster: ClusterAddressArgs,
 }
 
 /// `quorate restore`
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("target").required(true)))]
 pub struct RestoreArgs {
-    /// The backup, or the RDB file.
+    /// The backup or the RDB file, or `-` for standard input.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// Create a local cluster of three replicas in this directory, for `quorate cluster`.

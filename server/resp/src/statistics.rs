@@ -30,6 +30,8 @@ pub struct Statistics {
     pub commands: AtomicU64,
     /// Error replies so far.
     pub errors: AtomicU64,
+    /// When a client last confirmed that it stored a backup, in seconds since 1970; 0 if none has.
+    pub last_backup_seconds: AtomicU64,
     /// Reads of keys with a reply that is neither nil nor empty, and the others.
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
@@ -118,6 +120,7 @@ impl Statistics {
             denied: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             errors: AtomicU64::new(0),
+            last_backup_seconds: AtomicU64::new(0),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
             input_bytes: AtomicU64::new(0),

@@ -42,6 +42,11 @@ pub fn text(server: &Monitored) -> String {
         "When the certificate in use expires, since 1970.",
         server.health.checked.certificates.iter().map(expiry),
     );
+    page.gauges([(
+        "quorate_backup_last_success_time_seconds",
+        "When a backup from this replica was last stored, since 1970; 0: none since its start.",
+        server.statistics.last_backup_seconds.load(Ordering::Relaxed) as f64,
+    )]);
     store(&mut page, &server.health.keyspace);
     clients(&mut page, &server.statistics);
     disk(&mut page, &server.directory);

@@ -14,7 +14,8 @@ use quorate_machine::{KvMachine, checkpoint_view};
 use quorate_store::{Limits, Store, rdb};
 use sha2::{Digest, Sha256};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Seek, Write};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -69,7 +70,7 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
         bail!("durability = \"memory\" has no directory to restore to");
     }
 
-    let file = File::open(backup).and_then(|file| Ok((file.metadata()?.len(), file)));
+    let file = open(backup).and_then(|file| Ok((file.metadata()?.len(), file)));
     let (bytes, input) = file.with_context(|| format!("cannot read {}", backup.display()))?;
     let mut header = Vec::new();
     (&input).take(rdb::HEADER_BYTES as u64).read_to_end(&mut header)?;
@@ -79,6 +80,7 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
     // A pipe can be read only once.
     let mut identity = [random(), random(), random()];
     if input.metadata()?.is_file() {
+        let after_header = (&input).stream_position()?;
         let whole = header.chain(&input);
         match is_rdb {
             true => identity = identify(whole).with_context(failed)?,
@@ -87,7 +89,7 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
                 quorate::backup::load(whole, machine).with_context(failed)?;
             }
         }
-        (&input).seek(io::SeekFrom::Start(header.len() as u64))?;
+        (&input).seek(io::SeekFrom::Start(after_header))?;
     }
     let mut progress = Progress::new("restored");
     progress.set_total(bytes);
@@ -114,6 +116,17 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
         restored.source
     ));
     Ok(())
+}
+
+/// Opens a file, or standard input for `-`.
+fn open(path: &Path) -> io::Result<File> {
+    match path == Path::new("-") {
+        false => File::open(path),
+        true if io::stdin().is_terminal() => {
+            Err(io::Error::other("standard input is a terminal: redirect it, or name a file"))
+        }
+        true => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
+    }
 }
 
 /// Three numbers that depend on the whole file, so that each machine imports it to the same state.

@@ -280,6 +280,14 @@ pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
     request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)
 }
 
+/// Tells the replica at `address` that its backup was stored, for the last-success metric.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn confirm_backup(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "BACKUP", "DONE"], REPLY_TIMEOUT)
+}
+
 /// Fetches the status of the replica at `address`.
 ///
 /// # Errors

@@ -359,7 +359,7 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("shardnumsub", -2),
         ],
         "quorate" => &[
-            ("backup", 2),
+            ("backup", -2),
             ("checkpoint", 2),
             ("help", 2),
             ("init", -2),

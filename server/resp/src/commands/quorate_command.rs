@@ -13,6 +13,7 @@ use crate::wire::writer::Writer;
 use bytes::BytesMut;
 use quorate_store::{Args, parse_integer};
 use std::sync::atomic::Ordering;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Executes a subcommand. The command table has checked its name and the number of arguments.
 pub(crate) fn run<B: Backend>(
@@ -24,6 +25,14 @@ pub(crate) fn run<B: Backend>(
     match args.at(1) {
         word if is(word, "slot") => {
             writer.int(i64::try_from(backend.applied_slot()).unwrap_or(i64::MAX));
+        }
+        word if is(word, "backup") && args.len() == 3 && is(args.at(2), "done") => {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            session.statistics.last_backup_seconds.store(now.as_secs(), Ordering::Relaxed);
+            writer.ok();
+        }
+        word if is(word, "backup") && args.len() > 2 => {
+            writer.error("ERR QUORATE BACKUP takes no argument, or DONE");
         }
         word if is(word, "backup") => match backend.backup() {
             Ok(reply) => return Some(Sequel::SendBackup(reply)),
