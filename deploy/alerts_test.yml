@@ -2,20 +2,65 @@
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: a leader that one replica knows is enough; without any, the alert waits for an election
+  - name: one replica that accepts writes is enough, and the alert waits out an election
     interval: 15s
     input_series:
-      - {series: 'quorate_leader{job="quorate", instance="a"}', values: 2 0 0 0 0}
-      - {series: 'quorate_leader{job="quorate", instance="b"}', values: 2 2 0 0 0}
+      - {series: 'up{job="quorate", instance="a"}', values: 1x12}
+      - {series: 'quorate_accepts_writes{job="quorate", instance="a"}', values: 1 0 0 0 0 0 0 0 0 0}
+      - {series: 'quorate_accepts_writes{job="quorate", instance="b"}', values: 1 1 1 1 0 1 0 0 0 0}
     alert_rule_test:
-      - {eval_time: 30s, alertname: QuorateNoLeader}
-      - eval_time: 45s
-        alertname: QuorateNoLeader
-        exp_alerts:
+      - {eval_time: 45s, alertname: QuorateWritesUnavailable}
+      - {eval_time: 105s, alertname: QuorateWritesUnavailable}
+      - eval_time: 120s
+        alertname: QuorateWritesUnavailable
+        exp_alerts: &outage
           - exp_labels: {severity: critical, job: quorate}
+            exp_annotations: &outage_text
+              summary: No replica shows that the cluster accepts writes.
+              action: >-
+                Run `quorate status`. The usual causes are a majority that is down, and full memory
+                or disks. If it reports none, check that Prometheus can scrape the replicas.
+
+  - name: all replicas are down, and never were up
+    interval: 15s
+    input_series:
+      - {series: 'up{job="quorate", instance="a"}', values: 0x8}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: QuorateWritesUnavailable, exp_alerts: *outage}
+
+  - name: one cluster's targets disappear while another cluster is healthy
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate", instance="a"}', values: 1 1 stale}
+      - {series: 'quorate_accepts_writes{job="quorate", instance="a"}', values: 1 1 stale}
+      - {series: 'up{job="quorate-other", instance="b"}', values: 1x60}
+      - {series: 'quorate_accepts_writes{job="quorate-other", instance="b"}', values: 1x60}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: QuorateWritesUnavailable}
+      - {eval_time: 50m, alertname: QuorateWritesUnavailable, exp_alerts: *outage}
+
+  - name: nothing is scraped at all
+    interval: 1m
+    input_series:
+      - {series: 'up{job="node", instance="a"}', values: 1x5}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: QuorateWritesUnavailable
+        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: *outage_text}]
+
+  - name: a voter that stays unavailable for longer than a restart
+    interval: 1m
+    input_series:
+      - {series: 'quorate_safe_to_stop{job="quorate", instance="a"}', values: 0 0 1 0x8}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: QuorateNotSafeToStop}
+      - eval_time: 9m
+        alertname: QuorateNotSafeToStop
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate}
             exp_annotations:
-              summary: The cluster has no leader and answers no requests.
-              action: Run `quorate status`. Start the missing replicas.
+              summary: A voter is unavailable, so one more failure may stop the cluster.
+              action: Do not stop a replica. Run `quorate status`, which names the voter and what to do.
 
   - name: a disk with less than a tenth left for five minutes
     interval: 1m

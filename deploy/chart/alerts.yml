@@ -2,13 +2,30 @@
 groups:
   - name: quorate
     rules:
-      - alert: QuorateNoLeader
-        expr: max by (job) (quorate_leader) == 0
-        for: 15s
+      # This fires unless some replica shows that writes work, so it also covers replicas that are
+      # down, and targets that have disappeared from service discovery within the last day.
+      - alert: QuorateWritesUnavailable
+        expr: |
+          (
+            group by (job) (last_over_time(up{job=~"quorate.*"}[1d]))
+              or group by (job) (last_over_time(quorate_accepts_writes[1d]))
+              or absent(last_over_time(up{job=~"quorate.*"}[1d]) or quorate_accepts_writes)
+          ) unless on (job) quorate_accepts_writes == 1
+        for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The cluster has no leader and answers no requests.
-          action: Run `quorate status`. Start the missing replicas.
+          summary: No replica shows that the cluster accepts writes.
+          action: >-
+            Run `quorate status`. The usual causes are a majority that is down, and full memory or
+            disks. If it reports none, check that Prometheus can scrape the replicas.
+
+      - alert: QuorateNotSafeToStop
+        expr: max by (job) (quorate_safe_to_stop) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A voter is unavailable, so one more failure may stop the cluster.
+          action: Do not stop a replica. Run `quorate status`, which names the voter and what to do.
 
       - alert: QuorateReplicaDown
         expr: up{job=~"quorate.*"} == 0

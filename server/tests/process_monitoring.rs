@@ -113,7 +113,6 @@ fn probes_and_metrics_follow_the_state_of_the_cluster() {
     cluster.kill(3);
     wait("metrics without replica 3", process::PATIENCE, || (!shows_replica_3()).then_some(()));
 
-    // The alert about a missing leader depends on `quorate_leader`.
     wait("a leader among the others", process::PATIENCE, || {
         let leader = value(&get(&endpoint, "/metrics").1, "quorate_leader");
         [1.0, 2.0].contains(&leader).then_some(())
@@ -121,8 +120,10 @@ fn probes_and_metrics_follow_the_state_of_the_cluster() {
     cluster.kill(2);
     wait("a replica without a majority", process::PATIENCE, || {
         let is_ready = get(&endpoint, "/ready").0 == 200;
-        let leader = value(&get(&endpoint, "/metrics").1, "quorate_leader");
-        (!is_ready && leader == 0.0).then_some(())
+        let page = get(&endpoint, "/metrics").1;
+        let are_zero =
+            ["quorate_leader", "quorate_accepts_writes"].map(|it| value(&page, it) == 0.0);
+        (!is_ready && are_zero == [true; 2]).then_some(())
     });
     assert_eq!(get(&endpoint, "/ready").0, 503);
     assert_eq!(get(&endpoint, "/healthz").0, 200, "a restart would not help");
@@ -239,6 +240,14 @@ fn a_replica_without_its_directory_is_not_ready_and_can_be_backed_up() {
     assert!(reason.contains("`quorate backup`"), "{reason}");
     assert_eq!(cluster.status(false).status.code(), Some(1));
 
+    // Its peers come to the same verdict, although it still votes and applies.
+    let (_, reason) = cluster
+        .wait("a refusal", || Some(get(&endpoints[1], "/ready/cluster")).filter(|it| it.0 == 503));
+    assert!(reason.contains("replica 1 is starting or has a problem"), "{reason}");
+    let page = get(&endpoints[1], "/metrics").1;
+    let verdict = ["quorate_accepts_writes", "quorate_ready", "quorate_safe_to_stop"];
+    assert_eq!(verdict.map(|name| value(&page, name)), [1.0, 1.0, 0.0]);
+
     // The remedy, into a pipe.
     fs::create_dir(&directory).unwrap();
     let output = process::quorate(&["backup", &cluster.address(1), "-"]);
@@ -255,6 +264,6 @@ fn an_idle_cluster_with_a_stopped_voter_is_not_ready_as_a_whole() {
     let endpoint = &endpoints[usize::from(leader) - 1];
     let (_, reason) = cluster
         .wait("a refusal", || Some(get(endpoint, "/ready/cluster")).filter(|it| it.0 == 503));
-    assert!(reason.contains("has not made slot"), "{reason}");
+    assert!(reason.contains(&format!("replica {follower} has not made slot")), "{reason}");
     cluster.wait("a ready leader", || (get(endpoint, "/ready").0 == 200).then_some(()));
 }

@@ -5,8 +5,9 @@ use crate::process::{self, Cluster, quorate};
 use quorate::Slot;
 use quorate::status::{RoleName, Status};
 use quorate_cli::admin::{Poll, status};
-use quorate_cli::evidence::missing_evidence;
 use quorate_cli::problem::{ServerProblem, ServerStatus};
+use quorate_server::node::health::SOUND;
+use quorate_server::node::verdict::unavailable_voter;
 use serde_json::Value;
 use std::process::Output;
 
@@ -28,7 +29,9 @@ fn healthy_cluster_has_one_leader_in_the_table_and_exit_code_zero() {
     let printed = without_problems(&cluster);
     assert_eq!(printed.matches("leader").count(), 1, "{printed}");
     assert_eq!(printed.matches("follower").count(), 2, "{printed}");
-    assert_eq!(printed.matches("power failure").count(), 3, "durability of each: {printed}");
+    assert_eq!(printed.matches(env!("CARGO_PKG_VERSION")).count(), 3, "{printed}");
+    assert_eq!(printed.matches(" B  file      tcp\n").count(), 3, "{printed}");
+    assert!(printed.ends_with("It is safe to stop one replica.\n"), "{printed}");
     // The leader may write entries of its own: compare while nothing changes.
     let (converged, reports, code) = cluster.wait("equal reports before and after", || {
         let before = cluster.converged();
@@ -42,6 +45,8 @@ fn healthy_cluster_has_one_leader_in_the_table_and_exit_code_zero() {
         assert_eq!(report["digest"], format!("{:016x}", converged.digest));
         assert_eq!(report["unhealthy_reason"], "");
         assert_eq!(report["medium"], "file");
+        assert_eq!(report["server"]["keys"], 1);
+        assert_eq!(report["verdict"]["safe_to_stop"], true);
     }
 
     // This command may reach the followers only.
@@ -135,7 +140,7 @@ fn output_for(replicas: &[Status]) -> String {
         address: one.node.to_string(),
         status: Ok(ServerStatus::new(one.clone(), one.problem.clone().map(Into::into))),
     };
-    status::text(&replicas.iter().map(poll).collect::<Vec<_>>(), &[])
+    status::text(&replicas.iter().map(poll).collect::<Vec<_>>())
 }
 
 /// Exit code and output for the replicas at these addresses.
@@ -194,6 +199,18 @@ fn quorum_loss_is_reported_with_the_number_of_missing_replicas() {
     assert!(printed.contains("2 are needed"), "{printed}");
     assert!(printed.contains("Start the missing replicas with their own data"), "{printed}");
     assert!(!printed.contains("The others continue"), "{printed}");
+
+    // The survivor knows the members, and their addresses although no change has replicated them.
+    let output = quorate(&["member", "list", "--addr", &cluster.address(1)]);
+    let printed = text(&output);
+    assert_eq!(output.status.code(), Some(1), "{printed}");
+    assert!(printed.contains("no leader replies"), "{printed}");
+    assert_eq!(printed.matches(" voter ").count(), 3, "{printed}");
+    assert!(printed.contains(&cluster.address(3)), "{printed}");
+
+    let output = quorate(&["init", "--timeout", "0", "--addr", &cluster.address(1)]);
+    assert_eq!(output.status.code(), Some(1), "{}", text(&output));
+    assert!(text(&output).contains("NO LEADER"), "{}", text(&output));
 }
 
 #[test]
@@ -230,20 +247,27 @@ fn vote_of_an_earlier_ballot_is_no_evidence_unless_the_voter_knows_the_commit() 
     let cluster = Cluster::start("status-earlier-ballot", "file");
     Client::new(&cluster.address(1)).insist("SET key value");
     let mut leader = cluster.wait("evidence at the leader", || {
-        let report = cluster.report(cluster.leader())?;
-        let has_evidence = missing_evidence(&report, report.commit_slot).is_empty();
+        let mut report = cluster.report(cluster.leader())?;
+        // The status hides the tags.
+        report.peers.iter_mut().for_each(|peer| peer.app_tag = SOUND);
+        let has_evidence = unavailable_voter(&report, report.commit_slot).is_none();
         (has_evidence && report.commit_slot > Slot::ZERO).then_some(report)
     });
     let slot = leader.commit_slot;
     let node = leader.peers[0].node;
+    let behind = Some(ServerProblem::VoterBehind { node, slot });
 
     leader.ballot.round += 1;
     leader.peers[0].commit_slot = Slot::ZERO;
     leader.peers[1].commit_slot = slot;
-    assert_eq!(missing_evidence(&leader, slot), [ServerProblem::VoterBehind { node, slot }]);
+    assert_eq!(unavailable_voter(&leader, slot), behind);
 
     leader.peers[0].vote = (leader.ballot, slot);
-    assert_eq!(missing_evidence(&leader, slot), []);
+    assert_eq!(unavailable_voter(&leader, slot), None);
+
+    // A voter that is still fetching the state.
+    leader.peers[0].applied_slot = Slot::ZERO;
+    assert_eq!(unavailable_voter(&leader, slot), behind);
 }
 
 #[test]
@@ -262,4 +286,31 @@ fn a_server_problem_keeps_its_kind_and_its_hint_in_json() {
     assert_eq!(replica["problem"]["bytes"], 1);
     let reason = replica["unhealthy_reason"].as_str().unwrap();
     assert_eq!(reason.matches("`CONFIG SET maxmemory`").count(), 1, "{reason}");
+
+    // Clients are affected, but a rolling restart, which may bring more memory, can go on.
+    cluster
+        .wait("a safe restart", || (require(&cluster, "safe-to-stop").0 == Some(0)).then_some(()));
+    let (code, printed) = require(&cluster, "healthy");
+    assert_eq!(code, Some(1), "{printed}");
+    assert!(printed.contains("! replicas 1, 2, 3: the data has reached"), "{printed}");
+    assert!(!printed.contains("serves reads and writes"), "{printed}");
+    assert!(json(&cluster).0.iter().all(|replica| replica["verdict"]["accepts_writes"] == false));
+}
+
+fn require(cluster: &Cluster, level: &str) -> (Option<i32>, String) {
+    let output = quorate(&["status", "--require", level, "--addr", &cluster.address(1)]);
+    (output.status.code(), text(&output))
+}
+
+#[test]
+fn a_warning_does_not_block_a_rolling_restart() {
+    let cluster = Cluster::start("status-warning", "memory");
+    let passes = |level| Some(require(&cluster, level)).filter(|(code, _)| *code == Some(0));
+    cluster.wait("no warnings", || passes("no-warnings"));
+
+    Client::new(&cluster.address(2)).insist("ACL SETUSER report on >password ~* +@read");
+    cluster.wait("the warning", || passes("no-warnings").is_none().then_some(()));
+    let (_, printed) = cluster.wait("a healthy cluster", || passes("healthy"));
+    assert!(printed.contains("Warning: replica 2 ("), "{printed}");
+    assert!(printed.contains("It is safe to stop one replica"), "{printed}");
 }

@@ -209,7 +209,7 @@ fn administrative_commands_use_tls() {
 
     for arguments in [
         &["transfer", "--addr", &addresses][..],
-        &["member", "list", "--timeout", "0", "--addr", &addresses],
+        &["member", "list", "--addr", &addresses],
         &["checkpoint", &address],
         &["backup", &address, backup.to_str().unwrap()],
     ] {

@@ -40,15 +40,14 @@ fn administration_needs_a_login() {
     assert_eq!(code, Some(0), "{text}");
 
     // Whatever its role, the replica whose users change reports that in its next reply.
+    let status = || run(Some("ops:key"), &["status", "--require", "no-warnings"]);
     for node in 1..=3 {
-        wait("equal users", PATIENCE, || {
-            (run(Some("ops:key"), &["status"]).0 == Some(0)).then_some(())
-        });
+        wait("equal users", PATIENCE, || (status().0 == Some(0)).then_some(()));
         let mut ops = Client::new(&cluster.address(node));
         // The digest of the previous change may still be on its way, and must not match this one.
         let change = format!("ACL SETUSER new-{node} on");
         assert!(ops.insist("AUTH ops key").is_ok() && ops.reply(&change).is_ok());
-        let (code, text) = run(Some("ops:key"), &["status"]);
+        let (code, text) = status();
         assert!(code == Some(1) && text.contains("users"), "{text}");
         assert!(ops.reply("ACL LOAD").is_ok());
     }

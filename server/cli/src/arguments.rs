@@ -51,14 +51,16 @@ pub enum Command {
     /// All members must run, with empty or restored directories. If the cluster exists, nothing is
     /// changed. Never run this at each start: a replica that has lost its disk joins by itself.
     ///
-    /// Exit code 0: the cluster was created, or it exists; 2: there is none yet.
+    /// Exit code 0: the cluster exists, and every voter is up and has the data; 1: it exists, but
+    /// is not healthy yet; 2: there is no cluster yet.
     Init(InitArgs),
     /// Work with configuration files.
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Show the state of a cluster, its problems, and what to do about them.
     ///
-    /// Exit code 0: healthy; 1: there is a problem, or a replica is unreachable.
+    /// Exit code 0: the cluster serves reads and writes, and it is safe to stop one replica (see
+    /// --require); 1: it does not, or it is not; 2: the command could not run.
     Status(StatusArgs),
     /// Show the state of a cluster live: roles, rates, latencies and problems.
     Top(TopArgs),
@@ -287,9 +289,23 @@ pub struct StatusArgs {
     /// Also show where the latency of recent writes went.
     #[arg(long)]
     pub stages: bool,
+    /// What exit code 0 means.
+    #[arg(long, value_enum, value_name = "LEVEL", default_value_t = Requirement::Healthy)]
+    pub require: Requirement,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
+}
+
+/// The conditions of `quorate status --require`. Each includes the previous ones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Requirement {
+    /// Every voter is up and has a recent write. Use this in a rolling restart.
+    SafeToStop,
+    /// Also, clients are not affected, for example by full memory or disks.
+    Healthy,
+    /// Also, there are no warnings, such as a certificate that expires soon.
+    NoWarnings,
 }
 
 /// `quorate top`
@@ -380,7 +396,9 @@ pub struct RestoreArgs {
 #[derive(Debug, Subcommand)]
 pub enum MemberCommand {
     /// List the members.
-    List(MemberArgs),
+    ///
+    /// Without a leader, this shows what the running replicas know, and exits with 1.
+    List(ClusterAddressArgs),
     /// Add a replica as a learner (non-voting) and wait until it has caught up.
     Add {
         /// Replica ID.

@@ -1,6 +1,7 @@
 //! The server's own problems, and a status that includes them.
 
 use crate::hint::Hint;
+use crate::verdict::Verdict;
 use quorate::status::{Problem, Status};
 use quorate::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
@@ -19,10 +20,20 @@ pub enum ServerProblem {
     )]
     DirectoryGone { directory: String },
     #[error(
-        "replica {node} has not made slot {slot} durable yet: it is down, slow or catching up. Do \
-         not stop another replica before it has"
+        "replica {node} has not made slot {slot} durable or applied it yet: it is hung, slow or \
+         catching up. Do not stop another replica before it has"
     )]
     VoterBehind { node: NodeId, slot: Slot },
+    #[error(
+        "replica {from} has no connection to replica {node}: start replica {node} if it is down, \
+         or else check its `peer` address and the network. Do not stop another replica"
+    )]
+    VoterDisconnected { from: NodeId, node: NodeId },
+    #[error(
+        "replica {node} is starting or has a problem, so it cannot take over. Do not stop another \
+         replica; `quorate status` shows the details"
+    )]
+    VoterUnhealthy { node: NodeId },
     #[error(
         "the certificate in {key} {}: renew it. The replica loads the new files by itself",
         match *.seconds_left {
@@ -70,7 +81,10 @@ impl ServerProblem {
     pub fn is_warning(&self) -> bool {
         match self {
             Self::Replica(problem) => problem.is_warning(),
-            Self::DirectoryGone { .. } | Self::VoterBehind { .. } => false,
+            Self::DirectoryGone { .. }
+            | Self::VoterBehind { .. }
+            | Self::VoterDisconnected { .. }
+            | Self::VoterUnhealthy { .. } => false,
             Self::CertificateExpires { seconds_left, .. } => *seconds_left >= 0,
             Self::MemoryFull { .. }
             | Self::CeilingMet { .. }
@@ -78,6 +92,18 @@ impl ServerProblem {
             | Self::DiskTooSmall { .. }
             | Self::UsersDiffer { .. } => true,
         }
+    }
+
+    /// Whether the whole cluster rejects commands that add data.
+    #[must_use]
+    pub fn rejects_writes(&self) -> bool {
+        matches!(self, Self::MemoryFull { .. } | Self::DiskLow { .. })
+    }
+
+    /// Whether clients notice this problem, although it is only a warning for a restart.
+    #[must_use]
+    pub fn is_degradation(&self) -> bool {
+        self.rejects_writes() || matches!(self, Self::Replica(Problem::TimeAhead { .. }))
     }
 }
 
@@ -105,6 +131,22 @@ impl Hint for ServerProblem {
 pub struct ServerStatus {
     status: Status,
     problem: Option<ServerProblem>,
+    /// The version of the binary, and the size of the data set.
+    pub server: ServerInfo,
+    /// Only in the reply to `QUORATE HEALTH`, which waits for evidence.
+    pub verdict: Option<Verdict>,
+}
+
+/// Facts about a server that its replica does not know.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServerInfo {
+    /// The version of the binary, such as `0.1.0`.
+    pub version: String,
+    /// The number of keys in all databases.
+    pub keys: u64,
+    /// The size of the keys and values in bytes, as `maxmemory` counts it.
+    pub data_bytes: u64,
 }
 
 impl ServerStatus {
@@ -115,7 +157,7 @@ impl ServerStatus {
             ServerProblem::Replica(problem) => problem,
             own => Problem::Other { text: own.with_hint() },
         });
-        Self { status, problem }
+        Self { status, problem, server: ServerInfo::default(), verdict: None }
     }
 
     /// The most important problem, or `None` if the server is healthy.
@@ -129,6 +171,10 @@ impl ServerStatus {
         let mut json = serde_json::to_value(&self.status)?;
         json["problem"] = serde_json::to_value(&self.problem)?;
         json["unhealthy_reason"] = explain(self).into();
+        json["server"] = serde_json::to_value(&self.server)?;
+        if let Some(verdict) = &self.verdict {
+            json["verdict"] = serde_json::to_value(verdict)?;
+        }
         Ok(json)
     }
 
@@ -137,7 +183,11 @@ impl ServerStatus {
         let status = Status::deserialize(json)?;
         let known = ServerProblem::deserialize(&json["problem"]).ok();
         let problem = known.or_else(|| status.problem.clone().map(ServerProblem::Replica));
-        Ok(Self::new(status, problem))
+        Ok(Self {
+            server: ServerInfo::deserialize(&json["server"]).unwrap_or_default(),
+            verdict: Verdict::deserialize(&json["verdict"]).ok(),
+            ..Self::new(status, problem)
+        })
     }
 }
 

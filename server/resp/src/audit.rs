@@ -92,7 +92,7 @@ mod tests {
             assert_eq!(described(request).as_deref(), Some(request));
         }
         let ignored = "SET a 1,AUTH secret,INFO,CONFIG GET *,SLOWLOG GET,ACL LIST,ACL WHOAMI,\
-                       CLIENT LIST,QUORATE STATUS,QUORATE PROBE";
+                       CLIENT LIST,QUORATE STATUS,QUORATE HEALTH";
         for request in ignored.split(',') {
             assert_eq!(described(request), None);
         }

@@ -135,9 +135,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The status of this replica as JSON (`QUORATE STATUS`).
     fn status_json(&self) -> String;
 
-    /// Starts a write without effect, unless one was started just before (`QUORATE PROBE`). The
-    /// status shows whether it commits, and which replicas make it durable.
-    fn probe(&self) {}
+    /// The status with a health verdict (`QUORATE HEALTH`). This may commit a no-op write, and wait
+    /// briefly for it.
+    fn health_json(&self) -> impl Future<Output = String> + Send {
+        std::future::ready(self.status_json())
+    }
 
     /// Changes the cluster membership (`QUORATE MEMBERS`) and returns the ID of the configuration.
     /// The backend defines the format.

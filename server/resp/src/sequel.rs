@@ -70,4 +70,5 @@ pub(crate) enum Deferred {
     /// The value of `CONFIG SET proto-max-bulk-len`.
     MaxBulkBytes(u64),
     Init(Grace),
+    Health,
 }

@@ -2,12 +2,14 @@
 
 use crate::node::disk::{call_bytes_max, only_add_data};
 use crate::node::health::Health;
+use crate::node::verdict::Scope;
 use quorate::front_end::Commands;
 use quorate::members::{INIT_GRACE, ReconfigurationError};
 use quorate::status::{Availability, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
 use quorate_cli::admin::{CHANGE_TIME_MAX, code};
 use quorate_cli::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
+use quorate_cli::problem::ServerStatus;
 use quorate_resp::AdminError;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{
@@ -254,6 +256,11 @@ impl ReplicaBackend {
     }
 }
 
+fn json(status: &ServerStatus) -> String {
+    let json = status.to_json();
+    json.unwrap_or_else(|error| serde_json::json!({ "error": error.to_string() })).to_string()
+}
+
 /// The error code of a membership change that has failed. It can be repeated in any case, so that
 /// only a mistake in the request is final.
 fn failure_code(reason: &Reason) -> &'static str {
@@ -406,15 +413,15 @@ impl Backend for ReplicaBackend {
         }
     }
 
-    fn probe(&self) {
-        self.health.probe();
+    fn status_json(&self) -> String {
+        json(&self.health.status())
     }
 
-    fn status_json(&self) -> String {
-        match self.health.status().to_json() {
-            Ok(json) => json.to_string(),
-            Err(error) => format!("{{\"error\":\"{error}\"}}"),
-        }
+    async fn health_json(&self) -> String {
+        let verdict = self.health.check(Scope::Cluster).await;
+        let mut status = self.health.status();
+        status.verdict = Some(verdict);
+        json(&status)
     }
 
     async fn change_members(&self, what: &str) -> Result<u64, AdminError> {

@@ -5,9 +5,10 @@
 //! | `/metrics` | the metrics of the replica |
 //! | `/healthz` | 200 while the process and the replica's thread run |
 //! | `/ready` | 200 if this replica serves, votes and is up to date, otherwise 503 and the reason |
-//! | `/ready/cluster` | the same, and every voter has a recent write |
+//! | `/ready/cluster` | the same, and it is safe to stop the next replica |
 
 use crate::node::metrics::{self, Monitored};
+use crate::node::verdict::Scope;
 use anyhow::{Context, Result};
 use quorate::sockets::Strangers;
 use std::io;
@@ -115,16 +116,19 @@ async fn reply(path: &str, server: Option<&Monitored>) -> (&'static str, String)
     const OK: &str = "200 OK";
     const UNAVAILABLE: &str = "503 Service Unavailable";
     match (path, server) {
-        ("/metrics", Some(server)) => (OK, metrics::text(server)),
+        ("/metrics", Some(server)) => (OK, metrics::text(server).await),
         ("/healthz", Some(server)) if server.health.replica.is_stopped() => {
             (UNAVAILABLE, "the replica's thread ended\n".into())
         }
         ("/healthz", _) => (OK, "running\n".into()),
         ("/ready" | "/ready/cluster", Some(server)) => {
-            match server.health.check_ready(path != "/ready").await {
-                Ok(()) => (OK, "ready\n".into()),
-                Err(reason) => (UNAVAILABLE, format!("{reason}\n")),
-            }
+            let scope = if path == "/ready" { Scope::Replica } else { Scope::Cluster };
+            let verdict = server.health.check(scope).await;
+            let passes = if scope == Scope::Replica { verdict.ready } else { verdict.safe_to_stop };
+            let (status, first) =
+                if passes { (OK, "ready") } else { (UNAVAILABLE, &*verdict.reason) };
+            let warnings = verdict.degradations.iter().chain(&verdict.warnings);
+            (status, warnings.fold(format!("{first}\n"), |text, it| text + "warning: " + it + "\n"))
         }
         ("/metrics" | "/ready" | "/ready/cluster", None) => {
             (UNAVAILABLE, "the replica is starting\n".into())

@@ -24,10 +24,19 @@ pub struct Monitored {
 }
 
 /// All metrics of a server. `docs/metrics.md` lists them.
-#[must_use]
-pub fn text(server: &Monitored) -> String {
+pub async fn text(server: &Monitored) -> String {
+    let verdict = server.health.recent_verdict().await;
     let status = server.health.status();
     let mut page = Page::new(&status);
+    page.gauges([
+        (
+            "quorate_accepts_writes",
+            "1 if a write from this replica has just committed, and the data is below its limits.",
+            f64::from(verdict.accepts_writes),
+        ),
+        ("quorate_ready", "1 if /ready succeeds.", f64::from(verdict.ready)),
+        ("quorate_safe_to_stop", "1 if /ready/cluster succeeds.", f64::from(verdict.safe_to_stop)),
+    ]);
     page.gauges([(
         "quorate_users_differ",
         "1 if the users differ between this replica and its leader, or one of its followers.",

@@ -9,3 +9,4 @@ mod pause;
 #[cfg(feature = "rdma")]
 mod rdma_clients;
 pub mod serve;
+pub mod verdict;

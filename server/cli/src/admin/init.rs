@@ -1,9 +1,10 @@
 //! `quorate init`: creates a new cluster of running replicas.
 
+use crate::admin::status::Report;
 use crate::admin::{self, AdminError, Poll, REPLY_TIMEOUT, code};
 use crate::arguments::InitArgs;
-use crate::problem::{ServerProblem, ServerStatus};
 use anyhow::{Result, bail};
+use quorate::status::{Problem, Status};
 pub use quorate_resp::Grace;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -47,10 +48,7 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
     loop {
         match attempt(&addresses)? {
-            InitReply::Created(cluster) => {
-                println!("created cluster {cluster}");
-                await_service(&addresses, deadline);
-            }
+            InitReply::Created(cluster) => println!("created cluster {cluster}"),
             InitReply::Exists(cluster) => println!("cluster {cluster} exists: nothing was changed"),
             InitReply::TryAgain(reason) if Instant::now() >= deadline => {
                 bail!("timed out (--timeout): {reason}");
@@ -60,23 +58,43 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
                 continue;
             }
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(await_health(&addresses, deadline));
     }
 }
 
-/// Waits until the replicas have a leader and report no problem, so that the next command of a
-/// script finds a working cluster. The cluster exists in any case, so a timeout is no error.
-fn await_service(addresses: &[String], deadline: Instant) {
-    let serves = |status: &ServerStatus| {
-        status.leader.is_some() && status.server_problem().is_none_or(ServerProblem::is_warning)
-    };
-    while !admin::poll(addresses).iter().flat_map(|poll| &poll.status).all(serves) {
-        if Instant::now() >= deadline {
-            println!("it does not serve yet: `quorate status` shows why");
-            return;
+/// Waits until every voter has the data, so that a script that continues after this command finds a
+/// cluster that survives the loss of a replica. After a restore, that includes copying the backup.
+fn await_health(addresses: &[String], deadline: Instant) -> ExitCode {
+    let mut has_explained = false;
+    loop {
+        let mut polls = admin::poll(addresses);
+        admin::add_verdicts(&mut polls);
+        // Each voter's verdict covers all voters, including those that this command cannot reach.
+        let voters = polls.iter().filter(|poll| poll.reachable().is_some_and(|it| it.votes));
+        let verdicts: Vec<_> = voters.filter_map(Poll::verdict).collect();
+        let obstacle = verdicts.iter().find(|verdict| !verdict.safe_to_stop);
+        let is_stuck = polls.iter().filter_map(Poll::reachable).any(needs_operator);
+        if !verdicts.is_empty() && obstacle.is_none() && !is_stuck {
+            return ExitCode::SUCCESS;
+        }
+
+        if is_stuck || Instant::now() >= deadline {
+            println!("the cluster is not healthy:");
+            Report::new(&polls).problems.iter().for_each(|problem| println!("! {problem}"));
+            println!("To keep waiting, run this command again or use `quorate status`.");
+            return ExitCode::FAILURE;
+        }
+        if let Some(obstacle) = obstacle.filter(|_| !has_explained) {
+            println!("waiting: {}", obstacle.reason);
+            has_explained = true;
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Whether a replica cannot join the cluster however long this command waits.
+fn needs_operator(status: &Status) -> bool {
+    matches!(status.problem, Some(Problem::BackupNotUsed | Problem::BackupsDiffer { .. }))
 }
 
 /// Sends the request to the first replica that replies, unless any of them has a cluster: the two

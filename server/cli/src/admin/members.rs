@@ -34,10 +34,7 @@ const SILENCE_MAX_MS: u64 = 2_000;
 /// What prevented the change, and what to do.
 pub fn run(command: &MemberCommand) -> Result<ExitCode> {
     match command {
-        MemberCommand::List(args) => {
-            let (address, status, members) = Client::new(args)?.leader()?;
-            print!("{}", table(&address, &status, &members));
-        }
+        MemberCommand::List(cluster) => return list(&cluster.addresses()?),
         MemberCommand::Add { node, peer, client, args } => {
             let mut cluster = Client::new(args)?;
             let new = address(*node, Some(peer), client.as_ref());
@@ -356,22 +353,43 @@ fn removal_notice(members: &Configuration, node: NodeId, was_member: bool) -> St
     )
 }
 
-fn table(address: &str, leader: &Status, members: &Configuration) -> String {
-    let state = if members.finalized { "final" } else { "change in progress" };
-    let mut text =
-        format!("configuration {} ({state}), from the leader at {address}\n", members.id);
+/// Prints the members without waiting for a leader, because an outage is when they are needed.
+fn list(addresses: &[String]) -> Result<ExitCode> {
+    let polls = admin::poll_members(addresses);
+    let newest = admin::newest(&polls).and_then(|it| Some((it, it.configuration.as_ref()?)));
+    let Some((status, members)) = newest else {
+        if let Some(rejection) = admin::rejection(&polls) {
+            bail!("{rejection}");
+        }
+        if polls.iter().any(|poll| poll.status.is_ok()) {
+            bail!("no running replica belongs to a cluster; `quorate status` shows why");
+        }
+        bail!("no replica replies at {}: start them, or check the addresses", addresses.join(", "));
+    };
 
-    let known = members.members().filter_map(|member| members.address(member.node));
-    let width = admin::column_width(known.flat_map(|at| [&at.peer, &at.client]));
+    let leader = admin::leader(&polls);
+    let source = match leader {
+        Some((address, _)) => format!("the leader at {address}"),
+        None => format!("replica {}; no leader replies, so it may be outdated", status.node),
+    };
+    print!("{}", table(&source, status, members));
+    Ok(ExitCode::from(u8::from(leader.is_none())))
+}
+
+fn table(source: &str, status: &Status, members: &Configuration) -> String {
+    let state = if members.finalized { "final" } else { "change in progress" };
+    let mut text = format!("configuration {} ({state}), from {source}\n", members.id);
+
+    let width = admin::column_width(status.addresses.iter().flat_map(|at| [&at.peer, &at.client]));
     let (peer, client) = ("peer address", "client address");
     text.push_str(&format!("node  kind     {peer:<width$} {client:<width$} slots behind\n"));
     let kinds = [(&members.voters, "voter"), (&members.learners, "learner")];
     for (nodes, kind) in kinds {
         for Member { node, .. } in nodes {
-            let known = members.address(*node);
+            let known = status.addresses.iter().find(|at| at.node == *node);
             let peer = known.map_or("", |at| &at.peer);
             let client = known.map_or("", |at| &at.client);
-            let behind = progress(leader, *node);
+            let behind = progress(status, *node);
             text.push_str(&format!(
                 "{:<5} {kind:<8} {:<width$} {:<width$} {behind}\n",
                 node.0,
@@ -388,15 +406,15 @@ fn or_dash(text: &str) -> &str {
 }
 
 /// The last column of the table.
-fn progress(leader: &Status, node: NodeId) -> String {
-    if leader.node == node {
+fn progress(status: &Status, node: NodeId) -> String {
+    if status.leader == Some(node) {
         return "leader".to_owned();
     }
-    let Some(peer) = leader.peers.iter().find(|peer| peer.node == node) else {
+    let Some(peer) = status.peers.iter().find(|peer| peer.node == node) else {
         return "-".to_owned();
     };
     if !peer.link.data_up {
         return "not connected".to_owned();
     }
-    peer.lag.map_or("-".to_owned(), |lag| slots_behind(leader, peer, lag).to_string())
+    peer.lag.map_or("-".to_owned(), |lag| slots_behind(status, peer, lag).to_string())
 }

@@ -10,6 +10,7 @@ pub mod top;
 pub mod transfer;
 
 use crate::problem::ServerStatus;
+use crate::verdict::{EVIDENCE_TIMEOUT, Verdict};
 use anyhow::{Result, bail};
 use quorate::members::MemberChange;
 use quorate::status::{RoleName, Status};
@@ -246,14 +247,6 @@ pub fn begin_checkpoint(address: &str) -> Result<(), AdminError> {
     request_ok(address, &["QUORATE", "CHECKPOINT"], REPLY_TIMEOUT)
 }
 
-/// Starts a write without effect at the replica at `address`.
-///
-/// # Errors
-/// [`AdminError`].
-pub fn probe(address: &str) -> Result<(), AdminError> {
-    request_ok(address, &["QUORATE", "PROBE"], TIMEOUT)
-}
-
 /// Starts the rebuild of the replica at `address`.
 ///
 /// # Errors
@@ -293,16 +286,25 @@ pub fn confirm_backup(address: &str) -> Result<(), AdminError> {
 /// # Errors
 /// [`AdminError`].
 pub fn status(address: &str) -> Result<ServerStatus, AdminError> {
-    status_within(address, TIMEOUT)
+    fetch_status(address, "STATUS", TIMEOUT)
 }
 
 /// [`status`] for a command that cannot go on without this replica, and so waits longer.
 fn required_status(address: &str) -> Result<ServerStatus, AdminError> {
-    status_within(address, REPLY_TIMEOUT)
+    fetch_status(address, "STATUS", REPLY_TIMEOUT)
 }
 
-fn status_within(address: &str, timeout: Duration) -> Result<ServerStatus, AdminError> {
-    let mut reader = request(address, &["QUORATE", "STATUS"], timeout)?;
+/// [`status`] with the replica's health verdict, for which it may commit a no-op write.
+fn health(address: &str) -> Result<ServerStatus, AdminError> {
+    fetch_status(address, "HEALTH", EVIDENCE_TIMEOUT + TIMEOUT)
+}
+
+fn fetch_status(
+    address: &str,
+    command: &str,
+    timeout: Duration,
+) -> Result<ServerStatus, AdminError> {
+    let mut reader = request(address, &["QUORATE", command], timeout)?;
     let line = read_line(&mut reader)?;
     let length: usize = line
         .strip_prefix('$')
@@ -332,12 +334,28 @@ impl Poll {
     pub fn reachable(&self) -> Option<&Status> {
         self.status.as_deref().ok()
     }
+
+    /// The replica's health verdict, once [`add_verdicts`] has fetched it.
+    #[must_use]
+    pub fn verdict(&self) -> Option<&Verdict> {
+        self.status.as_ref().ok()?.verdict.as_ref()
+    }
 }
 
 /// Fetches the status of all replicas concurrently.
 #[must_use]
 pub fn poll(addresses: &[String]) -> Vec<Poll> {
     poll_until(addresses, None)
+}
+
+/// Asks the replicas that have replied for their health verdicts, concurrently, and renews their
+/// statuses.
+pub fn add_verdicts(polls: &mut [Poll]) {
+    std::thread::scope(|scope| {
+        for poll in polls.iter_mut().filter(|poll| poll.status.is_ok()) {
+            scope.spawn(|| poll.status = health(&poll.address));
+        }
+    });
 }
 
 /// The lookup of a name has no timeout, and may be slow for all names. So the first reply sets the

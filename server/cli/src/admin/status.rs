@@ -1,18 +1,16 @@
 //! `quorate status`: the state of a cluster as a table, its problems, and what to do about them.
 
 use crate::admin::{self, Poll};
-use crate::arguments::StatusArgs;
-use crate::evidence;
-use crate::hint::Hint;
-use crate::problem::{ServerProblem, explain};
+use crate::arguments::{Requirement, StatusArgs};
+use crate::problem::{ServerProblem, ServerStatus, explain};
 use anyhow::Result;
+use bytesize::ByteSize;
 use quorate::NodeId;
 use quorate::options::Durability;
 use quorate::status::{PeerStatus, Problem, Status};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
-use std::time::Instant;
 
 /// A replica that is this many slots behind is reported as a problem.
 const LAG_SLOTS_MAX: u64 = 1_000;
@@ -22,55 +20,111 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// # Errors
 /// When there are no addresses to ask.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
-    let (polls, missing) = poll_with_evidence(&args.cluster.addresses()?);
+    let mut polls = admin::poll_members(&args.cluster.addresses()?);
+    admin::add_verdicts(&mut polls);
     if args.json {
         println!("{}", json(&polls));
     } else {
-        print!("{}", text(&polls, &missing));
+        print!("{}", text(&polls));
         if args.stages {
             print!("\n{}", stages(&polls));
         }
     }
-    Ok(if problems(&polls, &missing).is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+
+    let report = Report::new(&polls);
+    let is_healthy = report.safe_to_stop && report.problems.is_empty();
+    let passes = match args.require {
+        Requirement::SafeToStop => report.safe_to_stop,
+        Requirement::Healthy => is_healthy,
+        Requirement::NoWarnings => is_healthy && report.warnings.is_empty(),
+    };
+    Ok(ExitCode::from(u8::from(!passes)))
 }
 
-/// Polls the members until the leader shows a recent write that every running voter has made
-/// durable, or for a short time. Also returns what it does not show.
-fn poll_with_evidence(addresses: &[String]) -> (Vec<Poll>, Vec<ServerProblem>) {
-    let mut polls = admin::poll_members(addresses);
-    let Some((address, leader)) = admin::leader(&polls) else { return (polls, Vec::new()) };
-    let address = address.to_owned();
-    // A member that does not reply may have voted for the last write, and stopped just afterwards.
-    // Only a later write shows that the others continue without it.
-    let is_complete = admin::unreached(&polls, leader).next().is_none();
-    let slot =
-        if is_complete { evidence::evidence_slot(leader) } else { leader.commit_slot.next() };
+/// The replicas' verdicts, and the explanations that need a view of all replicas.
+#[derive(Debug)]
+pub(crate) struct Report {
+    /// Whether every voter has replied and says so. No rule of this command can make it true.
+    safe_to_stop: bool,
+    /// What makes a restart unsafe or affects clients, worst first, each with what to do.
+    pub(crate) problems: Vec<String>,
+    warnings: Vec<String>,
+}
 
-    // A voter that is down, or reports a problem, has a line of its own.
-    let is_running = |node| {
-        polls.iter().filter_map(Poll::reachable).any(|it| it.node == node && it.problem.is_none())
-    };
-    let missing_at = |leader: &Status| {
-        let mut missing = evidence::missing_evidence(leader, slot);
-        missing.retain(
-            |it| !matches!(it, ServerProblem::VoterBehind { node, .. } if !is_running(*node)),
-        );
-        missing
-    };
-    let mut missing = missing_at(leader);
-    if missing.is_empty() {
-        return (polls, missing);
-    }
+impl Report {
+    /// Only the current members count, whichever addresses were polled.
+    pub(crate) fn new(polls: &[Poll]) -> Self {
+        let newest = admin::newest(polls);
+        let members = || polls.iter().filter(|poll| is_member(poll, newest));
+        let voters = || members().filter(|poll| !is_learner(poll, newest));
+        let is_safe = |poll: &Poll| {
+            poll.verdict().is_some_and(|verdict| verdict.safe_to_stop)
+                && poll.reachable().map(|it| it.cluster) == newest.map(|it| it.cluster)
+        };
+        let safe_to_stop = voters().count() > 0 && voters().all(is_safe);
 
-    let deadline = Instant::now() + evidence::EVIDENCE_TIMEOUT;
-    while !missing.is_empty() && Instant::now() < deadline {
-        // A probe that fails leaves the evidence missing.
-        let _ = admin::probe(&address);
-        std::thread::sleep(evidence::EVIDENCE_INTERVAL);
-        missing = admin::status(&address).map_or(missing, |leader| missing_at(&leader));
+        let mut problems = explanations(polls);
+        let is_led = admin::leader(polls).is_some();
+        let unready = |poll: &Poll| {
+            let verdict = poll.verdict().filter(|it| !it.ready && !has_problem(poll) && is_led);
+            verdict.map(|verdict| verdict.reason.clone()).into_iter().collect()
+        };
+        problems.extend(attributed(voters(), unready));
+        if !safe_to_stop || polls.iter().all(|poll| poll.verdict().is_none()) {
+            problems.extend(replication_problems(polls));
+        }
+        if problems.is_empty() {
+            // Each replica names the same culprit in other words, so one reason is enough.
+            let mut verdicts = voters().filter_map(Poll::verdict);
+            problems.extend(verdicts.find(|it| !it.safe_to_stop).map(|it| it.reason.clone()));
+        }
+        problems.extend(attributed(members(), |poll| notices(poll).0));
+        problems.extend(newest.and_then(|newest| unfinished_recovery(polls, newest)));
+
+        // A learner does not count towards a majority, so its failure is only a warning.
+        let learners = members().filter(|poll| is_learner(poll, newest));
+        let mut warnings = Vec::from_iter(learners.filter_map(|poll| member_problem(poll, polls)));
+        warnings.extend(attributed(members(), |poll| notices(poll).1));
+        Self { safe_to_stop, problems, warnings }
     }
-    polls = admin::poll_members(addresses);
-    (polls, missing)
+}
+
+/// A replica's degradations and warnings. Without a verdict, only the most important one is known.
+fn notices(poll: &Poll) -> (Vec<String>, Vec<String>) {
+    if let Some(verdict) = poll.verdict() {
+        return (verdict.degradations.clone(), verdict.warnings.clone());
+    }
+    let Ok(status) = &poll.status else { return Default::default() };
+    match status.server_problem() {
+        Some(problem) if problem.is_degradation() => (vec![explain(status)], Vec::new()),
+        Some(problem) if problem.is_warning() => (Vec::new(), vec![explain(status)]),
+        _ => Default::default(),
+    }
+}
+
+/// Each distinct text of these replicas once, after the replicas that have reported it.
+fn attributed<'a>(
+    polls: impl Iterator<Item = &'a Poll>,
+    texts: impl Fn(&Poll) -> Vec<String>,
+) -> Vec<String> {
+    let mut groups: Vec<(String, Vec<(NodeId, &str)>)> = Vec::new();
+    for (poll, status) in polls.filter_map(|poll| Some((poll, poll.reachable()?))) {
+        for text in texts(poll) {
+            let replica = (status.node, poll.address.as_str());
+            match groups.iter_mut().find(|(known, _)| *known == text) {
+                Some((_, replicas)) => replicas.push(replica),
+                None => groups.push((text, vec![replica])),
+            }
+        }
+    }
+    let line = |(text, replicas): (String, Vec<(NodeId, &str)>)| match replicas[..] {
+        [(node, address)] => format!("replica {node} ({address}): {text}"),
+        _ => {
+            let nodes: Vec<_> = replicas.iter().map(|(node, _)| node.to_string()).collect();
+            format!("replicas {}: {text}", nodes.join(", "))
+        }
+    };
+    groups.into_iter().map(line).collect()
 }
 
 fn json(polls: &[Poll]) -> String {
@@ -91,16 +145,16 @@ fn json(polls: &[Poll]) -> String {
     serde_json::to_string_pretty(&entries).unwrap_or_default()
 }
 
-/// The table, and below it the problems. `missing` are those that only a probe shows.
+/// The table, and below it the problems.
 #[must_use]
-pub fn text(polls: &[Poll], missing: &[ServerProblem]) -> String {
+pub fn text(polls: &[Poll]) -> String {
     let width = admin::column_width(polls.iter().map(|poll| &poll.address));
     let mut out = String::new();
     // Writing to a string cannot fail.
     let _ = writeln!(
         out,
-        "{:<width$} {:>4} {:<10} {:>8} {:>12} {:>12} {:>8}  transport  durability",
-        "address", "node", "role", "ballot", "commit", "applied", "lag"
+        "{:<width$} {:>4} {:<9} {:<7} {:>7} {:>10} {:>10} {:>5} {:>9} {:>10}  storage   transport",
+        "address", "node", "role", "version", "ballot", "commit", "applied", "lag", "keys", "data"
     );
     let leader = admin::leader(polls).map(|(_, status)| status);
     let newest = admin::newest(polls);
@@ -116,7 +170,7 @@ pub fn text(polls: &[Poll], missing: &[ServerProblem]) -> String {
     }
 
     out.push('\n');
-    out.push_str(&findings(polls, missing));
+    out.push_str(&findings(polls));
     out
 }
 
@@ -140,22 +194,49 @@ pub(crate) fn stages(polls: &[Poll]) -> String {
     out
 }
 
-/// The problems, each in one line that begins with `!`, or that there is none.
-pub(crate) fn findings(polls: &[Poll], missing: &[ServerProblem]) -> String {
+/// The conclusion, then one line for each problem (marked with `!`) and for each warning.
+pub(crate) fn findings(polls: &[Poll]) -> String {
     let mut out = String::new();
-    let problems = problems(polls, missing);
-    if problems.is_empty() {
-        out.push_str("All replicas are up. The cluster serves reads and writes.\n");
-        out.push_str(&indispensable_voters(polls).unwrap_or_default());
+    let Report { safe_to_stop, problems, warnings } = Report::new(polls);
+    if safe_to_stop && problems.is_empty() {
+        let are_up =
+            polls.iter().all(|it| it.status.is_ok() || !is_member(it, admin::newest(polls)));
+        let who = if are_up { "replicas" } else { "voters" };
+        let _ = writeln!(out, "All {who} are up. The cluster serves reads and writes.");
+        out.push_str(durability(polls));
         out.push_str(&protocol(polls));
     }
-    for problem in problems {
+    for problem in &problems {
         let _ = writeln!(out, "! {problem}");
+    }
+    for warning in warnings {
+        let _ = writeln!(out, "Warning: {warning}");
     }
     for other in others(polls) {
         let _ = writeln!(out, "Not a member: {other}");
     }
+
+    if safe_to_stop {
+        let safe = || "It is safe to stop one replica.\n".into();
+        out.push_str(&indispensable_voters(polls).unwrap_or_else(safe));
+    } else if admin::leader(polls).is_some() && polls.iter().any(|it| it.verdict().is_some()) {
+        out.push_str("It is NOT safe to stop another replica.\n");
+    } else if problems.is_empty() {
+        // `quorate top` asks for no verdicts, because their probes would show up in its rates.
+        out.push_str("No replica reports a problem.\n");
+    }
     out
+}
+
+/// What an acknowledged write survives at the least durable replica.
+fn durability(polls: &[Poll]) -> &'static str {
+    match polls.iter().filter_map(Poll::reachable).map(|status| status.durability).min() {
+        Some(Durability::PowerFailure) => "Acknowledged writes are on stable storage.\n",
+        Some(Durability::ProcessCrash) => {
+            "Acknowledged writes survive a crash of the processes, but not of the machines.\n"
+        }
+        _ => "Acknowledged writes are kept in memory, and are lost if a majority restarts.\n",
+    }
 }
 
 /// How many slots the replica is behind the leader. `None` for the leader.
@@ -165,22 +246,25 @@ pub(crate) fn lag(status: &Status, leader: &Status) -> Option<u64> {
 }
 
 /// A row of the table, without the address.
-fn row(status: &Status, leader: Option<&Status>) -> String {
+fn row(status: &ServerStatus, leader: Option<&Status>) -> String {
     let lag = leader.and_then(|leader| lag(status, leader));
     let lag = lag.map_or_else(|| "-".to_string(), |lag| lag.to_string());
     let mut peers = leader.iter().flat_map(|leader| &leader.peers);
     let is_passive = peers.any(|peer| peer.node == status.node && peer.passive);
-    let passive = if is_passive { "; passive: a completed write is its vote" } else { "" };
+    let passive = if is_passive { " (passive follower)" } else { "" };
 
     format!(
-        "{:>4} {:<10} {:>8} {:>12} {:>12} {lag:>8}  {:<9}  {}{passive}",
+        "{:>4} {:<9} {:<7} {:>7} {:>10} {:>10} {lag:>5} {:>9} {:>10}  {:<8}  {}{passive}",
         status.node.0,
         status.role.to_string(),
+        status.server.version,
         status.ballot.to_string(),
         status.commit_slot.0,
         status.applied_slot.0,
+        status.server.keys,
+        ByteSize(status.server.data_bytes).to_string(),
+        status.medium.to_string(),
         transports(status),
-        status.durability
     )
 }
 
@@ -216,65 +300,82 @@ fn protocol(polls: &[Poll]) -> String {
     }
 }
 
-/// What is wrong, worst first, each with what to do. Only the current members count, whichever
-/// addresses were polled.
-fn problems(polls: &[Poll], missing: &[ServerProblem]) -> Vec<String> {
+/// The problems that the replicas report, and those that only a comparison of them shows.
+fn explanations(polls: &[Poll]) -> Vec<String> {
     let newest = admin::newest(polls);
-    let leader = admin::leader(polls).map(|(_, status)| status);
     let mut problems = replicas_of_a_lost_cluster(polls);
     problems.extend(newest.iter().flat_map(|newest| replicas_of_another_cluster(polls, newest)));
 
     // The followers may have a leader that this command cannot reach, and a replica that rejects it
     // may be the leader.
-    let is_led = polls.iter().filter_map(Poll::reachable).any(|status| status.leader.is_some());
-    if !is_led && admin::rejection(polls).is_none() {
+    if !is_led(polls) && admin::rejection(polls).is_none() {
         problems.push(no_leader(polls, newest));
         problems.extend(newest.and_then(|newest| recovery_source(polls, newest)));
     }
-    let is_stuck = |problem: &ServerProblem| {
-        matches!(problem, ServerProblem::Replica(Problem::NoCommit { .. }))
-    };
-    let is_reported =
-        leader.is_some_and(|leader| matches!(leader.problem, Some(Problem::NoCommit { .. })));
-    let commits = leader.is_some() && !is_reported && !missing.iter().any(is_stuck);
-    let unreported = missing.iter().filter(|problem| !(is_reported && is_stuck(problem)));
-    problems.extend(unreported.map(Hint::with_hint));
     problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
-
-    for poll in polls.iter().filter(|poll| is_member(poll, newest)) {
-        match poll.status.as_deref() {
-            Ok(status) if status.problem.is_none() => {}
-            // The usual remedy is a membership change, which needs a leader.
-            Ok(Status {
-                node,
-                problem: Some(Problem::VoteLost { .. } | Problem::RolledBack { .. }),
-                ..
-            }) if !is_led => problems.push(format!(
-                "replica {node} ({}) lost its voting state, and can be re-added only once there \
-                 is a leader",
-                poll.address
-            )),
-            Ok(status) => problems.push(reason(poll, status)),
-            Err(error) if error.is_rejection() => {
-                problems.push(format!("{}: {error}", poll.address));
-            }
-            Err(error) => {
-                let others = if commits { "The others continue without it. " } else { "" };
-                problems.push(format!(
-                    "{} is unreachable ({error}). {others}Restart it with its own data directory; \
-                     it catches up automatically",
-                    poll.address
-                ));
-            }
-        }
-    }
+    let voters = polls.iter().filter(|poll| is_member(poll, newest) && !is_learner(poll, newest));
+    problems.extend(voters.filter_map(|poll| member_problem(poll, polls)));
     problems.extend(link_errors(polls));
-    if let Some(leader) = leader {
-        let peers = leader.peers.iter().filter(|peer| is_named(leader, peer.node));
-        problems.extend(peers.filter_map(|peer| lagging(polls, leader, peer)));
-        problems.extend(unconnected_followers(polls, leader));
-    }
     problems
+}
+
+fn is_led(polls: &[Poll]) -> bool {
+    polls.iter().filter_map(Poll::reachable).any(|status| status.leader.is_some())
+}
+
+/// Whether the replica has replied with a problem that is worse than a warning.
+fn has_problem(poll: &Poll) -> bool {
+    let problem = poll.status.as_ref().ok().and_then(ServerStatus::server_problem);
+    problem.is_some_and(|problem| !ServerProblem::is_warning(problem))
+}
+
+/// Why a member is unreachable, or the problem that it reports.
+fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
+    Some(match poll.status.as_deref() {
+        Ok(_) if !has_problem(poll) => return None,
+        // The usual remedy is a membership change, which needs a leader.
+        Ok(Status {
+            node,
+            problem: Some(Problem::VoteLost { .. } | Problem::RolledBack { .. }),
+            ..
+        }) if !is_led(polls) => format!(
+            "replica {node} ({}) lost its voting state, and can be re-added only once there is a \
+             leader",
+            poll.address
+        ),
+        Ok(status) => reason(poll, status),
+        Err(error) if error.is_rejection() => format!("{}: {error}", poll.address),
+        Err(error) => {
+            let commits = polls.iter().filter_map(Poll::verdict).any(|verdict| verdict.ready);
+            let others = if commits { "The others continue without it. " } else { "" };
+            format!(
+                "{} is unreachable ({error}). {others}Restart it with its own data directory; it \
+                 catches up automatically",
+                poll.address
+            )
+        }
+    })
+}
+
+/// What the leader knows about followers that are behind or disconnected.
+fn replication_problems(polls: &[Poll]) -> Vec<String> {
+    let Some((_, leader)) = admin::leader(polls) else { return Vec::new() };
+    let peers = leader.peers.iter().filter(|peer| is_named(leader, peer.node));
+    peers.filter_map(|peer| lagging(polls, leader, peer)).collect()
+}
+
+/// A recovered cluster that has no voter to spare, although more replicas are listed.
+fn unfinished_recovery(polls: &[Poll], newest: &Status) -> Option<String> {
+    let voters = newest.recovered_from.and(newest.configuration.as_ref())?.voters.len();
+    let is_absent = |poll: &&Poll| poll.status.is_err() && !is_member(poll, Some(newest));
+    let absent: Vec<_> = polls.iter().filter(is_absent).map(|poll| poll.address.as_str()).collect();
+    (voters < 3 && !absent.is_empty()).then(|| {
+        format!(
+            "the cluster has only {voters} voter(s) since its recovery. Start {} with an empty data \
+             directory and run `quorate member ensure`, or remove it from the configuration file",
+            absent.join(" and ")
+        )
+    })
 }
 
 /// Why replicas that have no leader are not connected to others that run. The cause is often in
@@ -298,30 +399,6 @@ fn link_errors(polls: &[Poll]) -> Vec<String> {
     errors
 }
 
-/// Followers that both reach the leader, but could not elect another one together.
-fn unconnected_followers(polls: &[Poll], leader: &Status) -> Vec<String> {
-    let is_follower = |status: &&Status| {
-        let is_linked = leader.peers.iter().any(|it| it.node == status.node && it.link.data_up);
-        is_linked && status.votes && is_named(leader, status.node)
-    };
-    let followers = || polls.iter().filter_map(Poll::reachable).filter(is_follower);
-    let mut problems = Vec::new();
-    for (one, other) in followers().flat_map(|one| followers().map(move |other| (one, other))) {
-        let lacks_link = |from: &Status, to: &Status| {
-            let is_up = |peer: &PeerStatus| peer.link.control_up && peer.link.data_up;
-            from.peers.iter().any(|peer| peer.node == to.node && !is_up(peer))
-        };
-        if one.node < other.node && (lacks_link(one, other) || lacks_link(other, one)) {
-            problems.push(format!(
-                "replicas {} and {} have no connection to each other: check their `peer` addresses \
-                 and the network, and do not stop the leader",
-                one.node, other.node
-            ));
-        }
-    }
-    problems
-}
-
 /// A line about the voters that a healthy cluster cannot do without, by its configuration.
 fn indispensable_voters(polls: &[Poll]) -> Option<String> {
     let configuration = admin::leader(polls)?.1.configuration.as_ref()?;
@@ -330,9 +407,7 @@ fn indispensable_voters(polls: &[Poll]) -> Option<String> {
     let needed: Vec<String> = needed.map(|node| node.to_string()).collect();
     (!needed.is_empty()).then(|| {
         let needed = needed.join(" or ");
-        format!(
-            "This configuration has no voter to spare: to stop replica {needed} stops writes.\n"
-        )
+        format!("The cluster has no voter to spare: stopping replica {needed} interrupts writes.\n")
     })
 }
 
@@ -371,6 +446,15 @@ fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
             !are_known || newest.client_addresses().any(|(_, client)| *client == poll.address)
         }
     }
+}
+
+/// Whether the polled replica is a member without a vote.
+fn is_learner(poll: &Poll, newest: Option<&Status>) -> bool {
+    let Some(newest) = newest else { return false };
+    let listed = newest.client_addresses().find(|(_, client)| **client == poll.address);
+    let node = poll.reachable().map(|status| status.node).or(listed.map(|(node, _)| node));
+    let mut learners = newest.configuration.iter().flat_map(|members| &members.learners);
+    learners.any(|learner| Some(learner.node) == node)
 }
 
 /// Replicas that replied and are not members: removed ones, mostly.

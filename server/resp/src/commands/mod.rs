@@ -361,10 +361,10 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
         "quorate" => &[
             ("backup", -2),
             ("checkpoint", 2),
+            ("health", 2),
             ("help", 2),
             ("init", -2),
             ("members", 3),
-            ("probe", 2),
             ("read", 3),
             ("rebuild", 2),
             ("resettime", 2),
@@ -412,7 +412,7 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
             // The handler refuses further settings beside one of the store.
             ("config", "set") if arguments::is_of_store(args.at(2)) => &CONFIG_SET,
             ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
-            ("quorate", "help" | "probe" | "read" | "slot" | "status") => &QUORATE_ANY,
+            ("quorate", "health" | "help" | "read" | "slot" | "status") => &QUORATE_ANY,
             ("script", "exists") => &SCRIPT_EXISTS,
             ("script", "flush") => &SCRIPT_FLUSH,
             ("script", "load") => &SCRIPT_LOAD,

@@ -1,8 +1,8 @@
 //! The `QUORATE` command: cluster status and administration over the client port.
 //!
 //! Most administrative subcommands only start their work, and the status shows the outcome.
-//! `MEMBERS` and `INIT` reply with their outcome, so they return a sequel that `complete` awaits
-//! after the batch.
+//! `MEMBERS`, `INIT` and `HEALTH` reply with their outcome, so they return a sequel that `complete`
+//! awaits after the batch.
 
 use crate::AdminError;
 use crate::backend::{Backend, Freshness, Grace};
@@ -38,10 +38,7 @@ pub(crate) fn run<B: Backend>(
             Ok(reply) => return Some(Sequel::SendBackup(reply)),
             Err(error) => writer.error(&error.to_string()),
         },
-        word if is(word, "probe") => {
-            backend.probe();
-            writer.ok();
-        }
+        word if is(word, "health") => return Some(Sequel::Operate(Deferred::Health)),
         word if is(word, "checkpoint") => answer(backend.begin_checkpoint(), writer),
         word if is(word, "rebuild") => answer(backend.begin_rebuild(), writer),
         word if is(word, "resettime") => answer(backend.begin_time_reset(), writer),
@@ -79,6 +76,10 @@ pub(crate) async fn complete<B: Backend>(
             Ok(id) => return Writer::new(out, protocol).int(id.try_into().unwrap_or(i64::MAX)),
             Err(error) => error,
         },
+        Deferred::Health => {
+            let json = backend.health_json().await;
+            return Writer::new(out, protocol).bulk(json.as_bytes());
+        }
         Deferred::Init(grace) => match backend.init(grace).await {
             Ok(outcome) => return Writer::new(out, protocol).simple(&outcome),
             Err(error) => error,

@@ -77,7 +77,7 @@ fn is_http(name: &[u8]) -> bool {
 fn replies_later(local: Local, args: Args<'_>) -> bool {
     match local {
         Local::Quorate => {
-            is(args.at(1), "members") || is(args.at(1), "init") || is(args.at(1), "backup")
+            ["backup", "health", "init", "members"].into_iter().any(|name| is(args.at(1), name))
         }
         Local::Config => crate::commands::config::sets_max_bulk_bytes(args),
         _ => false,

@@ -46,7 +46,7 @@ impl View {
         text.extend(polls.iter().map(|poll| self.replica(polls, poll)));
         text.push(String::new());
 
-        text.extend(status::findings(polls, &[]).lines().map(str::to_owned));
+        text.extend(status::findings(polls).lines().map(str::to_owned));
         text.push(String::new());
 
         let header = format!(

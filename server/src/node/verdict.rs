@@ -1,0 +1,189 @@
+//! Computes a server's health [`Verdict`] from evidence.
+//!
+//! The absence of errors shows little: a disk that hangs under an idle cluster causes none. A check
+//! therefore needs a recent write that has committed and is durable. If clients have sent none, it
+//! proposes a no-op write, called a probe.
+
+use super::health::{Health, SOUND};
+use bytes::BytesMut;
+use quorate::Slot;
+use quorate::status::{Availability, PeerStatus, Problem, Status};
+use quorate_cli::hint::Hint;
+use quorate_cli::problem::ServerProblem;
+use quorate_cli::verdict::{EVIDENCE_TIMEOUT, Verdict};
+use quorate_store::Command;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A commit counts as evidence for this many milliseconds, so that frequent checks share their
+/// probes. It is less than the second that `quorate status` waits for a hung replica: what that
+/// command reports about the others has happened after the hang.
+const RECENT_MS: u64 = 750;
+/// How often a check looks at the status.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Minimum time between two probes, which unauthenticated HTTP requests can cause.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The age at which a verdict for the metrics is renewed in the background.
+const REFRESH_AFTER: Duration = Duration::from_secs(3);
+/// The age at which a scrape waits for a new verdict instead.
+const EXPIRE_AFTER: Duration = Duration::from_secs(10);
+
+/// What a check waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scope {
+    /// [`Verdict::ready`], so that a voter that is down does not delay the answer.
+    Replica,
+    /// [`Verdict::safe_to_stop`].
+    Cluster,
+}
+
+/// What the checks of one server share.
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    probed_at: Option<Instant>,
+    /// The start of the newest check of the cluster.
+    started_at: Option<Instant>,
+    /// The newest verdict about the cluster, and when it was reached.
+    newest: Option<(Verdict, Instant)>,
+}
+
+impl Health {
+    /// Collects evidence for at most [`EVIDENCE_TIMEOUT`], and returns what it shows.
+    pub(crate) async fn check(&self, scope: Scope) -> Verdict {
+        let start = Instant::now();
+        if scope == Scope::Cluster {
+            self.checks.lock().started_at = Some(start);
+        }
+        let slot = evidence_slot(&self.replica.status());
+        let verdict = loop {
+            let (status, problems) = self.examine();
+            let has_write = has_own_write(&status, slot) && !self.pauses.is_aftermath();
+            let verdict = judge(&status, &problems, slot, has_write);
+
+            let is_reached = match scope {
+                Scope::Replica => verdict.ready,
+                Scope::Cluster => verdict.safe_to_stop,
+            };
+            // Waiting cures neither of these, but must still show whether writes work. Without a
+            // leader it may well help, because an election takes less than the timeout.
+            let is_unfit = !status.votes || !problems.iter().all(ServerProblem::is_warning);
+            let has_failed = status.availability == Availability::Unavailable;
+            let is_final = is_unfit && status.leader.is_some() && (has_write || has_failed);
+            if is_reached || is_final || start.elapsed() >= EVIDENCE_TIMEOUT {
+                break verdict;
+            }
+            if status.leader.is_some() {
+                self.probe();
+            }
+            sleep(POLL_INTERVAL).await;
+        };
+        if scope == Scope::Cluster {
+            self.checks.lock().newest = Some((verdict.clone(), Instant::now()));
+        }
+        verdict
+    }
+
+    /// A verdict about the cluster that is at most 10 s old. Frequent scrapes neither wait for
+    /// evidence nor cause a write each.
+    pub(crate) async fn recent_verdict(self: &Arc<Self>) -> Verdict {
+        let known = {
+            let mut checks = self.checks.lock();
+            let known = checks.newest.clone().filter(|(_, at)| at.elapsed() < EXPIRE_AFTER);
+            let is_due = checks.started_at.is_none_or(|at| at.elapsed() >= REFRESH_AFTER);
+            if known.is_some() && is_due {
+                checks.started_at = Some(Instant::now());
+                let health = Arc::clone(self);
+                tokio::spawn(async move { health.check(Scope::Cluster).await });
+            }
+            known
+        };
+        match known {
+            Some((verdict, _)) => verdict,
+            None => self.check(Scope::Cluster).await,
+        }
+    }
+
+    /// Proposes a no-op write, unless one was proposed just before.
+    fn probe(&self) {
+        let mut checks = self.checks.lock();
+        if checks.probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
+            checks.probed_at = Some(Instant::now());
+            let mut command = BytesMut::new();
+            Command::NOTHING.encode(&mut command);
+            drop(self.replica.propose(&command));
+        }
+    }
+}
+
+/// The slot that a check waits for: the newest committed one if that is recent, or else the next.
+fn evidence_slot(status: &Status) -> Slot {
+    let commits = status.peers.iter().filter(|peer| !peer.outdated).map(|peer| peer.commit_slot);
+    let newest = commits.fold(status.commit_slot, Slot::max);
+    if status.last_commit_ms.is_some_and(|age| age <= RECENT_MS) { newest } else { newest.next() }
+}
+
+/// Whether this replica has applied `slot`, and has just completed a write of its own. The commits
+/// of other replicas show nothing about the path from this one to the leader.
+fn has_own_write(status: &Status, slot: Slot) -> bool {
+    status.applied_slot >= slot
+        && status.availability == Availability::Serving
+        && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS)
+}
+
+fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: bool) -> Verdict {
+    let seconds = EVIDENCE_TIMEOUT.as_secs();
+    // A slot stays committed, so here a peer's report counts however old it is.
+    let commits = status.peers.iter().map(|peer| peer.commit_slot);
+    let unready = if let Some(problem) = problems.iter().find(|it| !it.is_warning()) {
+        Some(problem.with_hint())
+    } else if commits.fold(status.commit_slot, Slot::max) < slot {
+        Some(Problem::NoCommit { seconds }.with_hint())
+    } else if !status.votes {
+        Some("this replica is a learner".into())
+    } else if status.applied_slot.min(status.durable_slot) < slot {
+        Some(ServerProblem::VoterBehind { node: status.node, slot }.with_hint())
+    } else {
+        (!has_write).then(|| Problem::NoReply { seconds }.with_hint())
+    };
+
+    let ready = unready.is_none();
+    let reason = unready.or_else(|| Some(unavailable_voter(status, slot)?.with_hint()));
+    let texts = |is_degradation| {
+        let selected =
+            |it: &&ServerProblem| it.is_warning() && it.is_degradation() == is_degradation;
+        problems.iter().filter(selected).map(Hint::with_hint).collect()
+    };
+    Verdict {
+        accepts_writes: has_write && !problems.iter().any(ServerProblem::rejects_writes),
+        ready,
+        safe_to_stop: reason.is_none(),
+        reason: reason.unwrap_or_default(),
+        warnings: texts(false),
+        degradations: texts(true),
+    }
+}
+
+/// The first other voter that `status` does not show to be connected, healthy and at `slot`.
+#[must_use]
+pub fn unavailable_voter(status: &Status, slot: Slot) -> Option<ServerProblem> {
+    let has_slot = |peer: &PeerStatus| {
+        // A peer votes only for what is durable in its log. But under an earlier ballot that may be
+        // another value than the committed one, such as a former leader still holds.
+        let (ballot, voted_slot) = peer.vote;
+        let has_same_value = ballot >= status.ballot || peer.commit_slot >= slot;
+        // A peer that is still fetching a checkpoint may vote, but could not serve as leader.
+        voted_slot >= slot && has_same_value && peer.applied_slot >= slot
+    };
+    let voters = status.configuration.iter().flat_map(|members| &members.voters);
+    voters.map(|voter| voter.node).filter(|node| *node != status.node).find_map(|node| {
+        let is_connected = |it: &&PeerStatus| it.link.data_up && it.link.control_up && !it.outdated;
+        match status.peers.iter().find(|peer| peer.node == node).filter(is_connected) {
+            None => Some(ServerProblem::VoterDisconnected { from: status.node, node }),
+            Some(peer) if !peer.votes || peer.log_failed || peer.app_tag & SOUND == 0 => {
+                Some(ServerProblem::VoterUnhealthy { node })
+            }
+            Some(peer) => (!has_slot(peer)).then_some(ServerProblem::VoterBehind { node, slot }),
+        }
+    })
+}
