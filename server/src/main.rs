@@ -4,9 +4,9 @@
 use clap::Parser;
 use quorate_cli::admin::{checkpoint, init, members, rebuild, reset_time, status, top, transfer};
 use quorate_cli::arguments::{Cli, Command, ConfigCommand};
-use quorate_cli::config::Config;
+use quorate_cli::config::{Config, permissions};
 use quorate_cli::local::cluster;
-use quorate_cli::{command_docs, doctor, hint, logging};
+use quorate_cli::{command_docs, doctor, hint, logging, setup};
 use quorate_ffi::allocator::avoid_stalls;
 use quorate_server::backup;
 use quorate_server::node::serve;
@@ -66,12 +66,15 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
     }
     match &cli.command {
         Command::Cluster(args) => cluster::run(args, &cli.log),
+        Command::Setup(args) => setup::run(args),
         Command::Serve(args) => {
             serve::serve(&Config::read(&args.config)?, args.stop_with_stdin)?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Config(ConfigCommand::Check { file }) => {
-            serve::check_files(&Config::read(file)?)?;
+            let config = Config::read(file)?;
+            serve::check_files(&config)?;
+            permissions::check_service_can_read(file, &config)?;
             logging::print(&format!("{} is valid", file.display()));
             Ok(ExitCode::SUCCESS)
         }

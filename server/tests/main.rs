@@ -31,6 +31,7 @@ mod process_recover;
 mod process_replay;
 mod process_sentinel;
 mod process_service;
+mod process_setup;
 mod process_space;
 mod process_status;
 mod process_storage;

@@ -33,8 +33,12 @@ const MISSING: [&str; 11] = [
     "rdma",
 ];
 
-/// The page with the configuration of the cluster that other pages use.
-const CLUSTER: &str = "docs/tutorials/server.md";
+/// The page whose first commands create the secured cluster that other pages use.
+const DEPLOY: &str = "docs/deploy.md";
+/// The page with the configuration of a cluster without TLS and users.
+const TUTORIAL: &str = "docs/tutorials/server.md";
+/// The pages whose clients need that cluster.
+const PLAINTEXT: [&str; 1] = ["docs/locks.md"];
 
 /// The pages whose Rust code `.ci/tutorial` executes, or a test of the library compares with code
 /// that runs.
@@ -46,6 +50,9 @@ const RUST: [&str; 6] = [
     "docs/transports.md",
     "docs/shards.md",
 ];
+
+/// The pages that walk through the C and C++ examples, which need a build of the library.
+const C: [&str; 2] = ["docs/tutorials/c.md", "docs/tutorials/rocksdb.md"];
 
 struct Block {
     /// The page and the line.
@@ -125,7 +132,7 @@ fn steps(blocks: &[Block]) -> String {
             // `process_clients.rs` runs the scripts.
             "lua" => {}
             "rust,no_run" if place.starts_with("README.md") => {}
-            "rust" => assert!(
+            "rust" | "rust,no_run" => assert!(
                 RUST.iter().any(|page| place.starts_with(page)),
                 "{place}: no test compiles this"
             ),
@@ -168,10 +175,12 @@ fn long_commands_on_the_pages_work() {
         return;
     }
 
-    let cluster = fs::read_to_string(Path::new(ROOT).join(CLUSTER)).unwrap();
-    let cluster = blocks(CLUSTER, &cluster);
-    let configuration = cluster.into_iter().find(|block| block.kind == "toml").unwrap();
-    let cluster = steps(&[configuration]) + START;
+    let first_block = |page: &str, kind: &str| {
+        let text = fs::read_to_string(Path::new(ROOT).join(page)).unwrap();
+        steps(&[blocks(page, &text).into_iter().find(|block| block.kind == kind).unwrap()])
+    };
+    let secured = first_block(DEPLOY, "sh") + WAIT;
+    let plaintext = first_block(TUTORIAL, "toml") + START + WAIT;
 
     let only = std::env::var("QUORATE_PAGE").unwrap_or_default();
     let pages = std::sync::Mutex::new(pages());
@@ -179,15 +188,22 @@ fn long_commands_on_the_pages_work() {
     let follow_pages = || {
         while let Some(page) = next_page() {
             let name = page.strip_prefix(ROOT).unwrap().display().to_string();
+            if C.contains(&&*name) {
+                continue;
+            }
             let text = fs::read_to_string(&page).unwrap();
             let steps = steps(&blocks(&name, &text));
             if steps.is_empty() || RUST.contains(&&*name) || !name.contains(&only) {
                 continue;
             }
             let uses_cluster = steps.contains("10.0.0.") || steps.contains("/quorate/");
-            let needs_cluster = uses_cluster && name != CLUSTER;
-            let steps = if needs_cluster { cluster.clone() + &steps } else { steps };
-            run(&name, &steps);
+            let cluster = match &*name {
+                DEPLOY | TUTORIAL => "",
+                _ if !uses_cluster => "",
+                name if PLAINTEXT.contains(&name) => &plaintext,
+                _ => &secured,
+            };
+            run(&name, &(cluster.to_owned() + &steps));
         }
     };
     std::thread::scope(|scope| {
@@ -205,15 +221,15 @@ const PAGES_AT_ONCE: usize = 3;
 const NAMESPACES: [&str; 7] =
     ["--map-root-user", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"];
 
-/// Starts the cluster of [`CLUSTER`].
+/// Starts the cluster of [`TUTORIAL`].
 const START: &str = "
 for machine in 1 2 3; do step start $machine '*' <<<'
     echo a-secret-of-all-replicas-of-this-cluster >/etc/quorate/secret
     systemctl start quorate'
 done
 step start 1 '*' <<<'quorate init --config /etc/quorate/replica.toml'
-step start 1 '*' <<<'quorate status --config /etc/quorate/replica.toml'
 ";
+const WAIT: &str = "step start 1 '*' <<<'quorate status'\n";
 
 fn run(page: &str, steps: &str) {
     let directory = Directory::new("pages");

@@ -1,4 +1,4 @@
-//! TLS on the client port. The certificates come from the commands in `docs/tls.md`.
+//! TLS on the client port. The certificates come from `quorate setup`.
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, Directory, PATIENCE, QUORATE, Replica, quorate, wait};
@@ -15,8 +15,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 const CA: &str = "ca.crt";
-const CERTIFICATE: &str = "replica-1.crt";
-const KEY: &str = "replica-1.key";
+const CERTIFICATE: &str = "127.0.0.1/replica.crt";
+const KEY: &str = "127.0.0.1/replica.key";
 
 type Connection = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
@@ -24,26 +24,20 @@ type Connection = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 struct Certificates(Directory);
 
 impl Certificates {
-    /// Returns `None`, and reports a skip, without the program that the page uses.
-    fn create() -> Option<Self> {
-        if Command::new("openssl").arg("version").output().is_err() {
-            quorate_support::skip("openssl is not installed");
-            return None;
-        }
+    fn create() -> Self {
         let certificates = Self(Directory::new("tls"));
-        certificates.renew();
-        Some(certificates)
+        let output =
+            quorate(&["setup", "127.0.0.1", "--dir", certificates.0.path().to_str().unwrap()]);
+        assert!(output.status.success(), "{}", text(&output));
+        certificates
     }
 
     /// Replaces all files, also the CA.
     fn renew(&self) {
-        let page = include_str!("../../docs/tls.md");
-        let commands = page.split("```").nth(1).unwrap().trim_start_matches("sh");
-        let commands = commands.replace("10.0.0.$number", "127.0.0.1");
-        let output =
-            Command::new("sh").args(["-ec", &commands]).current_dir(self.0.path()).output();
-        let output = output.expect("a shell");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let new = Self::create();
+        for file in [CA, CERTIFICATE, KEY] {
+            std::fs::rename(new.path(file), self.path(file)).unwrap();
+        }
     }
 
     fn path(&self, file: &str) -> PathBuf {
@@ -102,7 +96,7 @@ fn pong() -> Reply {
     Reply::Simple("PONG".into())
 }
 
-fn text(output: &Output) -> String {
+pub(crate) fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
@@ -122,7 +116,7 @@ fn start_one(certificates: &Certificates, adjust: impl Fn(&mut Config)) -> Clust
 #[test]
 #[ignore = "very slow"]
 fn long_one_port_serves_clients_with_and_without_tls() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let mut cluster = Cluster::prepare("tls", "file", |config| {
         certificates.configure(config);
         config.client.tls_only = false;
@@ -145,7 +139,7 @@ fn long_one_port_serves_clients_with_and_without_tls() {
         }
     }
 
-    let error = Certificates::create().unwrap().connect(&cluster.address(1), false).unwrap_err();
+    let error = Certificates::create().connect(&cluster.address(1), false).unwrap_err();
     assert!(error.to_string().contains("invalid peer certificate"), "{error}");
     redis_cli(&cluster, &certificates);
     let mut python = Command::new("python3");
@@ -166,9 +160,9 @@ fn redis_cli(cluster: &Cluster, certificates: &Certificates) {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "slow"]
 fn administrative_commands_use_tls() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let mut cluster =
         Cluster::prepare("tls-admin", "file", |config| certificates.configure(config));
     cluster.spawn_all();
@@ -234,7 +228,7 @@ fn administrative_commands_use_tls() {
 #[test]
 #[ignore = "very slow"]
 fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let cluster = start_one(&certificates, |config| config.client.connections_max = Some(40));
     let address = cluster.address(1);
 
@@ -271,9 +265,9 @@ fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "slow"]
 fn client_certificate_is_required() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let cluster = start_one(&certificates, |config| {
         config.client.tls_ca = Some(certificates.path(CA));
     });
@@ -299,7 +293,7 @@ fn client_certificate_is_required() {
 #[test]
 #[ignore = "very slow"]
 fn long_changed_certificate_is_used_without_a_restart() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let cluster = start_one(&certificates, |_| {});
     let address = cluster.address(1);
     let mut old = certificates.connect(&address, false).unwrap();
@@ -310,7 +304,7 @@ fn long_changed_certificate_is_used_without_a_restart() {
     assert_eq!(call(&mut old, &[b"PING"]).unwrap(), pong());
 
     std::fs::write(certificates.path(KEY), "damaged").unwrap();
-    let warning = "the TLS certificate is not replaced";
+    let warning = "has no valid private key";
     let logged = |replica: &Replica| replica.logged().matches(warning).count();
     wait("a warning", PATIENCE, || (logged(&cluster.replicas[0]) > 0).then_some(()));
     assert_eq!(ping(certificates.connect(&address, false)).unwrap(), pong());
@@ -318,9 +312,9 @@ fn long_changed_certificate_is_used_without_a_restart() {
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "slow"]
 fn start_fails_with_the_name_of_an_unusable_file() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let error = |adjust: &dyn Fn(&mut Config)| {
         let cluster = Cluster::prepare_of(1, "tls-files", "memory", |config| {
             certificates.configure(config);
@@ -334,17 +328,20 @@ fn start_fails_with_the_name_of_an_unusable_file() {
     };
 
     let missing = error(&|config| config.client.tls_key = Some("missing.key".into()));
-    assert!(missing.contains("client.tls_key: cannot read missing.key"), "{missing}");
+    assert!(
+        missing.contains("client.tls_key: cannot read") && missing.contains("missing.key"),
+        "{missing}"
+    );
     let mismatch = error(&|config| config.client.tls_key = Some(certificates.path("ca.key")));
     assert!(mismatch.contains("ca.key: ") && mismatch.contains("Use the key"), "{mismatch}");
     let invalid = error(&|config| config.client.tls_ca = Some(certificates.path(KEY)));
-    assert!(invalid.contains("replica-1.key has no valid certificate"), "{invalid}");
+    assert!(invalid.contains("replica.key has no valid certificate"), "{invalid}");
 }
 
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "slow"]
 fn replicas_encrypt_their_connections() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let mut cluster = Cluster::prepare("tls-peers", "file", |config| {
         config.replica.tls_certificate = Some(certificates.path(CERTIFICATE));
         config.replica.tls_key = Some(certificates.path(KEY));
@@ -377,9 +374,9 @@ fn replicas_encrypt_their_connections() {
 
 // Rule N10.
 #[test]
-#[ignore = "needs openssl"]
+#[ignore = "slow"]
 fn a_stranger_with_only_a_certificate_prevents_a_new_cluster_and_is_no_peer() {
-    let Some(certificates) = Certificates::create() else { return };
+    let certificates = Certificates::create();
     let mut cluster = Cluster::prepare("tls-stranger", "memory", |config| {
         config.replica.secret_file = None;
         config.replica.tls_certificate = Some(certificates.path(CERTIFICATE));

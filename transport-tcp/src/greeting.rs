@@ -119,6 +119,13 @@ impl Greeting {
             }
         }
     }
+
+    /// Whether the other end has presented a valid certificate and sent nothing else. A peer that
+    /// then closes the connection was testing its certificates, which is not worth a warning.
+    pub(crate) fn is_handshake_only(&self) -> bool {
+        let has_certificate = self.stream.certificate_names_any(&[]).is_some();
+        has_certificate && self.received.is_empty() && self.sent.is_none()
+    }
 }
 
 /// An accepted connection whose peer is not known yet.

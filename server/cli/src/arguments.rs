@@ -1,15 +1,15 @@
 //! The command line.
 
+use crate::config::location::{self, CONFIG_VARIABLE, PACKAGED_CONFIG};
 use crate::config::{Config, Followers, TimerConfig, TransportKind};
+use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
+use crate::setup::{CA_DAYS, Host};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use std::path::PathBuf;
 use std::time::Duration;
-
-/// Environment variable with the configuration file for commands that name no cluster.
-const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";
 
 /// A linearizable, durable key-value store with the Redis protocol.
 #[derive(Debug, Parser)]
@@ -42,6 +42,14 @@ pub enum Command {
     ///
     /// Exit code 1: all replicas failed.
     Cluster(ClusterArgs),
+    /// Generate the files of a secured cluster: one directory for each host.
+    ///
+    /// Each directory has a configuration, a TLS certificate, the replicas' secret and the users
+    /// `admin` and `app`. Copy its files to /etc/quorate on the host, or run it where it is.
+    ///
+    /// Run the command again to add or remove hosts, or to renew the certificates. It never
+    /// replaces a key or a password, and it does not contact the hosts.
+    Setup(SetupArgs),
     /// Run one replica.
     ///
     /// Exit code 0: a signal stopped it; 2: it could not start, or it failed.
@@ -111,8 +119,8 @@ pub enum Command {
     Transfer(TransferArgs),
     /// Check which transports and durabilities this machine supports, and what others would need.
     ///
-    /// Exit code 1: an RDMA device failed a test, or the transport of --transport or --config is
-    /// not usable.
+    /// Exit code 1: an RDMA device failed a test, the transport of --transport or --config is not
+    /// usable, or the durability of --config is not.
     Doctor(DoctorArgs),
     /// Check hosts, compare RDMA with TCP on them, and write a report.
     ///
@@ -194,6 +202,28 @@ impl Timers {
     }
 }
 
+/// `quorate setup`
+#[derive(Debug, Args)]
+pub struct SetupArgs {
+    /// Hosts to add: names, IPv4 or IPv6 addresses. A replica uses port 6379 for clients, 7101 for
+    /// peers and 9101 for metrics. With another PORT it uses PORT, PORT + 100 and PORT + 200.
+    #[arg(value_name = "HOST[:PORT]", value_delimiter = ',')]
+    pub hosts: Vec<Host>,
+    /// Directory for the files. Keep it: it has the CA's key.
+    #[arg(long, value_name = "DIR", default_value = "cluster")]
+    pub dir: PathBuf,
+    /// Remove this host from the configurations. Its directory is kept. Can be repeated.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub remove: Vec<Host>,
+    /// Issue new certificates for all hosts, with their existing keys.
+    #[arg(long)]
+    pub renew: bool,
+    /// Lifetime of new certificates.
+    #[arg(long, value_name = "N", default_value_t = 730,
+          value_parser = clap::value_parser!(u16).range(1..=i64::from(CA_DAYS)))]
+    pub days: u16,
+}
+
 /// `quorate serve`
 #[derive(Debug, Args)]
 pub struct ServeArgs {
@@ -210,10 +240,12 @@ pub struct ServeArgs {
 pub enum ConfigCommand {
     /// Check a configuration file as `quorate serve` does, without starting a replica.
     ///
+    /// It also tests the certificates with a TLS handshake, and checks who can read the keys.
+    ///
     /// Exit code 0: the file is valid; 2: it is not.
     Check {
         /// Configuration file.
-        #[arg(value_name = "FILE")]
+        #[arg(value_name = "FILE", env = CONFIG_VARIABLE, default_value = PACKAGED_CONFIG)]
         file: PathBuf,
     },
 }
@@ -225,7 +257,8 @@ pub struct ClusterAddressArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',',
           conflicts_with_all = ["config", "dir"])]
     pub addr: Vec<String>,
-    /// Contact the members in this configuration file [default: `QUORATE_CONFIG`, if it is set].
+    /// Contact the members in this configuration file, with its CA and login [default:
+    /// `QUORATE_CONFIG`, or else /etc/quorate/replica.toml].
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     pub config: Option<PathBuf>,
     /// Contact the local cluster in this directory [default: that of `quorate cluster`].
@@ -249,8 +282,8 @@ impl ClusterAddressArgs {
             return Ok(self.addr.clone());
         }
         // Clap would take the variable for an option, which conflicts with `--addr` and `--dir`.
-        let default = std::env::var_os(CONFIG_VARIABLE).filter(|_| self.is_empty());
-        if let Some(path) = &self.config.clone().or(default.map(PathBuf::from)) {
+        let default = || if self.is_empty() { default_config() } else { None };
+        if let Some(path) = &self.config.clone().or_else(default) {
             return Ok(Config::read_members(path)?
                 .into_iter()
                 .map(|member| member.client)
@@ -267,6 +300,23 @@ impl ClusterAddressArgs {
         })?;
         Ok(manifest.client_addresses())
     }
+}
+
+/// The configuration file for a command that names no cluster. `None` selects the local cluster.
+fn default_config() -> Option<PathBuf> {
+    location::from_environment().or_else(|| {
+        let local = manifest::directory(None).ok();
+        let prefers_packaged = match std::fs::metadata(PACKAGED_CONFIG) {
+            // Installing the package must not hide the `quorate cluster` in the other terminal.
+            Ok(_) => !local.is_some_and(|path| ClusterDirectory::is_in_use(&path)),
+            // Unless this user has a local cluster, report that the file is unreadable.
+            Err(error) => {
+                error.kind() == std::io::ErrorKind::PermissionDenied
+                    && !local.is_some_and(|path| path.exists())
+            }
+        };
+        prefers_packaged.then(|| PACKAGED_CONFIG.into())
+    })
 }
 
 /// `quorate init`
@@ -484,10 +534,11 @@ pub struct MemberArgs {
 /// `quorate doctor`
 #[derive(Clone, Debug, Default, Args)]
 pub struct DoctorArgs {
-    /// Directory for the durability checks [default: the temporary directory].
+    /// Directory for the durability checks [default: the data directory in --config, or else the
+    /// temporary directory].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Show the RDMA device that `quorate serve` selects with this configuration file.
+    /// Check the data directory and the RDMA device that this configuration file selects.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Skip each RDMA device's fence test and conformance suite, which take up to a minute.

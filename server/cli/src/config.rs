@@ -3,9 +3,11 @@
 //!
 //! An optional key overrides the default of [`NodeOptions`], which states it.
 
+pub mod location;
 pub mod memory;
 mod network;
 mod obsolete;
+pub mod permissions;
 mod suggestion;
 mod units;
 
@@ -60,7 +62,8 @@ pub struct Config {
 pub struct ReplicaConfig {
     /// Replica ID, 1..=65535: that of one of the members.
     pub node: u16,
-    /// Directory of the log and the checkpoints.
+    /// Directory of the log and the checkpoints. [`Config::read`] fills in the default.
+    #[serde(default)]
     pub directory: PathBuf,
     /// `file`, `dax`, `emulated` or `memory`.
     #[serde(default = "default_durability")]
@@ -189,6 +192,9 @@ pub struct ClientConfig {
     pub idle_timeout: Option<Duration>,
     /// File of users; by default every client has all permissions.
     pub users: Option<PathBuf>,
+    /// File with the `USER:PASSWORD` that administrative commands log in with. The replica itself
+    /// does not read it.
+    pub admin_login_file: Option<PathBuf>,
     /// Whether clients may run Lua scripts.
     pub scripts: bool,
     /// The name of the service that clients of Sentinel ask for.
@@ -372,6 +378,7 @@ impl Default for ClientConfig {
             sentinel_port_offset: None,
             buffer_bytes_max: None,
             users: None,
+            admin_login_file: None,
             tls_certificate: None,
             tls_key: None,
             tls_ca: None,
@@ -448,26 +455,27 @@ const MEMORY_BYTES_MIN: u64 = 16 << 20;
 const EXECUTION_GRACE: Duration = Duration::from_secs(180);
 
 impl Config {
-    /// The members in a file, for a command that connects to them.
+    /// The members in a file, for a command that connects to them. Its requests then use the
+    /// file's credentials.
     ///
     /// # Errors
-    /// As [`Config::read`], or the command would send its password in plaintext.
+    /// As [`Config::read`].
     pub fn read_members(path: &Path) -> Result<Vec<MemberConfig>> {
         let config = Self::read(path)?;
-        if config.client.tls_certificate.is_some() {
-            quorate_resp::tls::client::check_login_is_encrypted()?;
-        }
+        crate::admin::credentials::select(&config);
         Ok(config.members)
     }
 
-    /// Reads and checks a file.
+    /// Reads and checks a file. Relative paths in it are resolved against its directory.
     ///
     /// # Errors
     /// If the file is unreadable, or as [`Config::parse`] and [`Config::check`].
     pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path)
             .with_context(|| format!("cannot read the configuration {}", path.display()))?;
-        let config = Self::parse(&text).with_context(|| path.display().to_string())?;
+        let mut config = Self::parse(&text).with_context(|| path.display().to_string())?;
+        let path = std::path::absolute(path)?;
+        config.resolve_paths(path.parent().unwrap_or(&path));
         config.check()?;
         Ok(config)
     }

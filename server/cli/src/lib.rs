@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`arguments`], [`config`] | the command line and the configuration file |
 //! | [`local`] | `quorate cluster`: a cluster of processes on this machine |
+//! | [`setup`] | `quorate setup`: the files of a secured cluster |
 //! | [`admin`] | commands for a running cluster, and their client |
 //! | [`problem`], [`hint`] | the server's own problems, and the commands that fix an error |
 //! | [`doctor`] | `quorate doctor`: what this machine supports |
@@ -30,5 +31,6 @@ pub mod hint;
 pub mod local;
 pub mod logging;
 pub mod problem;
+pub mod setup;
 pub mod shell;
 pub mod verdict;

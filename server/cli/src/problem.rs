@@ -35,7 +35,7 @@ pub enum ServerProblem {
     )]
     VoterUnhealthy { node: NodeId },
     #[error(
-        "the certificate in {key} {}: renew it. The replica loads the new files by itself",
+        "a certificate in {key} {}: renew it. The replica loads the new files automatically",
         match *.seconds_left {
             ..0 => "has expired, so no new connection works".into(),
             seconds @ ..7200 => format!("expires in {} min", seconds / 60),
@@ -43,6 +43,14 @@ pub enum ServerProblem {
         }
     )]
     CertificateExpires { key: String, seconds_left: i64 },
+    #[error("the TLS files are unusable, so do not restart this replica: {error}")]
+    CertificateUnusable { error: String },
+    #[error(
+        "since the TLS files changed, new connections to replica {peer} fail ({error}), so do not \
+         restart any replica. Each replica's replica.tls_ca must include the other's CA, and each \
+         certificate must name its replica's peer address"
+    )]
+    PeerHandshakeFails { peer: NodeId, error: String },
     #[error(
         "the data has reached its memory limit ({bytes} bytes), so commands that add data fail: \
          delete data, or raise the limit"
@@ -85,6 +93,7 @@ impl ServerProblem {
             | Self::VoterBehind { .. }
             | Self::VoterDisconnected { .. }
             | Self::VoterUnhealthy { .. } => false,
+            Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => false,
             Self::CertificateExpires { seconds_left, .. } => *seconds_left >= 0,
             Self::MemoryFull { .. }
             | Self::CeilingMet { .. }
@@ -105,6 +114,13 @@ impl ServerProblem {
     pub fn is_degradation(&self) -> bool {
         self.rejects_writes() || matches!(self, Self::Replica(Problem::TimeAhead { .. }))
     }
+
+    /// Whether the server works until it restarts or reconnects. Such a problem must not fail
+    /// `/ready`: a bad renewal reaches all replicas at once, and a load balancer would drop them.
+    #[must_use]
+    pub fn is_latent(&self) -> bool {
+        matches!(self, Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. })
+    }
 }
 
 impl Hint for ServerProblem {
@@ -112,6 +128,9 @@ impl Hint for ServerProblem {
         let hint = match self {
             Self::Replica(problem) => return problem.hint(),
             Self::DirectoryGone { .. } => "`quorate backup` takes the backup",
+            Self::CertificateExpires { .. } => {
+                "If `quorate setup` created it, run `quorate setup --renew`"
+            }
             Self::MemoryFull { .. } => "`CONFIG SET maxmemory` sets it",
             Self::UsersDiffer { .. } => {
                 "Run the `ACL` command on every replica. Or run `ACL SAVE` where the users are \

@@ -1,6 +1,7 @@
 //! The problems of a server that its replica cannot see, and what it tells its peers about them.
 //! [`super::verdict`] combines them with evidence from recent writes.
 
+use super::certificates::CertificateHealth;
 use super::pause::Pauses;
 use super::verdict::Checks;
 use parking_lot::Mutex;
@@ -12,7 +13,6 @@ use quorate_cli::problem::{ServerInfo, ServerProblem, ServerStatus};
 use quorate_machine::Keyspace;
 use quorate_resp::Statistics;
 use quorate_resp::pubsub::Broker;
-use quorate_resp::tls::Certificates;
 use quorate_resp::users::Users;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -34,8 +34,8 @@ pub const SOUND: u32 = 1;
 pub struct Checked {
     /// The data directory, unless the log is in memory.
     pub directory: Option<PathBuf>,
-    /// Certificates, with the keys that name them in the configuration.
-    pub certificates: Vec<(&'static str, Certificates)>,
+    /// The certificates of both ports.
+    pub certificates: CertificateHealth,
     /// The users of the client port.
     pub users: Arc<Users>,
     /// The counters of the client port.
@@ -134,14 +134,7 @@ impl Health {
             problems
                 .push(ServerProblem::DirectoryGone { directory: directory.display().to_string() });
         }
-        for (key, certificates) in &self.checked.certificates {
-            let validity = certificates.validity();
-            if validity.ends_soon() {
-                let seconds_left = validity.seconds_left();
-                problems
-                    .push(ServerProblem::CertificateExpires { key: (*key).into(), seconds_left });
-            }
-        }
+        problems.extend(self.checked.certificates.problems());
         let memory = self.keyspace.memory();
         if (1..=memory.used).contains(&memory.max) {
             problems.push(ServerProblem::MemoryFull { bytes: memory.max });

@@ -42,14 +42,15 @@ pub async fn text(server: &Monitored) -> String {
         "1 if the users differ between this replica and its leader, or one of its followers.",
         f64::from(server.health.peer_with_other_users(&server.health.replica.status()).is_some()),
     )]);
-    let expiry = |(key, certificates): &(&str, Certificates)| {
-        (format!("key=\"{key}\""), certificates.validity().not_after as f64)
+    let expiry = |certificates: &Certificates| {
+        let key = certificates.port().setting("tls_certificate");
+        (format!("key=\"{key}\""), certificates.first_to_expire().1.not_after as f64)
     };
     page.family(
         Kind::Gauge,
         "quorate_certificate_expiry_time_seconds",
-        "When the certificate in use expires, since 1970.",
-        server.health.checked.certificates.iter().map(expiry),
+        "When the certificate in use, an intermediate or its CA expires, since 1970.",
+        server.health.checked.certificates.ports.iter().map(expiry),
     );
     page.gauges([(
         "quorate_backup_last_success_time_seconds",

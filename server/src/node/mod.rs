@@ -1,6 +1,7 @@
 //! `quorate serve`: one replica, with the store as its state machine and Redis clients in front.
 
 pub mod backend;
+mod certificates;
 mod disk;
 pub mod health;
 pub mod http;

@@ -1,16 +1,18 @@
 //! `quorate serve`: runs one replica with its Redis front end.
 
 use crate::node::backend::ReplicaBackend;
+use crate::node::certificates::CertificateHealth;
 use crate::node::health::{Checked, Health};
 use crate::node::http;
 use crate::node::metrics::Monitored;
 use anyhow::{Context, Result, bail};
 use quorate::sockets::descriptors_for_clients;
 use quorate::{BytesMut, NodeId, Replica, Secret, random};
+use quorate_cli::config::permissions;
 use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config, ReplicaConfig, memory, network};
 use quorate_machine::KvMachine;
 use quorate_resp::pubsub::{self, Broker, Publisher};
-use quorate_resp::tls::{CertificateFiles, Certificates};
+use quorate_resp::tls::{CertificateFiles, Certificates, Port};
 use quorate_resp::users::Users;
 use quorate_resp::{self as resp, EventLoop};
 use quorate_store::{Command, Limits};
@@ -44,6 +46,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 /// What prevented the start, and what to do.
 pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
     check_exposure(config)?;
+    // A file mode is no reason for an outage, so here it is only a warning.
+    if let Err(error) = permissions::check_keys_are_private(config) {
+        tracing::warn!("{error}");
+    }
+    permissions::warn_about_open_credentials(config);
     raise_descriptor_limit();
     let mut config = config.clone();
     config.limits.memory_bytes.get_or_insert_with(|| memory::available_bytes(1));
@@ -204,12 +211,14 @@ async fn start(
     let client_certificates = settings.tls.iter().map(|tls| tls.certificates.clone());
     let mut checked = Checked {
         directory: Some(config.replica.directory.clone()),
-        certificates: client_certificates.map(|it| ("client.tls_certificate", it)).collect(),
+        certificates: CertificateHealth::default(),
         users: Arc::clone(&settings.users),
         statistics: Arc::clone(statistics),
     };
+    checked.certificates.ports.extend(client_certificates);
     let replica = start_replica(config, machine, settings.event_loop.clone(), &mut checked)?;
     let handle = replica.handle();
+    tokio::spawn(checked.certificates.clone().test_reloads(handle.clone(), config.members.clone()));
     let health = Health::new(handle.clone(), keyspace, checked);
     started.get_or_init(|| Monitored {
         health: Arc::clone(&health),
@@ -314,7 +323,7 @@ fn start_replica(
         builder = builder.trusted_network();
     }
     if let Some(certificates) = certificates(replica_certificate_files(config))? {
-        checked.certificates.push(("replica.tls_certificate", certificates.clone()));
+        checked.certificates.ports.push(certificates.clone());
         builder = builder.tls(certificates.between_replicas());
     }
     Ok(builder.start(machine)?)
@@ -333,7 +342,8 @@ pub fn check_files(config: &Config) -> Result<()> {
     for files in replica_certificate_files(config).iter().chain(&client_certificate_files(config)) {
         files.check()?;
     }
-    Ok(())
+    permissions::warn_about_open_credentials(config);
+    permissions::check_keys_are_private(config)
 }
 
 /// Whether strangers can reach a port with this address.
@@ -372,22 +382,19 @@ fn check_exposure(config: &Config) -> Result<()> {
     let peer = listen_peer.as_ref().unwrap_or(&own.peer);
     if secret_file.is_none() && tls_certificate.is_none() && is_exposed(config, peer) {
         missing += &format!(
-            "Anything that reaches {peer} could act as a replica. Create a secret, copy it to all \
-             replicas, and set `secret_file` in [replica]:\n\n    \
-             (umask 027; openssl rand -hex 32 > /etc/quorate/secret)\n\n"
+            "Anything that reaches {peer} could act as a replica: set `secret_file` in [replica].\n"
         );
     }
     if let (None, Some(client)) = (&config.client.users, exposed_client_port(config)) {
         missing += &format!(
-            "Anything that reaches {client} could read and delete all data. Create users, copy them \
-             to all replicas, and set `users` in [client]. The file shows the password:\n\n    \
-             (umask 027; echo \"user admin on >$(openssl rand -hex 16) ~* &* +@all\" > \
-             /etc/quorate/users)\n\n"
+            "Anything that reaches {client} could read and delete all data: set `users` in \
+             [client].\n"
         );
     }
     if !missing.is_empty() {
         bail!(
-            "this replica would be open to its network.\n\n{missing}To run it so anyway, set \
+            "this replica would be open to its network.\n{missing}`quorate setup HOST...` generates \
+             these files, and certificates for TLS. To run the replica unprotected, set \
              `trusted_network = true` in [replica]"
         );
     }
@@ -397,17 +404,16 @@ fn check_exposure(config: &Config) -> Result<()> {
 /// The files for TLS between replicas, if the configuration enables it.
 fn replica_certificate_files(config: &Config) -> Option<CertificateFiles> {
     let ReplicaConfig { tls_certificate, tls_key, tls_ca, node, .. } = config.replica.clone();
-    let (host, _) = config.member(node)?.peer.rsplit_once(':')?;
-    let host = Some(host.trim_matches(['[', ']']).to_owned());
-    let certificate = tls_certificate?;
-    Some(CertificateFiles { section: "replica", certificate, key: tls_key?, ca: tls_ca, host })
+    let (address, certificate) = (config.member(node)?.peer.clone(), tls_certificate?);
+    Some(CertificateFiles { port: Port::Peers, address, certificate, key: tls_key?, ca: tls_ca })
 }
 
 /// The same for clients.
 fn client_certificate_files(config: &Config) -> Option<CertificateFiles> {
     let ClientConfig { tls_certificate, tls_key, tls_ca, .. } = config.client.clone();
+    let address = config.member(config.replica.node)?.client.clone();
     let certificate = tls_certificate?;
-    Some(CertificateFiles { section: "client", certificate, key: tls_key?, ca: tls_ca, host: None })
+    Some(CertificateFiles { port: Port::Clients, address, certificate, key: tls_key?, ca: tls_ca })
 }
 
 fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>> {

@@ -67,7 +67,7 @@ impl Health {
             };
             // Waiting cures neither of these, but must still show whether writes work. Without a
             // leader it may well help, because an election takes less than the timeout.
-            let is_unfit = !status.votes || !problems.iter().all(ServerProblem::is_warning);
+            let is_unfit = !status.votes || first_obstacle(&problems, scope).is_some();
             let has_failed = status.availability == Availability::Unavailable;
             let is_final = is_unfit && status.leader.is_some() && (has_write || has_failed);
             if is_reached || is_final || start.elapsed() >= EVIDENCE_TIMEOUT {
@@ -131,11 +131,16 @@ fn has_own_write(status: &Status, slot: Slot) -> bool {
         && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS)
 }
 
+/// The first problem that fails a check of this scope.
+fn first_obstacle(problems: &[ServerProblem], scope: Scope) -> Option<&ServerProblem> {
+    problems.iter().find(|it| !it.is_warning() && (scope == Scope::Cluster || !it.is_latent()))
+}
+
 fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: bool) -> Verdict {
     let seconds = EVIDENCE_TIMEOUT.as_secs();
     // A slot stays committed, so here a peer's report counts however old it is.
     let commits = status.peers.iter().map(|peer| peer.commit_slot);
-    let unready = if let Some(problem) = problems.iter().find(|it| !it.is_warning()) {
+    let unready = if let Some(problem) = first_obstacle(problems, Scope::Replica) {
         Some(problem.with_hint())
     } else if commits.fold(status.commit_slot, Slot::max) < slot {
         Some(Problem::NoCommit { seconds }.with_hint())
@@ -148,7 +153,9 @@ fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: boo
     };
 
     let ready = unready.is_none();
-    let reason = unready.or_else(|| Some(unavailable_voter(status, slot)?.with_hint()));
+    let reason = unready
+        .or_else(|| Some(first_obstacle(problems, Scope::Cluster)?.with_hint()))
+        .or_else(|| Some(unavailable_voter(status, slot)?.with_hint()));
     let texts = |is_degradation| {
         let selected =
             |it: &&ServerProblem| it.is_warning() && it.is_degradation() == is_degradation;

@@ -73,6 +73,7 @@ fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
     addresses.dedup();
 
     let cluster = plan.cluster();
+    admin::credentials::select(config);
     let polls = admin::poll(&addresses);
     if let Some(rejection) = admin::rejection(&polls) {
         bail!("cannot check that all replicas are stopped: {rejection}");

@@ -72,6 +72,7 @@ exec $redis_cli --no-raw "\$@"
 END
 define systemctl <<'END'
 process=/var/lib/quorate.pid
+[ "$1" != disable ] || set -- stop
 if [ "$1" = stop ] || [ "$1" = restart ]; then
     kill "$(cat $process)"
     while kill -0 "$(cat $process)" 2>/dev/null; do sleep 0.02; done

@@ -1,6 +1,7 @@
 //! A blocking client for the administrative commands of a replica, over its Redis port.
 
 pub mod checkpoint;
+pub mod credentials;
 pub mod init;
 pub mod members;
 pub mod rebuild;
@@ -12,6 +13,7 @@ pub mod transfer;
 use crate::problem::ServerStatus;
 use crate::verdict::{EVIDENCE_TIMEOUT, Verdict};
 use anyhow::{Result, bail};
+use credentials::Credentials;
 use quorate::members::MemberChange;
 use quorate::status::{RoleName, Status};
 use quorate_resp::TLS_REQUIRED;
@@ -21,6 +23,7 @@ use quorate_resp::tls::client::{
 use quorate_resp::users::DEFAULT_USER;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -73,8 +76,23 @@ pub enum AdminError {
     #[error("the replica requires a login: set {LOGIN_VARIABLE}=USER:PASSWORD")]
     NoLogin,
     /// The replica does not accept the login.
-    #[error("the replica refused the login: check the user and the password in {LOGIN_VARIABLE}")]
+    #[error(
+        "the replica refused the login: check the user and the password in {LOGIN_VARIABLE}, or \
+         without it in client.admin_login_file"
+    )]
     WrongLogin,
+    /// The configuration names a file with the login, and it is unreadable.
+    #[error(
+        "cannot read the login in {}: {error}. Run this command as the file's owner, or set \
+         {LOGIN_VARIABLE}=USER:PASSWORD",
+        .file.display()
+    )]
+    LoginFile {
+        /// The file.
+        file: PathBuf,
+        /// Why it is unreadable.
+        error: io::Error,
+    },
     /// The replica accepts only TLS.
     #[error("the replica requires TLS: set {CA_VARIABLE}=FILE to the CA of its certificate")]
     NoTls,
@@ -165,11 +183,11 @@ fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, Ad
     let mut resolved = address.to_socket_addrs()?;
     let target = resolved.next().ok_or_else(|| io::Error::other("the name has no address"))?;
     let stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
+    let Credentials { login, tls } = Credentials::find(address)?;
     // The reply to a login waits for up to a second after failed ones.
-    let login = std::env::var(LOGIN_VARIABLE).ok();
     stream.set_read_timeout(Some(if login.is_some() { timeout + TIMEOUT } else { timeout }))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    let mut stream = client::secure(stream, address)?;
+    let mut stream = client::secure(stream, address, tls.as_ref())?;
 
     if let Some(login) = &login {
         let (user, password) = login.split_once(':').unwrap_or((DEFAULT_USER, login));

@@ -23,6 +23,21 @@ fn minimal_file_gets_all_defaults_and_survives_a_round_trip() {
 }
 
 #[test]
+fn paths_are_relative_to_the_file_and_packaged_data_is_in_var_lib() {
+    let text = MINIMAL.replace("directory = \"data\"", "secret_file = 'secret'");
+    for (base, data) in [
+        ("/etc/quorate", "/var/lib/quorate/log"),
+        ("/etc/quorate/second", "/var/lib/quorate/second/log"),
+        ("/srv/a", "/srv/a/log"),
+    ] {
+        let mut config = Config::parse(&text).unwrap();
+        config.resolve_paths(Path::new(base));
+        assert_eq!(config.replica.directory, Path::new(data));
+        assert_eq!(config.replica.secret_file, Some(Path::new(base).join("secret")));
+    }
+}
+
+#[test]
 fn misspelt_key_is_rejected_with_the_nearest_one() {
     let text = MINIMAL.replace("directory", "directroy");
     let message = Config::parse(&text).unwrap_err().to_string();
@@ -192,6 +207,7 @@ fn documented_example_parses() {
     assert!(listen.is_some() && defaults.replica.listen_peer.is_some());
     let ClientConfig { users, tls_certificate, tls_key, tls_ca, .. } = defaults.client.clone();
     let files = ClientConfig { users, tls_certificate, tls_key, tls_ca, ..Default::default() };
+    let files = ClientConfig { admin_login_file: Some("/etc/quorate/admin.login".into()), ..files };
     assert_eq!(
         defaults.client,
         ClientConfig {

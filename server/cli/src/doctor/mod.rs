@@ -8,11 +8,15 @@ use crate::hint::Hint;
 use anyhow::{Context, Result, anyhow};
 use quorate::options::MediumKind;
 use quorate_pmem_log::{FileMedium, MappedMedium, OpenError};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Clock readings for the measurement of its resolution.
 const READINGS: usize = 20_000;
+/// The fsync measurement ends after this many writes, or after this time.
+const FSYNC_SAMPLES: usize = 50;
+const FSYNC_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The lines of the output, which are printed at once.
 #[derive(Debug, Default)]
@@ -42,7 +46,8 @@ impl Findings {
 pub struct Summary {
     /// Whether a device has passed the fence test.
     pub supports_passive: bool,
-    /// False if an RDMA device has failed a test, or the requested transport is not usable.
+    /// False if an RDMA device has failed a test, or the requested transport or durability is not
+    /// usable.
     pub is_sound: bool,
 }
 
@@ -69,9 +74,11 @@ pub(crate) fn system() -> String {
 }
 
 fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
-    let media = media(args.dir.as_deref(), found)?;
-    clock(found);
     let config = args.config.as_deref().map(Config::read).transpose()?;
+    // A data directory that does not exist yet will be on the file system of its nearest ancestor.
+    let data = config.iter().flat_map(|it| it.replica.directory.ancestors()).find(|it| it.is_dir());
+    let media = media(args.dir.as_deref().or(data), found)?;
+    clock(found);
     // Naming a device asks for RDMA, so a dead or mistyped NIC must not pass.
     let of_device = args.device.as_ref().map(|_| TransportKind::Rdma);
     let wanted =
@@ -85,6 +92,14 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
         && !transports.iter().any(|it| it == wanted || it.starts_with(&format!("{wanted} on ")))
     {
         found.bad(&format!("transport {wanted} is not usable, so replicas would fall back to TCP"));
+        is_sound = false;
+    }
+
+    if let Some(durability) = config.map(|config| config.replica.durability.to_string())
+        && !media.contains(&durability)
+    {
+        found
+            .bad(&format!("durability {durability} is not usable, so the replica would not start"));
         is_sound = false;
     }
 
@@ -143,14 +158,45 @@ fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
             )),
         }
     }
+    if supported.contains(&MediumKind::File.to_string()) {
+        let place = format!("fsync in {}", parent.display());
+        match fsync_times(&scratch.join("fsync")) {
+            Ok(times) => found.good(&format!(
+                "{place}: median {:.2?}, maximum {:.2?} in {} writes of 4 KiB",
+                times[times.len() / 2],
+                times[times.len() - 1],
+                times.len()
+            )),
+            Err(error) => found.bad(&format!("{place}: {error}")),
+        }
+    }
     Ok(supported)
+}
+
+/// Times small durable writes to allocated blocks, as the log makes them. Returns at least one
+/// time, in ascending order.
+fn fsync_times(path: &Path) -> std::io::Result<Vec<Duration>> {
+    const BLOCK_BYTES: usize = 4096;
+    let file = std::fs::File::create(path)?;
+    file.write_all_at(&vec![0; FSYNC_SAMPLES * BLOCK_BYTES], 0)?;
+    file.sync_all()?;
+
+    let mut times = Vec::new();
+    while times.len() < FSYNC_SAMPLES && times.iter().sum::<Duration>() < FSYNC_TIME_MAX {
+        let started = Instant::now();
+        file.write_all_at(&[1; BLOCK_BYTES], (times.len() * BLOCK_BYTES) as u64)?;
+        file.sync_data()?;
+        times.push(started.elapsed());
+    }
+    times.sort();
+    Ok(times)
 }
 
 struct RemoveOnDrop(PathBuf);
 
 impl Drop for RemoveOnDrop {
     fn drop(&mut self) {
-        // A leftover in the temporary directory is harmless.
+        // A leftover is harmless.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }

@@ -46,6 +46,13 @@ impl ClusterDirectory {
         Ok(Self { path, is_new, created, _lock: lock })
     }
 
+    /// Whether a command has locked the directory at `path`.
+    pub(crate) fn is_in_use(path: &Path) -> bool {
+        let is_locked =
+            |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        File::open(path).is_ok_and(is_locked)
+    }
+
     /// Records durably that the cluster of this directory is still to be created.
     ///
     /// # Errors

@@ -1,12 +1,13 @@
 //! The certificate of a replica, and how it is replaced without a restart.
 //!
-//! A task reads the files at an interval. New contents are used only if they load and are valid, so
-//! a renewal that has replaced the certificate but not yet its key leaves the old pair in use. Open
-//! connections are not affected.
+//! A task reads the files every second. New contents are used only if they pass a test handshake,
+//! so a renewal that has replaced the certificate but not yet its key leaves the old pair in use.
+//! Open connections are not affected, so they say nothing about the new files.
 
-use super::TlsError;
-use super::{Pem, Validity, mismatch, provider};
+use super::validity::{self, Validity};
+use super::{Pem, TlsError, handshake, mismatch, provider};
 use quorate::tls::{Tls, TlsConfig};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,29 +15,47 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
-use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
+use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::pki_types::UnixTime;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 /// Interval between two checks of the files.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The port that a certificate protects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// The port for other replicas. The certificate also identifies this replica when it dials.
+    Peers,
+    /// The port for Redis clients.
+    Clients,
+}
+
+impl Port {
+    /// The full name of `key` in this port's section of the configuration.
+    #[must_use]
+    pub fn setting(self, key: &str) -> String {
+        match self {
+            Self::Peers => format!("replica.{key}"),
+            Self::Clients => format!("client.{key}"),
+        }
+    }
+}
 
 /// The files of [`Certificates`], in PEM.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
-    /// The section of the configuration that names them.
-    pub section: &'static str,
+    /// The port that uses them.
+    pub port: Port,
+    /// The advertised `HOST:PORT` of that port. The certificate must name the host.
+    pub address: String,
     /// Certificate of the replica, followed by intermediate ones.
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
     /// Certificates of CAs. If set, the other end needs a certificate that one of them signed.
     pub ca: Option<PathBuf>,
-    /// Between replicas: the host of this one. Its peers require that the certificate names it, and
-    /// that `ca` has signed it.
-    pub host: Option<String>,
 }
 
 /// The contents of the files.
@@ -47,46 +66,57 @@ struct Contents {
     ca: Option<Pem>,
 }
 
+/// What is built from the files.
+#[derive(Clone, Debug)]
+struct Loaded {
+    config: TlsConfig,
+    chain: Vec<Validity>,
+    ca: Option<Validity>,
+}
+
 impl CertificateFiles {
-    /// Checks that the files can be used.
+    /// Checks that the files load, that no certificate in the chain has expired, and that a
+    /// handshake succeeds.
     ///
     /// # Errors
     /// A text with the file and what to do.
     pub fn check(&self) -> Result<(), TlsError> {
-        let contents = self.read()?;
-        contents.load()?;
-        self.verify(&contents)
+        self.load_verified(&self.read()?).map(drop)
     }
 
-    /// Checks that the other end of a connection would accept the certificate now.
-    fn verify(&self, contents: &Contents) -> Result<(), TlsError> {
-        let chain = contents.certificate.certificates()?;
-        let file = self.certificate.clone();
-        let validity = Validity::of(&chain);
-        if validity.seconds_left() < 0 {
-            return Err(TlsError::Expired { file });
-        }
-        if validity.not_before > UnixTime::now().as_secs() {
-            return Err(TlsError::NotYetValid { file });
+    fn load_verified(&self, contents: &Contents) -> Result<Loaded, TlsError> {
+        let loaded = contents.load()?;
+        self.verify(contents, &loaded).map(|()| loaded)
+    }
+
+    fn verify(&self, contents: &Contents, loaded: &Loaded) -> Result<(), TlsError> {
+        // The handshake would miss an expired CA, which rustls accepts and OpenSSL does not.
+        let chain = loaded.chain.iter().map(|validity| (validity, &self.certificate));
+        for (validity, file) in chain.chain(loaded.ca.iter().zip(&self.ca)) {
+            if validity.seconds_left() < 0 {
+                return Err(TlsError::Expired { file: file.clone() });
+            }
+            if validity.not_before > UnixTime::now().as_secs() {
+                return Err(TlsError::NotYetValid { file: file.clone() });
+            }
         }
 
-        let Some((host, ca)) = self.host.clone().zip(contents.ca.as_ref()) else { return Ok(()) };
-        let verifier = WebPkiServerVerifier::builder_with_provider(ca.roots()?, provider()).build();
-        let name = ServerName::try_from(host)?;
-        let verifier = verifier?;
-        let verified =
-            verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now());
-        verified.map(drop).map_err(|error| TlsError::Untrusted {
-            file,
-            error: error.into(),
-            name: name.to_str().into(),
-            ca: ca.path.clone(),
-        })
+        let name = handshake::server_name(&self.address).map_err(TlsError::Name)?;
+        let (file, host) = (self.certificate.clone(), name.to_str().into_owned());
+        let TlsConfig { client, server } = loaded.config.clone();
+        match self.port {
+            Port::Peers => handshake::in_memory(client, server, name)
+                .map_err(|error| TlsError::RejectedByPeers { file, error, host }),
+            // Clients bring their own certificates, so the test does not ask for one.
+            Port::Clients => {
+                handshake::in_memory(handshake::redis_client()?, contents.server(None)?, name)
+                    .map_err(|error| TlsError::RejectedByClients { file, error, host })
+            }
+        }
     }
 
     fn read(&self) -> Result<Contents, TlsError> {
-        let read =
-            |key: &str, path: &PathBuf| Pem::read(&format!("{}.{key}", self.section), path.clone());
+        let read = |key: &str, path: &PathBuf| Pem::read(&self.port.setting(key), path.clone());
         Ok(Contents {
             certificate: read("tls_certificate", &self.certificate)?,
             key: read("tls_key", &self.key)?,
@@ -96,27 +126,33 @@ impl CertificateFiles {
 }
 
 impl Contents {
-    fn load(&self) -> Result<(TlsConfig, Validity), TlsError> {
-        let config = TlsConfig { client: self.client()?, server: self.server()? };
-        Ok((config, Validity::of(&self.certificate.certificates()?)))
+    fn load(&self) -> Result<Loaded, TlsError> {
+        let config = TlsConfig { client: self.client()?, server: self.server(self.ca.as_ref())? };
+        let chain = self.certificate.certificates()?;
+        let cas = self.ca.as_ref().map(Pem::certificates).transpose()?.unwrap_or_default();
+        let ca = validity::of_ca(&chain, &cas);
+        Ok(Loaded { config, chain: chain.iter().map(Validity::of).collect(), ca })
     }
 
     /// For connections to other replicas.
     fn client(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let roots =
             self.ca.as_ref().map_or_else(|| Ok(RootCertStore::empty().into()), Pem::roots)?;
-        ClientConfig::builder_with_provider(provider())
+        let mut config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(self.certificate.certificates()?, self.key.key()?)
-            .map(Arc::new)
-            .map_err(|error| mismatch(&self.certificate, &self.key, error))
+            .map_err(|error| mismatch(&self.certificate, &self.key, error))?;
+        // A resumed session skips the certificate checks, and would hide a problem until a restart.
+        config.resumption = Resumption::disabled();
+        Ok(Arc::new(config))
     }
 
-    fn server(&self) -> Result<Arc<ServerConfig>, TlsError> {
+    /// With `ca`, the server requires a client certificate.
+    fn server(&self, ca: Option<&Pem>) -> Result<Arc<ServerConfig>, TlsError> {
         let builder = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?;
-        let builder = match &self.ca {
+        let builder = match ca {
             None => builder.with_no_client_auth(),
             Some(ca) => {
                 let verifier =
@@ -131,37 +167,94 @@ impl Contents {
     }
 }
 
+#[derive(Debug)]
+struct State {
+    in_use: Loaded,
+    reloads: u64,
+    /// Why the files on disk fail [`CertificateFiles::check`].
+    file_error: Option<String>,
+}
+
 /// The certificate that a replica presents, and those that it accepts.
 #[derive(Clone, Debug)]
 pub struct Certificates {
-    config: watch::Receiver<(TlsConfig, Validity)>,
+    port: Port,
+    state: watch::Receiver<State>,
 }
 
 impl Certificates {
     /// Reads the files, and then checks them for changes until the runtime ends.
     ///
+    /// Files that load but fail the test handshake are used, and reported by [`Self::file_error`]:
+    /// there is no older certificate to keep, and the replica may still be able to vote.
+    ///
     /// # Errors
-    /// A text with the file and what to do.
+    /// The files cannot be read or parsed, or the key does not match.
     pub fn open(files: CertificateFiles) -> Result<Self, TlsError> {
-        let (certificates, reloader) = Reloader::new(files)?;
-        tokio::spawn(reloader.run());
-        Ok(certificates)
+        let contents = files.read()?;
+        let in_use = contents.load()?;
+        let file_error = files.verify(&contents, &in_use).err().map(|error| error.to_string());
+        let (sender, state) = watch::channel(State { in_use, reloads: 0, file_error });
+        let port = files.port;
+        tokio::spawn(Reloader { files, in_use: contents, state: sender }.run());
+        Ok(Self { port, state })
+    }
+
+    /// The port that uses these certificates.
+    #[must_use]
+    pub fn port(&self) -> Port {
+        self.port
     }
 
     /// Accepts a connection with the present certificate.
     pub fn acceptor(&self) -> TlsAcceptor {
-        Arc::clone(&self.config.borrow().0.server).into()
+        Arc::clone(&self.state.borrow().in_use.config.server).into()
     }
 
-    /// When the present certificate is valid.
+    /// Why the files on disk are unusable, if they are. A restart would use them regardless.
     #[must_use]
-    pub fn validity(&self) -> Validity {
-        self.config.borrow().1
+    pub fn file_error(&self) -> Option<String> {
+        self.state.borrow().file_error.clone()
+    }
+
+    /// How often changed files have been loaded since the start.
+    #[must_use]
+    pub fn reloads(&self) -> u64 {
+        self.state.borrow().reloads
+    }
+
+    /// The certificate in use that expires first, among the replica's own, the intermediates and
+    /// the CA. Also returns the setting that names its file.
+    #[must_use]
+    pub fn first_to_expire(&self) -> (String, Validity) {
+        let Loaded { chain, ca, .. } = &self.state.borrow().in_use;
+        let own = ("tls_certificate", chain[0]);
+        let issuers = chain[1..].iter().map(|validity| ("tls_certificate", *validity));
+        let issuers = issuers.chain(ca.map(|validity| ("tls_ca", validity)));
+        let (key, first) =
+            issuers.fold(
+                own,
+                |first, next| if next.1.not_after < first.1.not_after { next } else { first },
+            );
+        // An issuer that cuts the replica's certificate short deserves as much notice as that does.
+        let lifetime = own.1.not_after.saturating_sub(own.1.not_before);
+        let not_before = first.not_before.min(first.not_after.saturating_sub(lifetime));
+        (self.port.setting(key), Validity { not_before, ..first })
+    }
+
+    /// Runs a handshake with the replica whose peer port is at `address`. It has no timeout.
+    ///
+    /// # Errors
+    /// `InvalidData` if either end rejects the other's certificate. Any other kind is a network
+    /// error, and says nothing about the certificates.
+    pub async fn handshake_with_peer(&self, address: &str) -> io::Result<()> {
+        let client = Arc::clone(&self.state.borrow().in_use.config.client);
+        handshake::with_peer(client, address).await
     }
 
     /// TLS for connections between replicas.
     pub fn between_replicas(self) -> Tls {
-        Tls::new(move || self.config.borrow().0.clone())
+        Tls::new(move || self.state.borrow().in_use.config.clone())
     }
 }
 
@@ -169,33 +262,18 @@ impl Certificates {
 #[derive(Debug)]
 struct Reloader {
     files: CertificateFiles,
-    /// The result of the last check.
-    seen: Option<Contents>,
-    is_refused: bool,
-    config: watch::Sender<(TlsConfig, Validity)>,
+    in_use: Contents,
+    state: watch::Sender<State>,
 }
 
 impl Reloader {
-    fn new(files: CertificateFiles) -> Result<(Certificates, Self), TlsError> {
-        let contents = files.read()?;
-        let (sender, config) = watch::channel(contents.load()?);
-        // At the start this is only a warning: a replica whose certificate its clients would reject
-        // can still vote.
-        if let Err(error) = files.verify(&contents) {
-            tracing::warn!("{error}");
-        }
-        Ok((
-            Certificates { config },
-            Self { files, seen: Some(contents), is_refused: false, config: sender },
-        ))
-    }
-
     async fn run(mut self) {
         loop {
             sleep(RELOAD_INTERVAL).await;
             // Reading a file may block.
             let checked = spawn_blocking(move || {
-                self.check();
+                let file_error = self.reload().err().map(|error| error.to_string());
+                self.state.send_modify(|state| state.file_error = file_error);
                 self
             });
             let Ok(reloader) = checked.await else { return };
@@ -203,25 +281,23 @@ impl Reloader {
         }
     }
 
-    /// Compares contents, since a copied file may keep its old modification time.
-    fn check(&mut self) {
-        let found = self.files.read();
-        let is_known = found.as_ref().ok() == self.seen.as_ref();
-        if is_known && !self.is_refused {
-            return;
+    /// Compares contents, since a copied file may keep its old modification time. Refused files are
+    /// tried again: a certificate may not have been valid yet.
+    fn reload(&mut self) -> Result<(), TlsError> {
+        let contents = self.files.read()?;
+        if contents == self.in_use && self.state.borrow().file_error.is_none() {
+            return Ok(());
         }
-        // Refused files are tried again: a certificate may not have been valid yet.
-        let load = |contents: &Contents| self.files.verify(contents).and_then(|()| contents.load());
-        self.seen = found.as_ref().ok().cloned();
-        let loaded = found.and_then(|contents| load(&contents));
-        self.is_refused = loaded.is_err();
-        match loaded {
-            Ok(config) => {
-                self.config.send_replace(config);
-                tracing::info!("new connections use the changed TLS certificate");
-            }
-            Err(_) if is_known => {}
-            Err(error) => tracing::warn!("the TLS certificate is not replaced: {error}"),
+        let loaded = self.files.load_verified(&contents)?;
+        if contents != self.in_use {
+            self.in_use = contents;
+            self.state.send_modify(|state| {
+                state.in_use = loaded;
+                state.reloads += 1;
+            });
+            let setting = self.files.port.setting("tls_certificate");
+            tracing::info!(setting, "new connections use the changed TLS files");
         }
+        Ok(())
     }
 }

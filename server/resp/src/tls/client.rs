@@ -1,12 +1,11 @@
-//! TLS for administrative commands, configured by environment variables.
+//! TLS for administrative commands.
 
 use super::TlsError;
-use super::{Pem, mismatch, provider};
+use super::{Pem, handshake, mismatch, provider};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{AlertDescription, ClientConfig, ClientConnection, Error, StreamOwned};
 
 /// Environment variable with the file of trusted CAs. Its presence enables TLS.
@@ -19,45 +18,34 @@ pub const KEY_VARIABLE: &str = "QUORATE_TLS_KEY";
 /// Environment variable with `USER:PASSWORD`, or the password of the user `default`.
 pub const LOGIN_VARIABLE: &str = "QUORATE_AUTH";
 
-/// Checks that no password would go in plaintext to a replica that is known to have TLS. Only a
-/// command that reads the replica's configuration knows that; a bare address does not tell.
-///
-/// # Errors
-/// A text with what to do.
-pub fn check_login_is_encrypted() -> Result<(), TlsError> {
-    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    if is_set(LOGIN_VARIABLE) && !is_set(CA_VARIABLE) {
-        return Err(TlsError::PlaintextLogin);
-    }
-    Ok(())
-}
-
 /// A connection with or without TLS.
 pub trait Stream: Read + Write {}
 
 impl<S: Read + Write> Stream for S {}
 
-/// Reads the file that an environment variable names.
-fn variable(name: &str) -> Result<Option<Pem>, TlsError> {
-    let path = std::env::var_os(name).filter(|path| !path.is_empty());
-    path.map(|path| Pem::read(name, PathBuf::from(path))).transpose()
+/// The PEM files of a client.
+#[derive(Clone, Debug)]
+pub struct ClientFiles {
+    /// The CAs that it trusts.
+    pub ca: PathBuf,
+    /// Its certificate and key, if the replica requires one.
+    pub identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// The configuration of the environment; `None` without TLS.
-fn config() -> Result<Option<ClientConfig>, TlsError> {
-    let Some(ca) = variable(CA_VARIABLE)? else { return Ok(None) };
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(ca.roots()?);
-
-    let config = match (variable(CERTIFICATE_VARIABLE)?, variable(KEY_VARIABLE)?) {
-        (None, None) => builder.with_no_client_auth(),
-        (Some(certificate), Some(key)) => builder
+impl ClientFiles {
+    fn load(&self) -> Result<ClientConfig, TlsError> {
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(Pem::read("CA", self.ca.clone())?.roots()?);
+        let Some((certificate, key)) = self.identity.clone() else {
+            return Ok(builder.with_no_client_auth());
+        };
+        let certificate = Pem::read("client certificate", certificate)?;
+        let key = Pem::read("client key", key)?;
+        builder
             .with_client_auth_cert(certificate.certificates()?, key.key()?)
-            .map_err(|error| mismatch(&certificate, &key, error))?,
-        _ => return Err(TlsError::IncompleteIdentity),
-    };
-    Ok(Some(config))
+            .map_err(|error| mismatch(&certificate, &key, error))
+    }
 }
 
 /// Why there is no TLS connection, as a text with what to do.
@@ -69,28 +57,29 @@ pub enum HandshakeError {
     NoReply(String),
 }
 
-/// Makes the TLS handshake with the replica at `address`, if the environment enables TLS.
+/// Makes the TLS handshake with the replica at `address`. Without `files` it does nothing.
 ///
 /// # Errors
 /// [`HandshakeError`].
-pub fn secure(mut stream: TcpStream, address: &str) -> Result<Box<dyn Stream>, HandshakeError> {
-    let Some(config) = config().map_err(|error| HandshakeError::Rejected(error.to_string()))?
-    else {
-        return Ok(Box::new(stream));
-    };
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
-        .map_err(|error| HandshakeError::Rejected(format!("{host}: {error}")))?;
+pub fn secure(
+    mut stream: TcpStream,
+    address: &str,
+    files: Option<&ClientFiles>,
+) -> Result<Box<dyn Stream>, HandshakeError> {
+    let Some(files) = files else { return Ok(Box::new(stream)) };
+    let config = files.load().map_err(|error| HandshakeError::Rejected(error.to_string()))?;
+    let name = handshake::server_name(address)
+        .map_err(|error| HandshakeError::Rejected(error.to_string()))?;
 
     let mut connection = ClientConnection::new(Arc::new(config), name)
         .map_err(|error| HandshakeError::Rejected(format!("cannot start TLS: {error}")))?;
     while connection.is_handshaking() {
-        connection.complete_io(&mut stream).map_err(|error| handshake_error(&error))?;
+        connection.complete_io(&mut stream).map_err(|error| handshake_error(&error, files))?;
     }
     Ok(Box::new(StreamOwned::new(connection, stream)))
 }
 
-fn handshake_error(error: &io::Error) -> HandshakeError {
+fn handshake_error(error: &io::Error, files: &ClientFiles) -> HandshakeError {
     // rustls reports its own errors as invalid data, and passes on those of the socket.
     if error.kind() != io::ErrorKind::InvalidData {
         // A replica without TLS can be silent, too: it waits for the rest of a request.
@@ -101,7 +90,8 @@ fn handshake_error(error: &io::Error) -> HandshakeError {
     }
     HandshakeError::Rejected(format!(
         "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate, \
-         that it names this address, and that {CA_VARIABLE} is its CA"
+         that it names this address, and that its CA is in {}. {CA_VARIABLE} selects another file",
+        files.ca.display()
     ))
 }
 

@@ -1,6 +1,5 @@
 //! [`TlsError`].
 
-use super::client::{CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE};
 use std::io;
 use std::path::PathBuf;
 use tokio_rustls::rustls;
@@ -18,23 +17,20 @@ pub enum TlsError {
     NoKey { path: PathBuf },
     #[error("{}: {error}", .path.display())]
     InvalidCa { path: PathBuf, error: rustls::Error },
-    #[error("the certificate {file} has expired: renew it")]
+    #[error("a certificate in {file} has expired: renew it")]
     Expired { file: PathBuf },
-    #[error("the certificate {file} is not valid yet: check the clocks")]
+    #[error("a certificate in {file} is not valid yet: check the clocks")]
     NotYetValid { file: PathBuf },
     #[error(
-        "the other replicas would reject the certificate {file}: {error}. It must name {}, and \
-         be signed by a CA in {}",
-        .name, .ca.display()
+        "the other replicas would reject the certificate {file}: {error}. It must name {host}, \
+         allow the key usages serverAuth and clientAuth, and be signed by a CA in replica.tls_ca"
     )]
-    Untrusted { file: PathBuf, error: Box<rustls::Error>, name: String, ca: PathBuf },
+    RejectedByPeers { file: PathBuf, error: io::Error, host: String },
     #[error(
-        "the replica requires TLS, and the password would be sent without it: set \
-         {CA_VARIABLE}=FILE to the CA of its certificate"
+        "clients would reject the certificate {file}: {error}. It must name {host}, and allow the \
+         key usage serverAuth"
     )]
-    PlaintextLogin,
-    #[error("set both {CERTIFICATE_VARIABLE} and {KEY_VARIABLE}, or neither")]
-    IncompleteIdentity,
+    RejectedByClients { file: PathBuf, error: io::Error, host: String },
     #[error(
         "cannot use the certificate {certificate} with the key {key}: {error}. Use the key that \
          the certificate was created with"
@@ -45,5 +41,5 @@ pub enum TlsError {
     #[error(transparent)]
     Verifier(#[from] rustls::server::VerifierBuilderError),
     #[error(transparent)]
-    Name(#[from] rustls::pki_types::InvalidDnsNameError),
+    Name(io::Error),
 }

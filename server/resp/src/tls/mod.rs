@@ -5,9 +5,10 @@
 mod certificates;
 pub mod client;
 mod error;
+mod handshake;
 mod validity;
 
-pub use certificates::{CertificateFiles, Certificates};
+pub use certificates::{CertificateFiles, Certificates, Port};
 pub use error::TlsError;
 pub use validity::Validity;
 

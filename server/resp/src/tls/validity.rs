@@ -1,6 +1,8 @@
 //! The time for which certificates are valid.
 
-use super::provider;
+use super::{Pem, TlsError, provider};
+use std::path::Path;
+use std::slice;
 use std::time::Duration;
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
@@ -10,45 +12,61 @@ use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
 /// Later than the last date that a certificate can state, in the year 9999.
 const END_OF_TIME_SECONDS: u64 = 1 << 40;
 
-/// When a chain of certificates is valid, in seconds since 1970.
+/// When a certificate is valid, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// The latest start among them.
+    /// The start.
     pub not_before: u64,
-    /// The earliest end among them.
+    /// The end.
     pub not_after: u64,
 }
 
+fn verify(chain: &[CertificateDer<'_>], roots: &RootCertStore, seconds: u64) -> Result<(), Error> {
+    let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+    let algorithms = provider().signature_verification_algorithms.all;
+    let certificate = ParsedCertificate::try_from(&chain[0])?;
+    verify_server_cert_signed_by_trust_anchor(&certificate, roots, &chain[1..], at, algorithms)
+}
+
+/// The validity of the CA among `cas` that signed `chain`. A bundle may also hold unrelated CAs,
+/// whose expiry does not matter. If several CAs or none signed it, the last to expire counts.
+pub(super) fn of_ca(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Option<Validity> {
+    let valid_at = chain.iter().map(|der| Validity::of(der).not_before).max()?;
+    let has_signed = |ca: &CertificateDer<'_>| {
+        let mut roots = RootCertStore::empty();
+        roots.add(ca.clone()).and_then(|()| verify(chain, &roots, valid_at)).is_ok()
+    };
+    let rated = cas.iter().map(|ca| (has_signed(ca), Validity::of(ca)));
+    Some(rated.max_by_key(|(has_signed, validity)| (*has_signed, validity.not_after))?.1)
+}
+
 impl Validity {
-    /// rustls has no accessor for the dates, but its errors state them. So each certificate is
+    /// rustls has no accessor for the dates, but its errors state them. So the certificate is
     /// verified at two times at which it cannot be valid, which saves a second parser of X.509.
-    pub(super) fn of(chain: &[CertificateDer<'_>]) -> Self {
+    pub(super) fn of(certificate: &CertificateDer<'_>) -> Self {
         let mut validity = Self { not_before: 0, not_after: END_OF_TIME_SECONDS };
-        let algorithms = provider().signature_verification_algorithms.all;
-        let roots = RootCertStore::empty();
-        for certificate in chain.iter().filter_map(|der| ParsedCertificate::try_from(der).ok()) {
-            for seconds in [0, END_OF_TIME_SECONDS] {
-                let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-                let verified = verify_server_cert_signed_by_trust_anchor(
-                    &certificate,
-                    &roots,
-                    &[],
-                    at,
-                    algorithms,
-                );
-                let Err(Error::InvalidCertificate(error)) = verified else { continue };
-                match error {
-                    CertificateError::NotValidYetContext { not_before, .. } => {
-                        validity.not_before = validity.not_before.max(not_before.as_secs());
-                    }
-                    CertificateError::ExpiredContext { not_after, .. } => {
-                        validity.not_after = validity.not_after.min(not_after.as_secs());
-                    }
-                    _ => {}
+        for seconds in [0, END_OF_TIME_SECONDS] {
+            let verified = verify(slice::from_ref(certificate), &RootCertStore::empty(), seconds);
+            let Err(Error::InvalidCertificate(error)) = verified else { continue };
+            match error {
+                CertificateError::NotValidYetContext { not_before, .. } => {
+                    validity.not_before = not_before.as_secs();
                 }
+                CertificateError::ExpiredContext { not_after, .. } => {
+                    validity.not_after = not_after.as_secs();
+                }
+                _ => {}
             }
         }
         validity
+    }
+
+    /// The validity of the first certificate in a PEM file.
+    ///
+    /// # Errors
+    /// The file is unreadable, or has no certificate.
+    pub fn of_file(path: &Path) -> Result<Self, TlsError> {
+        Ok(Self::of(&Pem::read("certificate", path.to_owned())?.certificates()?[0]))
     }
 
     /// Seconds until the end; negative after it.

@@ -1,0 +1,95 @@
+//! Checks who can read the files that a configuration names.
+
+use super::Config;
+use crate::shell::quoted;
+use anyhow::{Result, anyhow, bail};
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+fn is_open_to_everybody(file: &Path) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.mode() & 0o006 != 0)
+}
+
+fn open_to_everybody(file: &Path) -> String {
+    format!("every user of this machine has access to {0}: run `chmod o= {0}`", quoted(file))
+}
+
+/// Fails if the mode of a private key gives access to every user.
+///
+/// # Errors
+/// The file, and the command that fixes it.
+pub fn check_keys_are_private(config: &Config) -> Result<()> {
+    let mut keys = [&config.replica.tls_key, &config.client.tls_key].into_iter().flatten();
+    match keys.find(|key| is_open_to_everybody(key)) {
+        Some(key) => bail!(open_to_everybody(key)),
+        None => Ok(()),
+    }
+}
+
+/// Logs a warning for each other file with credentials whose mode gives access to every user.
+pub fn warn_about_open_credentials(config: &Config) {
+    let Config { replica, client, .. } = config;
+    let files = [&replica.secret_file, &client.users, &client.admin_login_file];
+    for file in files.into_iter().flatten().filter(|file| is_open_to_everybody(file)) {
+        tracing::warn!("{}", open_to_everybody(file));
+    }
+}
+
+/// Checks that the service can read `config_file` and the files that it names.
+///
+/// Root can read everything, so a check by root says nothing about the service. We take the owner
+/// of the data directory for the service's user, and open the files as that user. For any other
+/// caller, this function does nothing.
+///
+/// # Errors
+/// The unreadable files, and the commands that fix them.
+pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()> {
+    let Config { replica, client, .. } = config;
+    let data = replica.directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)));
+    let Some((data, owner)) = data.filter(|(_, it)| it.uid() != 0 && geteuid().is_root()) else {
+        return Ok(());
+    };
+    let named = [&replica.secret_file, &replica.tls_certificate, &replica.tls_key, &replica.tls_ca]
+        .into_iter()
+        .chain([&client.users, &client.tls_certificate, &client.tls_key, &client.tls_ca]);
+    let mut files = vec![std::path::absolute(config_file)?];
+    files.extend(named.flatten().cloned());
+
+    let (user, group) = (owner.uid(), owner.gid());
+    // On Linux each thread has its own credentials.
+    let unreadable = std::thread::spawn(move || unreadable_by(user, group, files)).join();
+    let unreadable = unreadable.map_err(|_| anyhow!("cannot check the file permissions"))?;
+    let Some(unreadable) = unreadable.filter(|files| !files.is_empty()) else { return Ok(()) };
+    let directories: BTreeSet<_> = unreadable.iter().filter_map(|file| file.parent()).collect();
+    let directories = directories.into_iter().map(quoted).collect::<Vec<_>>().join(" ");
+    let files = unreadable.iter().map(|file| quoted(file)).collect::<Vec<_>>().join(" ");
+    bail!(
+        "the service cannot read {files}. It runs as user {user}, the owner of {}. To fix that:\n  \
+         chgrp {group} {directories} {files}\n  chmod g+rX {directories} {files}",
+        data.display()
+    )
+}
+
+/// Changes the user of the calling thread for good. Returns `None` if that is not permitted.
+fn unreadable_by(user: u32, group: u32, files: Vec<PathBuf>) -> Option<BTreeSet<PathBuf>> {
+    // Keys often belong to a supplementary group such as ssl-cert.
+    let listed = Command::new("id").args(["-G", &user.to_string()]).output();
+    let listed = listed.map(|output| output.stdout).unwrap_or_default();
+    let listed = String::from_utf8_lossy(&listed);
+    let groups: Vec<Gid> =
+        listed.split_whitespace().flat_map(str::parse).map(Gid::from_raw).collect();
+
+    // In a container, root may lack the capability to change its user.
+    let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
+    set_thread_groups(&groups).ok()?;
+    set_thread_res_gid(group, group, group).ok()?;
+    set_thread_res_uid(user, user, user).ok()?;
+    let is_denied = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+    Some(files.into_iter().filter(|file| File::open(file).is_err_and(is_denied)).collect())
+}

@@ -1,0 +1,66 @@
+//! The certificate authority of `quorate setup`.
+
+use anyhow::Result;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
+};
+use sha2::{Digest, Sha256};
+use std::time::{Duration, SystemTime};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// The lifetime of the CA's certificate, and so the limit for a replica's.
+pub const CA_DAYS: u16 = 3650;
+/// Certificates are backdated by this much, for hosts whose clocks are behind.
+const BACKDATING: Duration = Duration::from_secs(3600);
+
+/// A CA. Everything but the dates of its certificate follows from its key, so we can sign without
+/// parsing that certificate, and a renewed one is interchangeable with the old.
+pub(super) struct Authority {
+    key: KeyPair,
+}
+
+impl Authority {
+    pub(super) fn new(key: KeyPair) -> Self {
+        Self { key }
+    }
+
+    fn params(&self) -> Result<CertificateParams> {
+        // A unique name lets clients trust the CAs of several clusters at once.
+        let id = hex::encode(&Sha256::digest(self.key.public_key_raw())[..8]);
+        let mut params = params(&format!("Quorate CA {id}"), Vec::new(), CA_DAYS)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        Ok(params)
+    }
+
+    /// A new certificate for the CA itself, in PEM.
+    pub(super) fn certificate(&self) -> Result<String> {
+        Ok(self.params()?.self_signed(&self.key)?.pem())
+    }
+
+    /// A new certificate for replica `node` at `host`, in PEM.
+    pub(super) fn issue(&self, node: u16, host: &str, key: &KeyPair, days: u16) -> Result<String> {
+        let mut params = params(&format!("Quorate replica {node}"), vec![host.to_owned()], days)?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        // A replica both accepts connections and dials its peers.
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        // Python 3.13 and later require this extension.
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(key, &Issuer::new(self.params()?, &self.key))?.pem())
+    }
+}
+
+fn params(common_name: &str, hosts: Vec<String>, days: u16) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    // The default is derived from the key, which a renewal keeps.
+    params.serial_number = Some(quorate::random().into());
+    let now = date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed()?;
+    params.not_before = now - BACKDATING;
+    params.not_after = now + DAY * days.into();
+    Ok(params)
+}

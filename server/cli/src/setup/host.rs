@@ -1,0 +1,147 @@
+//! A host on the command line of `quorate setup`, and its ports.
+
+use crate::config::MemberConfig;
+use anyhow::{Context, Error, Result, ensure};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::str::FromStr;
+
+/// The client, peer and metrics ports of a host that is given without a port.
+const DEFAULT_PORTS: [u16; 3] = [6379, 7101, 9101];
+/// Their distances from any other client port, as in `quorate cluster`.
+const PORT_OFFSETS: [u16; 3] = [0, 100, 200];
+
+/// Where one replica runs: `HOST` or `HOST:PORT`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Host {
+    /// A DNS name in lower case, or an IP address in its canonical form.
+    pub(super) name: String,
+    client_port: u16,
+}
+
+impl Host {
+    /// The client, peer and metrics ports.
+    pub(super) fn ports(&self) -> [u16; 3] {
+        if self.client_port == DEFAULT_PORTS[0] {
+            return DEFAULT_PORTS;
+        }
+        PORT_OFFSETS.map(|offset| self.client_port + offset)
+    }
+
+    fn address(&self, port: u16) -> String {
+        let name = &self.name;
+        if name.contains(':') { format!("[{name}]:{port}") } else { format!("{name}:{port}") }
+    }
+
+    pub(super) fn member(&self, node: u16) -> MemberConfig {
+        let [client, peer, _] = self.ports().map(|port| self.address(port));
+        MemberConfig { node, peer, client }
+    }
+
+    pub(super) fn metrics_address(&self) -> String {
+        self.address(self.ports()[2])
+    }
+
+    /// The name of its directory. Without a port that is the host, which suits a shell loop.
+    pub(super) fn directory_name(&self) -> String {
+        if self.client_port == DEFAULT_PORTS[0] {
+            return self.name.clone();
+        }
+        format!("{}_{}", self.name, self.client_port)
+    }
+
+    /// Whether both would listen on the same IP address, as far as their names show.
+    pub(super) fn shares_address_with(&self, other: &Self) -> bool {
+        let names = [self.name.as_str(), other.name.as_str()];
+        let is_local = |name: &&str| ["localhost", "127.0.0.1", "::1"].contains(name);
+        names[0] == names[1] || (names.contains(&"localhost") && names.iter().all(is_local))
+    }
+}
+
+impl FromStr for Host {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let has_port = text.parse::<Ipv6Addr>().is_err() && !text.ends_with(']');
+        let (name, port) = match text.rsplit_once(':').filter(|_| has_port) {
+            Some((name, port)) => (name, port.parse().ok()),
+            None => (text, Some(DEFAULT_PORTS[0])),
+        };
+        let port_max = u16::MAX - PORT_OFFSETS[2];
+        let client_port = port
+            .filter(|port| (1..=port_max).contains(port))
+            .with_context(|| format!("the port must be a number from 1 to {port_max}"))?;
+
+        let bracketed = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
+        if let Ok(ip) = bracketed.unwrap_or(name).parse::<IpAddr>() {
+            ensure!(
+                !ip.is_unspecified() && !ip.is_multicast(),
+                "use the address at which the other replicas and the clients reach this host"
+            );
+            return Ok(Self { name: ip.to_canonical().to_string(), client_port });
+        }
+        ensure!(is_dns_name(name), "expected a host name or an IP address, with an optional :PORT");
+        Ok(Self { name: name.to_ascii_lowercase(), client_port })
+    }
+}
+
+fn is_dns_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            && label.trim_matches('-') == label
+    };
+    // A numeric last label is a mistyped IPv4 address.
+    let is_numeric = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
+    name.len() <= 240
+        && name.split('.').all(is_label)
+        && !name.rsplit('.').next().is_some_and(is_numeric)
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.address(self.client_port))
+    }
+}
+
+impl TryFrom<String> for Host {
+    type Error = Error;
+
+    fn try_from(text: String) -> Result<Self> {
+        text.parse()
+    }
+}
+
+impl From<Host> for String {
+    fn from(host: Host) -> Self {
+        host.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_both_kinds_of_ip_addresses_take_an_optional_port() {
+        for (text, directory, peer) in [
+            ("DB-1.example.com", "db-1.example.com", "db-1.example.com:7101"),
+            ("10.0.0.1:6379", "10.0.0.1", "10.0.0.1:7101"),
+            ("localhost:7000", "localhost_7000", "localhost:7100"),
+            ("fd00:0::1", "fd00::1", "[fd00::1]:7101"),
+            ("[fd00::1]", "fd00::1", "[fd00::1]:7101"),
+            ("[::1]:7000", "::1_7000", "[::1]:7100"),
+        ] {
+            let host: Host = text.parse().unwrap();
+            assert_eq!((&*host.directory_name(), &*host.member(1).peer), (directory, peer));
+            assert_eq!(host.to_string().parse::<Host>().unwrap(), host);
+        }
+        for wrong in
+            ["", "..", "a/b", "root@a", "*.a", "10.0.0", "0.0.0.0", "::", "a:", "a:0", "a:65535"]
+        {
+            assert!(wrong.parse::<Host>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,452 @@
+//! `quorate setup`: writes the files of a secured cluster.
+//!
+//! ```text
+//! DIR/                 mode 0700; stays with the operator
+//!   members.toml       the hosts and their IDs
+//!   ca.key             never copied to a host
+//!   admin.password  app.password
+//!   ca.crt  secret  users
+//!   HOST/              copies of these three, replica.{toml,crt,key} and admin.login
+//! ```
+//!
+//! Each run creates what is missing, so an interrupted one can be repeated. Keys, passwords and the
+//! secret are generated once and never replaced.
+//!
+//! The service's files are readable by their group. `/etc/quorate` is setgid, so a plain `scp` or
+//! `cp` gives them the service's group without a `chown`. Here, the directory's mode protects them.
+
+mod authority;
+mod host;
+
+pub use authority::CA_DAYS;
+pub use host::Host;
+
+use crate::arguments::SetupArgs;
+use crate::config::{Config, MemberConfig};
+use crate::shell::quoted;
+use anyhow::{Context, Result, bail, ensure};
+use authority::Authority;
+use quorate_resp::files;
+use quorate_resp::tls::{CertificateFiles, Port, Validity};
+use rcgen::KeyPair;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// The mode of files that only the operator reads.
+const OPERATOR: u32 = 0o600;
+/// The mode of secrets that the service reads.
+const SERVICE: u32 = 0o640;
+const PUBLIC: u32 = 0o644;
+
+const ROSTER: &str = "members.toml";
+const CA_KEY: &str = "ca.key";
+const CA_CERTIFICATE: &str = "ca.crt";
+const SECRET: &str = "secret";
+const USERS: &str = "users";
+const ADMIN_LOGIN: &str = "admin.login";
+const APP_PASSWORD: &str = "app.password";
+const ADMIN_PASSWORD: &str = "admin.password";
+const CONFIG: &str = "replica.toml";
+
+/// The files that each host gets a copy of.
+const SHARED: [&str; 3] = [CA_CERTIFICATE, SECRET, USERS];
+
+/// The hosts of the cluster.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Roster {
+    /// The highest ID ever assigned. IDs are not reused, because a removed replica may still run.
+    last_node: u16,
+    #[serde(rename = "member")]
+    members: Vec<Member>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Member {
+    node: u16,
+    host: Host,
+}
+
+impl Roster {
+    fn read(directory: &Path) -> Result<Option<Self>> {
+        let path = directory.join(ROSTER);
+        let parsed = read(&path)?.map(|text| toml::from_str(&text)).transpose();
+        parsed.with_context(|| format!("cannot parse {}", path.display()))
+    }
+
+    /// Applies the command line, and returns the new members.
+    fn update(&mut self, args: &SetupArgs) -> Result<Vec<MemberConfig>> {
+        for host in &args.remove {
+            ensure!(!args.hosts.contains(host), "{host} is both added and removed");
+            let count = self.members.len();
+            self.members.retain(|member| member.host != *host);
+            // A directory remains from an earlier run of the same command.
+            let was_member = count != self.members.len() || args.host_directory(host).is_dir();
+            ensure!(was_member, "{host} is not in {}", args.dir.join(ROSTER).display());
+        }
+
+        let mut added = Vec::new();
+        for (index, host) in args.hosts.iter().enumerate() {
+            ensure!(
+                !args.hosts[..index].contains(host),
+                "{host} is given twice: replicas on one machine need different ports (HOST:PORT)"
+            );
+            if self.members.iter().any(|member| member.host == *host) {
+                continue;
+            }
+            self.check_addition(host, args)?;
+            self.last_node = self.last_node.checked_add(1).context("no replica ID is left")?;
+            self.members.push(Member { node: self.last_node, host: host.clone() });
+            added.push(host.member(self.last_node));
+        }
+        ensure!(
+            !self.members.is_empty(),
+            "{} would have no hosts: name them, or choose another --dir",
+            args.dir.display()
+        );
+        Ok(added)
+    }
+
+    fn check_addition(&self, host: &Host, args: &SetupArgs) -> Result<()> {
+        let others = self.members.iter().map(|member| &member.host);
+        for other in others.filter(|other| other.shares_address_with(host)) {
+            if let Some(port) = host.ports().iter().find(|port| other.ports().contains(port)) {
+                bail!("{other} and {host} would both use port {port}: choose another port");
+            }
+        }
+        let name = host.directory_name();
+        let own = [ROSTER, CA_KEY, APP_PASSWORD, ADMIN_PASSWORD];
+        ensure!(
+            !own.iter().chain(&SHARED).any(|file| *file == name),
+            "{name} is also the name of a generated file: use the host's full name"
+        );
+        let directory = args.host_directory(host);
+        ensure!(
+            !directory.exists(),
+            "{} exists, but {host} is not a member: move the directory away first",
+            directory.display()
+        );
+        Ok(())
+    }
+
+    /// The `[[member]]` tables of a configuration file.
+    fn tables(&self) -> String {
+        let table = |member: &Member| {
+            let MemberConfig { node, peer, client } = member.host.member(member.node);
+            format!("\n[[member]]\nnode = {node}\npeer = \"{peer}\"\nclient = \"{client}\"\n")
+        };
+        self.members.iter().map(table).collect()
+    }
+}
+
+impl SetupArgs {
+    fn host_directory(&self, host: &Host) -> PathBuf {
+        self.dir.join(host.directory_name())
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The hosts conflict, a key that is needed is missing, or a file cannot be written.
+pub fn run(args: &SetupArgs) -> Result<ExitCode> {
+    // Invalid arguments should not leave a directory behind.
+    if !args.dir.exists() {
+        Roster::default().update(args)?;
+    }
+    let _lock = lock(&args.dir)?;
+    let existing = Roster::read(&args.dir)?;
+    let is_new = existing.is_none();
+    let mut roster = existing.unwrap_or_default();
+    let added = roster.update(args)?;
+
+    if is_new {
+        create_shared_files(&args.dir)?;
+    }
+    // A new secret or CA would silently cut the new files off from the running cluster.
+    let signs = args.renew || !added.is_empty();
+    for name in SHARED.iter().chain(&[ADMIN_PASSWORD]).chain(signs.then_some(&CA_KEY)) {
+        let path = args.dir.join(name);
+        ensure!(path.exists(), "{} is missing: put it back, and try again", path.display());
+    }
+    let renews_ca = signs && renew_ca_if_due(args)?;
+    let header = "# Maintained by `quorate setup`. Do not edit.\n";
+    write(&args.dir.join(ROSTER), &(header.to_owned() + &toml::to_string(&roster)?), PUBLIC)?;
+
+    for member in &roster.members {
+        let directory = args.host_directory(&member.host);
+        let was_there = directory.exists();
+        let changed = write_host(args, &roster, member, &directory)?;
+        let outcome = match (was_there, changed.is_empty()) {
+            (false, _) => "created".to_owned(),
+            (true, true) => "unchanged".to_owned(),
+            (true, false) => format!("updated {}", changed.join(", ")),
+        };
+        println!("replica {}: {}: {outcome}", member.node, directory.display());
+    }
+    print_next_steps(args, &roster, is_new, &added);
+    if renews_ca {
+        println!("\n{CA_CERTIFICATE} was renewed too: copy it to every host and every client.");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Creates the directory if it is missing, and locks it against a second `quorate setup`.
+fn lock(directory: &Path) -> Result<File> {
+    create_directory(directory)?;
+    let lock = File::open(directory).with_context(|| directory.display().to_string())?;
+    if let Err(TryLockError::WouldBlock) = lock.try_lock() {
+        bail!("another command is using {}", directory.display());
+    }
+    Ok(lock)
+}
+
+fn create_shared_files(directory: &Path) -> Result<()> {
+    let ca_certificate = directory.join(CA_CERTIFICATE);
+    ensure!(
+        !ca_certificate.exists() || directory.join(CA_KEY).exists(),
+        "{} exists without its key: choose an empty directory",
+        ca_certificate.display()
+    );
+    create(&directory.join(CA_KEY), OPERATOR, new_key)?;
+    create(&ca_certificate, PUBLIC, || authority(directory)?.certificate())?;
+    // The directory may have existed with a more open mode.
+    create(&directory.join(SECRET), OPERATOR, || random_line(32))?;
+    for password in [ADMIN_PASSWORD, APP_PASSWORD] {
+        create(&directory.join(password), OPERATOR, || random_line(16))?;
+    }
+    let hash = |file| -> Result<String> {
+        Ok(hex::encode(Sha256::digest(read_existing(&directory.join(file))?.trim_end())))
+    };
+    create(&directory.join(USERS), OPERATOR, || {
+        Ok(format!(
+            "user default off\n\
+             user admin on #{} ~* &* +@all\n\
+             user app on #{} ~* &* +@all -@admin -@dangerous +info +keys\n",
+            hash(ADMIN_PASSWORD)?,
+            hash(APP_PASSWORD)?
+        ))
+    })
+    .map(drop)
+}
+
+/// Renews the CA's certificate if it would expire before the certificates that it is about to sign.
+fn renew_ca_if_due(args: &SetupArgs) -> Result<bool> {
+    let path = args.dir.join(CA_CERTIFICATE);
+    let days_left = Validity::of_file(&path)?.seconds_left() / (24 * 3600) + 1;
+    let is_due = args.renew && days_left < i64::from(args.days);
+    if is_due {
+        write(&path, &authority(&args.dir)?.certificate()?, PUBLIC)?;
+    }
+    Ok(is_due)
+}
+
+/// Brings the directory of one host up to date. Returns the names of the files that it changed.
+fn write_host(
+    args: &SetupArgs,
+    roster: &Roster,
+    Member { node, host }: &Member,
+    directory: &Path,
+) -> Result<Vec<&'static str>> {
+    create_directory(directory)?;
+    let mut changed = Vec::new();
+    let mut note = |name, is_changed: bool| changed.extend(is_changed.then_some(name));
+
+    for name in SHARED {
+        let (source, mode) =
+            (args.dir.join(name), if name == CA_CERTIFICATE { PUBLIC } else { SERVICE });
+        note(name, copy(&source, &read_existing(&source)?, &directory.join(name), mode)?);
+    }
+    let password = args.dir.join(ADMIN_PASSWORD);
+    let login = format!("admin:{}", read_existing(&password)?);
+    note(ADMIN_LOGIN, copy(&password, &login, &directory.join(ADMIN_LOGIN), OPERATOR)?);
+
+    let files = CertificateFiles {
+        port: Port::Peers,
+        address: host.member(*node).peer,
+        certificate: directory.join("replica.crt"),
+        key: directory.join("replica.key"),
+        ca: Some(directory.join(CA_CERTIFICATE)),
+    };
+    if args.renew || !files.key.exists() || !files.certificate.exists() {
+        let authority = authority(&args.dir)?;
+        note("replica.key", create(&files.key, SERVICE, new_key)?);
+        let certificate = authority.issue(*node, &host.name, &read_key(&files.key)?, args.days)?;
+        let replaced = read(&files.certificate)?;
+        note("replica.crt", write(&files.certificate, &certificate, PUBLIC)?);
+        if let Err(error) = files.check() {
+            match replaced {
+                Some(old) => drop(write(&files.certificate, &old, PUBLIC)?),
+                None => fs::remove_file(&files.certificate)?,
+            }
+            return Err(error).context(format!(
+                "cannot sign with {CA_KEY}: it and {CA_CERTIFICATE} must be the ones that `quorate \
+                 setup` created"
+            ));
+        }
+    }
+
+    let path = directory.join(CONFIG);
+    let settings = read(&path)?.unwrap_or_else(|| initial_settings(*node, host));
+    let wanted: Vec<_> = roster.members.iter().map(|it| it.host.member(it.node)).collect();
+    let is_current = |text: &str| Config::parse(text).map(|config| config.members == wanted);
+    if !is_current(&settings).unwrap_or(false) {
+        let text = without_members(&settings) + &roster.tables();
+        is_current(&text).with_context(|| format!("cannot update {}", path.display()))?;
+        note(CONFIG, write(&path, &text, PUBLIC)?);
+    }
+    Ok(changed)
+}
+
+/// A configuration file without its members.
+fn initial_settings(node: u16, host: &Host) -> String {
+    format!(
+        r#"# Written by `quorate setup`, which later changes only the [[member]] tables.
+# Paths are relative to this file. The data is in /var/lib/quorate/log if this file is in
+# /etc/quorate, and otherwise in `log` next to it. Set `directory` in [replica] to change that.
+
+[replica]
+node = {node}
+secret_file = "{SECRET}"
+tls_certificate = "replica.crt"
+tls_key = "replica.key"
+tls_ca = "{CA_CERTIFICATE}"
+
+[metrics]
+listen = "{metrics}"
+
+[client]
+users = "{USERS}"
+admin_login_file = "{ADMIN_LOGIN}"
+tls_certificate = "replica.crt"
+tls_key = "replica.key"
+"#,
+        metrics = host.metrics_address()
+    )
+}
+
+/// Removes the `[[member]]` tables from a configuration file, and keeps the operator's other edits.
+fn without_members(text: &str) -> String {
+    let mut is_in_member = false;
+    let kept = text.lines().filter(|line| {
+        let line = line.trim_start();
+        if line.starts_with('[') {
+            is_in_member = line.starts_with("[[");
+        }
+        !is_in_member || line.starts_with('#')
+    });
+    kept.collect::<Vec<_>>().join("\n").trim_end().to_owned() + "\n"
+}
+
+fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[MemberConfig]) {
+    let file = |name: &str| quoted(&args.dir.join(name));
+    let hosts = || roster.members.iter().map(|member| &member.host);
+    let shares_machine =
+        hosts().any(|host| hosts().filter(|other| host.shares_address_with(other)).count() > 1);
+    let first = &roster.members[0].host;
+    let config = quoted(&args.host_directory(first).join(CONFIG));
+
+    if is_new {
+        println!("\nNext:");
+        if shares_machine {
+            println!("  1. Start each replica: quorate serve --config {}/{CONFIG}", file("HOST"));
+            println!("     Replicas that share a machine should each set limits.memory_bytes.");
+        } else {
+            println!("  1. On each host, install the package, copy its files and start it:");
+            println!("       scp -p {}/* HOST:/etc/quorate/", file("HOST"));
+            println!("       ssh HOST systemctl enable --now quorate");
+        }
+        println!("  2. Create the cluster: quorate init --config {config}");
+        println!(
+            "  3. Connect: redis-cli -h {} -p {} --tls --cacert {} --user app --pass \"$(cat {})\"",
+            first.name,
+            first.ports()[0],
+            file(CA_CERTIFICATE),
+            file(APP_PASSWORD)
+        );
+        println!("\nKeep {} private, and back it up: it has the CA's key.", args.dir.display());
+    } else if !added.is_empty() || !args.remove.is_empty() {
+        println!("\nThe running cluster has not changed yet. Next:");
+        if !added.is_empty() {
+            println!("  - Copy the files of each new replica to its host, and start it.");
+            println!("  - Make the new replicas voters: quorate member ensure {config}");
+        }
+        if !args.remove.is_empty() {
+            println!("  - Remove the old ones: quorate member remove NODE --config {config}");
+        }
+        println!("  - Copy each updated {CONFIG} to its host. No restart is needed.");
+    } else if args.renew {
+        println!("\nNext: copy each replica.crt to its host. No restart is needed.");
+    }
+}
+
+fn authority(directory: &Path) -> Result<Authority> {
+    read_key(&directory.join(CA_KEY)).map(Authority::new)
+}
+
+fn new_key() -> Result<String> {
+    Ok(KeyPair::generate()?.serialize_pem())
+}
+
+fn read_key(path: &Path) -> Result<KeyPair> {
+    KeyPair::from_pem(&read_existing(path)?)
+        .with_context(|| format!("{} is not a private key in PKCS #8 format", path.display()))
+}
+
+/// A line with this many random bytes in hexadecimal.
+fn random_line(bytes: usize) -> Result<String> {
+    let mut random = vec![0; bytes];
+    File::open("/dev/urandom")?.read_exact(&mut random)?;
+    Ok(hex::encode(random) + "\n")
+}
+
+fn create_directory(path: &Path) -> Result<()> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.with_context(|| format!("cannot create the directory {}", path.display()))
+}
+
+fn read(path: &Path) -> Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+fn read_existing(path: &Path) -> Result<String> {
+    read(path)?.with_context(|| format!("{} is missing: put it back", path.display()))
+}
+
+/// Writes a file unless it exists. Returns whether it did.
+fn create(path: &Path, mode: u32, text: impl FnOnce() -> Result<String>) -> Result<bool> {
+    if path.symlink_metadata().is_ok() { Ok(false) } else { write(path, &text()?, mode) }
+}
+
+/// Updates a host's copy of `source`, unless the copy was edited later. Returns whether it did.
+fn copy(source: &Path, text: &str, target: &Path, mode: u32) -> Result<bool> {
+    let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
+    if read(target)?.is_some_and(|old| old != text) && modified(target)? > modified(source)? {
+        let [target, source] = [target, source].map(Path::display);
+        eprintln!("warning: kept {target}, which differs from {source} and is newer");
+        return Ok(false);
+    }
+    write(target, text, mode)
+}
+
+/// Replaces a file atomically and durably, unless it has this text already. Returns whether it did.
+fn write(path: &Path, text: &str, mode: u32) -> Result<bool> {
+    if read(path)?.is_some_and(|old| old == text) {
+        return Ok(false);
+    }
+    let written = files::create(path).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        files::finish(path, &file)
+    });
+    written.map(|()| true).with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,409 @@
+//! `quorate setup`, and the checks of certificates and file modes on the generated clusters.
+
+use crate::process::{Directory, PATIENCE, Ports, Process, QUORATE, wait};
+use crate::process_monitoring::get;
+use crate::process_tls::text;
+use quorate_cli::config::Config;
+use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+};
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::time::{Duration, SystemTime};
+
+const BOTH: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
+
+/// A generated cluster. Each replica has a loopback address of its own, so that a certificate for
+/// the wrong one fails.
+struct Generated {
+    replicas: Vec<Process>,
+    ports: Ports,
+    root: Directory,
+}
+
+impl Generated {
+    fn new(count: u16) -> Self {
+        let root = Directory::new("setup");
+        let generated = Self { replicas: Vec::new(), ports: Ports::reserve(), root };
+        let hosts: Vec<_> = (1..=count).map(|node| generated.host(node)).collect();
+        generated.succeed(&format!("setup {}", hosts.join(" ")));
+        generated
+    }
+
+    /// Starts three replicas where their files are, and creates their cluster.
+    fn start() -> Self {
+        let mut generated = Self::new(3);
+        (1..=3).for_each(|node| generated.serve(node));
+        generated.succeed("init");
+        generated.wait_until_healthy();
+        generated
+    }
+
+    fn ip(node: u16) -> String {
+        format!("127.0.79.{node}")
+    }
+
+    fn host(&self, node: u16) -> String {
+        self.ports.client(1).replace("127.0.0.1", &Self::ip(node))
+    }
+
+    fn shared(&self, name: &str) -> PathBuf {
+        self.root.path().join("cluster").join(name)
+    }
+
+    fn file(&self, node: u16, name: &str) -> PathBuf {
+        self.shared(&self.host(node).replace(':', "_")).join(name)
+    }
+
+    fn serve(&mut self, node: u16) {
+        let [config, log] = ["replica.toml", "replica.log"].map(|name| self.file(node, name));
+        self.replicas.push(Process::serve(Command::new(QUORATE), &config, &log).unwrap());
+    }
+
+    /// A command as on the host of replica 1.
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(QUORATE);
+        command.args(line.split(' ')).current_dir(self.root.path());
+        command.env("QUORATE_CONFIG", self.file(1, "replica.toml"));
+        command
+    }
+
+    fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    #[track_caller]
+    fn succeed(&self, line: &str) -> String {
+        let output = self.run(line);
+        assert!(output.status.success(), "{line}: {}", text(&output));
+        text(&output)
+    }
+
+    #[track_caller]
+    fn fail(&self, line: &str, reason: &str) {
+        let output = self.run(line);
+        let text = text(&output);
+        assert!(!output.status.success() && text.contains(reason), "{line}: {text}");
+    }
+
+    /// Waits for a status with this text. It trusts the operator's copy of the CAs.
+    fn wait_for_status(&self, is_success: bool, wanted: &str) {
+        wait(&format!("a status with `{wanted}`"), PATIENCE, || {
+            let mut status = self.command("status");
+            let output = status.env("QUORATE_TLS_CA", self.shared("ca.crt")).output().unwrap();
+            (output.status.success() == is_success && text(&output).contains(wanted)).then_some(())
+        });
+    }
+
+    fn wait_until_healthy(&self) {
+        self.wait_for_status(true, "All replicas are up");
+    }
+
+    /// A load balancer keeps replica 1, but a rolling restart stops.
+    fn assert_serves_but_is_unsafe(&self) {
+        let address = Config::read(&self.file(1, "replica.toml")).unwrap().metrics.listen.unwrap();
+        wait("a ready replica", PATIENCE, || (get(&address, "/ready").0 == 200).then_some(()));
+        assert_eq!(get(&address, "/ready/cluster").0, 503);
+    }
+
+    fn log(&self, node: u16) -> String {
+        read(&self.file(node, "replica.log"))
+    }
+
+    /// The contents of all files.
+    fn snapshot(&self) -> BTreeMap<PathBuf, String> {
+        let list = |path: &Path| fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path());
+        let expand = |path: PathBuf| if path.is_dir() { list(&path).collect() } else { vec![path] };
+        list(&self.shared("")).flat_map(expand).map(|path| (path.clone(), read(&path))).collect()
+    }
+
+    /// Gives replica 1 a certificate for its existing key.
+    fn issue(&self, ca: &Ca, host: &str, usages: &[ExtendedKeyUsagePurpose], chain: &str) {
+        let key = KeyPair::from_pem(&read(&self.file(1, "replica.key"))).unwrap();
+        let mut params = params(host, 365);
+        params.subject_alt_names = CertificateParams::new([host.into()]).unwrap().subject_alt_names;
+        params.extended_key_usages = usages.to_vec();
+        let certificate = params.signed_by(&key, ca).unwrap().pem();
+        replace(&self.file(1, "replica.crt"), &(certificate + chain));
+    }
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap()
+}
+
+/// Replaces a file so that a replica never sees half of it.
+fn replace(path: &Path, text: &str) {
+    fs::write(path.with_extension("new"), text).unwrap();
+    fs::rename(path.with_extension("new"), path).unwrap();
+}
+
+fn chmod(path: &Path, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+type Ca = CertifiedIssuer<'static, KeyPair>;
+
+/// A certificate that began ten days ago, and ends in `days`.
+fn params(name: &str, days: i32) -> CertificateParams {
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_before =
+        date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed().unwrap() - 10 * DAY;
+    params.not_after = params.not_before + DAY * (10 + days).unsigned_abs();
+    params
+}
+
+fn ca(name: &str, days: i32, parent: Option<&Ca>) -> Ca {
+    let (mut params, key) = (params(name, days), KeyPair::generate().unwrap());
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    match parent {
+        Some(parent) => Ca::signed_by(params, key, parent).unwrap(),
+        None => Ca::self_signed(params, key).unwrap(),
+    }
+}
+
+#[test]
+fn setup_keeps_secrets_private_and_never_replaces_them() {
+    let cluster = Generated::new(2);
+    let mode = |path: PathBuf| path.metadata().unwrap().mode() & 0o777;
+    assert_eq!([cluster.shared(""), cluster.file(1, "")].map(mode), [0o700; 2]);
+    assert_eq!(["ca.key", "admin.password"].map(|it| mode(cluster.shared(it))), [0o600; 2]);
+    let modes = ["replica.key", "secret", "users", "admin.login", "replica.toml"];
+    assert_eq!(modes.map(|it| mode(cluster.file(2, it))), [0o640, 0o640, 0o640, 0o600, 0o644]);
+    let copies = |text: String| cluster.snapshot().values().filter(|it| it.contains(&text)).count();
+    assert_eq!(copies(read(&cluster.shared("ca.key"))), 1);
+    assert_eq!(copies(read(&cluster.shared("app.password")).trim().into()), 1);
+
+    let config = cluster.file(1, "replica.toml");
+    replace(&config, &(read(&config) + "\n[limits]\nmemory_bytes = '1GiB' # mine\n"));
+    let before = cluster.snapshot();
+    let changed = || {
+        let changed = before.iter().filter(|(path, text)| read(path) != **text);
+        changed.map(|(path, _)| path.file_name().unwrap().to_str().unwrap()).collect::<Vec<_>>()
+    };
+    cluster.succeed(&format!("setup {} {}", cluster.host(2), cluster.host(1)));
+    assert_eq!(cluster.snapshot(), before);
+    cluster.succeed("setup --renew");
+    assert_eq!(changed(), ["replica.crt"; 2]);
+
+    // An ID is never reused, and the operator's settings survive.
+    cluster.succeed(&format!("setup --remove {}", cluster.host(2)));
+    cluster.succeed(&format!("setup {}", cluster.host(3)));
+    assert_eq!(changed(), ["replica.crt", "replica.toml", "replica.crt", "members.toml"]);
+    let text = read(&config);
+    assert!(text.contains("# mine") && text.contains("node = 3") && !text.contains("node = 2"));
+    assert_eq!(read(&cluster.file(3, "secret")), read(&cluster.file(1, "secret")));
+    cluster.succeed("config check");
+}
+
+#[test]
+fn setup_refuses_what_would_split_the_cluster() {
+    let cluster = Generated::new(1);
+    let before = cluster.snapshot();
+    cluster.fail("setup a a", "given twice");
+    cluster.fail("setup localhost:7000 127.0.0.1:7100", "would both use port 7100");
+    cluster.fail("setup --remove b", "is not in");
+    cluster.fail("setup --dir elsewhere --renew", "no hosts");
+    assert!(!cluster.root.path().join("elsewhere").exists());
+    for name in ["ca.key", "secret"] {
+        let away = cluster.root.path().join("away");
+        fs::rename(cluster.shared(name), &away).unwrap();
+        cluster.fail("setup b", &format!("{name} is missing"));
+        fs::rename(away, cluster.shared(name)).unwrap();
+    }
+    assert_eq!(cluster.snapshot(), before);
+
+    replace(&cluster.shared("ca.key"), &KeyPair::generate().unwrap().serialize_pem());
+    cluster.fail("setup --renew", "cannot sign with ca.key");
+    cluster.succeed("config check");
+}
+
+#[test]
+fn setup_copies_edited_originals_but_keeps_edited_copies() {
+    let cluster = Generated::new(2);
+    let edit = |path: PathBuf, text, seconds| {
+        replace(&path, text);
+        let time = SystemTime::now() + Duration::from_secs(seconds);
+        fs::File::open(path).unwrap().set_modified(time).unwrap();
+    };
+    edit(cluster.shared("secret"), "the original", 1);
+    edit(cluster.file(2, "secret"), "a copy", 2);
+    assert!(cluster.succeed("setup").contains("warning: kept"));
+    assert_eq!([1, 2].map(|node| read(&cluster.file(node, "secret"))), ["the original", "a copy"]);
+}
+
+#[test]
+fn renewal_extends_a_ca_that_would_expire_first() {
+    let cluster = Generated::new(1);
+    let old = read(&cluster.file(1, "replica.crt"));
+    replace(&cluster.shared("ca.crt"), &ca("old", 30, None).pem());
+    assert!(cluster.succeed("setup --renew").contains("ca.crt was renewed"));
+    cluster.succeed("config check");
+    replace(&cluster.file(1, "replica.crt"), &old);
+    cluster.succeed("config check");
+}
+
+#[test]
+fn config_check_rejects_what_a_peer_or_a_client_would() {
+    let cluster = Generated::new(1);
+    let (host, root, expired) = (Generated::ip(1), ca("root", 365, None), ca("old", -1, None));
+    replace(&cluster.file(1, "ca.crt"), &(expired.pem() + &root.pem()));
+    let (intermediate, lapsed) = (ca("good", 365, Some(&root)), ca("lapsed", -1, Some(&root)));
+
+    // An expired CA that has signed nothing here does not matter.
+    cluster.issue(&intermediate, &host, BOTH, &intermediate.pem());
+    cluster.succeed("config check");
+    let rejected = "the other replicas would reject";
+    for (issuer, host, usages, chain, reason) in [
+        (&root, &*host, &[ServerAuth][..], String::new(), rejected),
+        (&root, &host, &[ClientAuth], String::new(), rejected),
+        (&root, "127.0.0.1", BOTH, String::new(), rejected),
+        (&intermediate, &host, BOTH, String::new(), rejected),
+        (&lapsed, &host, BOTH, lapsed.pem(), "replica.crt has expired"),
+        (&expired, &host, BOTH, String::new(), "ca.crt has expired"),
+    ] {
+        cluster.issue(issuer, host, usages, &chain);
+        cluster.fail("config check", reason);
+    }
+
+    // Without TLS between replicas, only the needs of clients count.
+    let config = cluster.file(1, "replica.toml");
+    replace(&config, &read(&config).replacen("\ntls_", "\n# tls_", 3));
+    cluster.issue(&root, &host, &[ServerAuth], "");
+    cluster.succeed("config check");
+    for (host, usage) in [(&*host, ClientAuth), ("127.0.0.1", ServerAuth)] {
+        cluster.issue(&root, host, &[usage], "");
+        cluster.fail("config check", "clients would reject");
+    }
+}
+
+#[test]
+fn config_check_reports_files_that_everybody_can_read() {
+    let cluster = Generated::new(1);
+    assert!(!cluster.succeed("config check").contains("chmod"));
+    chmod(&cluster.file(1, "secret"), 0o644);
+    assert!(cluster.succeed("config check").contains("chmod o="));
+    chmod(&cluster.file(1, "replica.key"), 0o644);
+    cluster.fail("config check", "replica.key: run `chmod o=");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn config_check_reports_files_that_the_service_cannot_read() {
+    const SERVICE: Option<u32> = Some(4242);
+    // The service's user may be unable to enter the build directory.
+    let root = tempfile::tempdir().unwrap();
+    let home = root.path().join("localhost");
+    let cluster = Generated::new(1);
+    cluster.succeed(&format!("setup --dir {} localhost", root.path().display()));
+    fs::create_dir(home.join("log")).unwrap();
+    if chown(home.join("log"), SERVICE, SERVICE).is_err() {
+        return quorate_support::skip("this test needs root");
+    }
+    chmod(root.path(), 0o755);
+    chmod(&home, 0o755);
+
+    let check = format!("config check {}/replica.toml", home.display());
+    for name in ["replica.key", "secret", "users"] {
+        cluster.fail(&check, &format!("the service cannot read {}", home.join(name).display()));
+        chown(home.join(name), None, SERVICE).unwrap();
+    }
+    cluster.succeed(&check);
+}
+
+#[test]
+fn doctor_tests_the_data_directory_of_a_configuration() {
+    let cluster = Generated::new(1);
+    let data = cluster.file(1, "log");
+    fs::create_dir(&data).unwrap();
+    let doctor = format!("doctor --quick --config {}", cluster.file(1, "replica.toml").display());
+    let text = cluster.succeed(&doctor);
+    assert!(text.contains(&format!("fsync in {}: median", data.display())), "{text}");
+    assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_generated_cluster_grows_and_renews_its_certificates() {
+    let mut cluster = Generated::start();
+    // A command that takes an address gets the credentials only if the file lists that address.
+    cluster.succeed(&format!("checkpoint {}", cluster.host(2)));
+    let port = cluster.host(2).split_off(Generated::ip(2).len());
+    cluster.fail(&format!("checkpoint [::ffff:{}]{port}", Generated::ip(2)), "requires TLS");
+
+    cluster.succeed(&format!("setup {}", cluster.host(4)));
+    cluster.serve(4);
+    cluster.succeed(&format!("member ensure {}", cluster.file(4, "replica.toml").display()));
+    cluster.wait_for_status(true, &cluster.host(4));
+
+    let refused = || (1..=4).map(|node| cluster.log(node).matches("connection refused").count());
+    let before: Vec<_> = refused().collect();
+    cluster.succeed("setup --renew");
+    wait("a handshake with every peer", PATIENCE, || {
+        let passed = |node| cluster.log(node).matches("accepts the changed TLS files").count();
+        (1..=4).all(|node| passed(node) == 3).then_some(())
+    });
+    cluster.wait_until_healthy();
+    assert!(refused().eq(before), "a test handshake was logged as a failure");
+}
+
+#[test]
+#[ignore = "slow"]
+fn status_fails_after_a_renewal_that_would_cut_a_replica_off() {
+    let cluster = Generated::start();
+    let (host, old, new) = (Generated::ip(1), read(&cluster.shared("ca.crt")), ca("new", 3, None));
+    let both = old.clone() + &new.pem();
+    let trust = |node, cas: &str| replace(&cluster.file(node, "ca.crt"), cas);
+    replace(&cluster.shared("ca.crt"), &both);
+    trust(1, &both);
+
+    cluster.issue(&new, &host, &[ServerAuth], "");
+    cluster.wait_for_status(false, "the TLS files are unusable");
+    cluster.assert_serves_but_is_unsafe();
+
+    // The files are consistent now, but the peers do not trust the new CA yet.
+    cluster.issue(&new, &host, BOTH, "");
+    cluster.wait_for_status(false, "new connections to replica 2 fail");
+    cluster.assert_serves_but_is_unsafe();
+    trust(2, &both);
+    cluster.wait_for_status(false, "new connections to replica 3 fail");
+    trust(3, &both);
+    wait("a warning about the CA", PATIENCE, || {
+        text(&cluster.run("status")).contains("replica.tls_ca expires in 71 h").then_some(())
+    });
+
+    // Now it is this replica that rejects its peers.
+    trust(1, &new.pem());
+    cluster.wait_for_status(false, "new connections to replica 2 fail");
+}
+
+#[test]
+fn every_test_that_the_security_policy_cites_exists() {
+    fn sources(directory: &Path, text: &mut String) {
+        for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+            if path.is_dir() && !path.ends_with("target") {
+                sources(&path, text);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                *text += &read(&path);
+            }
+        }
+    }
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut code = String::new();
+    for directory in ["quorate", "server", "transport-tcp"] {
+        sources(&root.join(directory), &mut code);
+    }
+    let policy = read(&root.join("SECURITY.md"));
+    let cells = policy.lines().filter_map(|row| row.rsplit('|').nth(1));
+    let names: Vec<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    assert!(!names.is_empty());
+    for name in names {
+        assert!(code.contains(&format!("fn {name}(")), "SECURITY.md cites {name}");
+    }
+}
