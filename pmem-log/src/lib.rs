@@ -77,9 +77,9 @@ pub use api::{
 };
 pub use boot::Boot;
 pub use checkpoint::{
-    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BlockEncoder, BlockStream, Checkpoint, CheckpointError,
-    CheckpointId, CheckpointReader, CheckpointReceiver, CheckpointStore, CheckpointWriter,
-    Finished, checkpoint_disk_bytes_max,
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BlockEncoder, BlockSink, BlockStream, Checkpoint,
+    CheckpointError, CheckpointId, CheckpointReader, CheckpointReceiver, CheckpointStore,
+    CheckpointWriter, Finished, checkpoint_disk_bytes_max,
 };
 pub use error::{Fault, LogError, OpenError};
 pub use inspect::{

@@ -386,11 +386,10 @@ impl Log {
     /// [`LogError::Poisoned`].
     pub fn trim_keeping(&mut self, below: Slot, tail_bytes: u64) -> Result<(), LogError> {
         self.check()?;
-        let tail = tail_bytes.div_ceil(self.geometry.segment_bytes);
+        let count = self.trimmable_segments(below, tail_bytes);
         let mut retired = Vec::new();
-        while let (Some(first), Some(next)) = (self.segments.front(), self.segments.get(1))
-            && self.next_number() - next.number >= tail
-            && self.can_retire(first, next, below)
+        while retired.len() < count
+            && let Some(first) = self.segments.front()
             && let Some(area) = first.area.clone()
         {
             requires!(
@@ -421,6 +420,15 @@ impl Log {
                 retired.map_err(|error| self.fail(&Failure::of_sync(&error)))
             }
         }
+    }
+
+    /// How many of the oldest segments [`Log::trim_keeping`] may remove.
+    fn trimmable_segments(&self, below: Slot, tail_bytes: u64) -> usize {
+        let tail = tail_bytes.div_ceil(self.geometry.segment_bytes);
+        let is_trimmable = |(first, next): &(&Segment, &Segment)| {
+            self.next_number() - next.number >= tail && self.can_retire(first, next, below)
+        };
+        self.segments.iter().zip(self.segments.iter().skip(1)).take_while(is_trimmable).count()
     }
 
     fn can_retire(&self, segment: &Segment, next: &Segment, below: Slot) -> bool {

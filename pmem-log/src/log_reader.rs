@@ -4,18 +4,20 @@ use crate::api::{MediumKind, Recovered};
 use crate::boot::Boot;
 use crate::checkpoint::CheckpointStore;
 use crate::error::{LogError, OpenError};
-use crate::medium::{Medium, open_read_only};
+use crate::inspect::{RecordSummary, Report, inspect_on};
+use crate::medium::{FileMedium, Medium, open_read_only};
 use crate::reader::EntrySource;
 use crate::recovery::{self, Contents};
 use quorate_consensus::{Entry, Slot};
 use std::path::Path;
 use std::sync::Arc;
 
-/// A log that was opened for reading only. It holds the directory's lock, so that no replica can
-/// use it meanwhile.
+/// A log that was opened for reading only. Unless it [is live](LogReader::is_live), it holds the
+/// directory's lock, so that no replica can use it meanwhile.
 pub struct LogReader {
     medium: Arc<dyn Medium>,
     contents: Contents,
+    is_live: bool,
 }
 
 impl std::fmt::Debug for LogReader {
@@ -34,7 +36,39 @@ impl LogReader {
     pub fn open(directory: &Path) -> Result<Self, OpenError> {
         let medium = open_read_only(directory)?;
         let contents = recovery::read_contents(&medium, Boot::current)?;
-        Ok(Self { medium, contents })
+        Ok(Self { medium, contents, is_live: false })
+    }
+
+    /// As [`LogReader::open`], but also reads the log of a running replica, without disturbing it.
+    ///
+    /// Such a read can fail, but cannot return a wrong entry. The replica only appends records,
+    /// trims whole segments and removes whole checkpoints, and a record's checksum covers its
+    /// position, so a reused segment does not pass for the old one. The reader therefore sees what
+    /// a crash would have left, except that both ends of the log may look corrupt.
+    ///
+    /// # Errors
+    /// If the directory is not a log or cannot be read, or a file is removed while it is opened.
+    pub fn open_live(directory: &Path) -> Result<Self, OpenError> {
+        let medium: Arc<dyn Medium> = match Self::open(directory) {
+            Err(OpenError::Locked { .. }) => Arc::new(FileMedium::open_unlocked(directory)?),
+            opened => return opened,
+        };
+        let contents = recovery::read_contents(&medium, Boot::current)?;
+        Ok(Self { medium, contents, is_live: true })
+    }
+
+    /// Whether a replica was running in the directory when it was opened.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.is_live
+    }
+
+    /// As [`crate::export`]. This reads the log again.
+    ///
+    /// # Errors
+    /// If the log cannot be read.
+    pub fn export(&self, each: &mut dyn FnMut(&RecordSummary, &[u8])) -> Result<Report, OpenError> {
+        inspect_on(&self.medium, each)
     }
 
     /// Opens the log on `medium`, for simulators.
@@ -43,7 +77,7 @@ impl LogReader {
     /// If the medium has no log, or cannot be read.
     pub fn open_on(medium: Arc<dyn Medium>) -> Result<Self, OpenError> {
         let contents = recovery::read_contents(&medium, || Ok(medium.boot()))?;
-        Ok(Self { medium, contents })
+        Ok(Self { medium, contents, is_live: false })
     }
 
     /// As [`crate::Log::first_damaged_above`].

@@ -2,7 +2,7 @@
 
 use crate::builder::{Builder, StartError};
 use crate::random;
-use quorate_pmem_log::{BlockStream, CheckpointId, LogOptions};
+use quorate_pmem_log::{CheckpointId, LogOptions};
 use quorate_replica::{AnyStateMachine, CheckpointView};
 pub use quorate_replica::{BackupError, CheckpointTaken, RestoreError, RestoredBackup};
 use std::io::{self, Read};
@@ -13,9 +13,19 @@ use std::io::{self, Read};
 /// # Errors
 /// The error of `backup`, or one that describes the damage.
 pub fn verify(backup: impl Read) -> io::Result<Source> {
-    let mut blocks = BlockStream::new(backup)?;
-    io::copy(&mut blocks, &mut io::sink())?;
-    Ok(Source::of(blocks.id()))
+    verify_with(backup, |_| Ok(()))
+}
+
+/// As [`verify`], and lets `inspect` read the state machine's bytes without restoring them.
+///
+/// # Errors
+/// As [`verify`], and those of `inspect`.
+#[doc(hidden)]
+pub fn verify_with(
+    backup: impl Read,
+    inspect: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+) -> io::Result<Source> {
+    quorate_replica::verify_backup(backup, inspect).map(Source::of)
 }
 
 /// Restores `machine` from a backup, and creates no replica. Unlike [`verify`], this shows that
@@ -69,10 +79,12 @@ pub struct Source {
     pub cluster: u64,
     /// The last slot that the backup contains.
     pub slot: crate::Slot,
+    /// Replicated time at that slot, in milliseconds since 1970.
+    pub time_ms: u64,
 }
 
 impl Source {
-    fn of(id: CheckpointId) -> Self {
-        Self { cluster: id.cluster, slot: id.slot }
+    fn of((id, time_ms): (CheckpointId, u64)) -> Self {
+        Self { cluster: id.cluster, slot: id.slot, time_ms }
     }
 }

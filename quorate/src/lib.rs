@@ -235,7 +235,9 @@ pub mod metrics {
 /// came about.
 pub mod replay {
     pub use quorate_consensus::ValueKind;
-    pub use quorate_replica::{Replay, ReplayError, Replayed};
+    #[doc(hidden)]
+    pub use quorate_replica::HistoryStart;
+    pub use quorate_replica::{Replay, ReplayError, Replayed, Target};
 }
 
 /// For a port of the application beside a replica: it listens where the replica would, and its

@@ -51,9 +51,9 @@ pub use client::view::View;
 pub use clock::Clock;
 pub use node::{GROUPS_MAX, Node, NodeError, Task, Turn};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
-pub use offline::replay::{Replay, ReplayError, Replayed};
+pub use offline::replay::{HistoryStart, Replay, ReplayError, Replayed, Target};
 pub use offline::restore::{
-    RestoreError, RestoredBackup, check_backup, import, restore, restore_into,
+    RestoreError, RestoredBackup, check_backup, import, restore, restore_into, verify_backup,
 };
 pub use offline::skip::Skip;
 pub use options::{

@@ -130,6 +130,13 @@ pub struct NodeOptions {
     /// Log bytes to keep for lagging replicas, in addition to what the checkpoints need. By
     /// default 64 MiB.
     pub log_tail_bytes: u64,
+    /// How far back an offline replay should reach. The replica keeps an older checkpoint and the
+    /// log after it for this long, as far as `history_bytes` and the free disk space allow. Has no
+    /// effect for a durable state machine or a log in memory. By default zero.
+    pub history: Duration,
+    /// Log bytes after which `history` ends early. The log is trimmed in steps of a quarter of
+    /// this, and a restart reads all of it. By default 4 GiB.
+    pub history_bytes: u64,
     /// The first slot that the log keeps for the application from the start of the replica on: see
     /// [`crate::Handle::retain_log`]. By default none.
     pub retain_log_from: Option<Slot>,
@@ -250,6 +257,10 @@ pub(crate) struct CheckpointPolicy {
     pub(crate) kept: usize,
     /// Log bytes to keep for lagging replicas.
     pub(crate) log_tail_bytes: u64,
+    /// How far back a replay should reach; 0 keeps nothing for that purpose.
+    pub(crate) history: Nanos,
+    /// Log bytes after which `history` ends early.
+    pub(crate) history_bytes: u64,
     /// The log is volatile: it is trimmed without checkpoints, which only peers need (rule K8).
     pub(crate) on_demand: bool,
 }
@@ -318,6 +329,8 @@ impl Default for NodeOptions {
             checkpoint_replay_time: Duration::from_secs(5),
             checkpoints_kept: 2,
             log_tail_bytes: 64 << 20,
+            history: Duration::ZERO,
+            history_bytes: 4 << 30,
             retain_log_from: None,
             retained_log_bytes_max: 4 << 30,
             slow_writes_for_catch_up: true,
@@ -460,6 +473,12 @@ impl NodeOptions {
             replay_time: nanos(self.checkpoint_replay_time),
             kept: self.checkpoints_kept,
             log_tail_bytes: self.log_tail_bytes,
+            history: if durability == Durability::Volatile {
+                Nanos(0)
+            } else {
+                nanos(self.history)
+            },
+            history_bytes: self.history_bytes,
             on_demand: false,
         };
         let on_demand = durability == Durability::Volatile && policy.log_bytes > 0;

@@ -146,7 +146,7 @@ fn a_majority_is_not_recovered_and_half_of_four_loses_nothing() {
     let alone = Recovery::plan(&one, &[]).unwrap();
     assert!(alone.may_lose(), "three of four are a quorum");
     let message = error(Recovery::plan(&one, &[two, three.clone()]));
-    assert!(message.contains("start them, nothing is lost"), "{message}");
+    assert!(message.contains("start them instead of recovering"), "{message}");
     let message = error(Recovery::plan(&one, std::slice::from_ref(&one)));
     assert!(message.contains("named already"), "{message}");
 

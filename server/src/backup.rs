@@ -24,12 +24,13 @@ use crate::progress::{Progress, megabytes};
 use anyhow::{Context, Result, bail};
 use quorate::backup::{self, Source};
 use quorate::status::RoleName;
-use quorate::{Bytes, Handle};
+use quorate::{Bytes, BytesMut, Handle};
 use quorate_cli::admin;
 use quorate_cli::arguments::BackupArgs;
+use quorate_cli::point_in_time::{format_time, now_ms};
 use quorate_machine::KvMachine;
 use quorate_resp::files;
-use quorate_store::{Limits, rdb};
+use quorate_store::{Command, Limits, Store, rdb};
 use std::fs::{self, File};
 use std::io::IsTerminal;
 use std::io::{self, BufRead, Read, Seek, Write};
@@ -45,6 +46,12 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a backup of the replica's state.
 pub(crate) async fn send(handle: Handle, pieces: mpsc::Sender<Bytes>) {
+    // The date of a backup is that of its last slot, which on an idle cluster may be days old. This
+    // write is optional, because a backup must also work on a full disk.
+    let mut nothing = BytesMut::new();
+    Command::NOTHING.encode(&mut nothing);
+    let _ = handle.with_timeout(REPORT_INTERVAL).propose(&nothing).await;
+
     let out = BulkStrings(pieces.clone());
     let replica = handle.clone();
     let mut backup = tokio::task::spawn_blocking(move || replica.backup(out));
@@ -92,28 +99,72 @@ pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let addresses = addresses(args)?;
     let destination = Destination::of(&args.file)
         .with_context(|| format!("cannot write {}", args.file.display()))?;
-    let is_stream = matches!(destination, Destination::Stream(_));
+    let mut messages = destination.messages();
     let fetched = destination.write(|file| fetch_from_any(&addresses, args.rdb, file));
 
-    let (address, (id, bytes)) =
+    let (address, summary) =
         fetched.with_context(|| format!("no backup was written to {}", args.file.display()))?;
     if let Err(error) = admin::confirm_backup(address) {
         tracing::warn!(%error, "the backup is complete, but {address} did not record its success");
     }
-    let text = format!(
-        "{}: {} MB in {:.1} s, all writes up to slot {} of cluster {:016x}\n",
-        args.file.display(),
-        megabytes(bytes),
-        started.elapsed().as_secs_f64(),
-        id.slot,
-        id.cluster
-    );
+    let seconds = started.elapsed().as_secs_f64();
     // The backup is complete, whether or not this can be printed.
-    let _ = match is_stream {
-        true => io::stderr().write_all(text.as_bytes()),
-        false => io::stdout().write_all(text.as_bytes()),
-    };
+    let _ = writeln!(messages, "{}: {summary}, in {seconds:.1} s", args.file.display());
     Ok(ExitCode::SUCCESS)
+}
+
+/// What a backup contains.
+pub(crate) struct Summary {
+    pub(crate) source: Source,
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Summary {
+    /// Reads a backup to its end and verifies it, in constant memory.
+    pub(crate) fn read(input: impl Read) -> io::Result<Self> {
+        let mut input = input.take(u64::MAX);
+        let mut keys = 0;
+        let source = backup::verify_with(&mut input, |image| {
+            keys = Store::count_keys(image).map_err(io::Error::other)?;
+            Ok(())
+        })?;
+        Ok(Self { source, keys, bytes: u64::MAX - input.limit() })
+    }
+
+    /// Loads a backup into memory.
+    pub(crate) fn load(input: impl Read) -> Result<(Self, KvMachine)> {
+        let mut input = input.take(u64::MAX);
+        let mut machine = KvMachine::new(Limits::default());
+        let source = backup::load(&mut input, &mut machine)?;
+        let keys = machine.store().len() as u64;
+        Ok((Self { source, keys, bytes: u64::MAX - input.limit() }, machine))
+    }
+}
+
+impl std::fmt::Display for Summary {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} keys as of {}, {} MB, all writes up to slot {} of cluster {:016x}",
+            self.keys,
+            format_time(self.source.time_ms),
+            megabytes(self.bytes),
+            self.source.slot,
+            self.source.cluster
+        )
+    }
+}
+
+/// Warns about keys that will expire as soon as a cluster serves `store`; empty if there are none.
+pub(crate) fn expiry_note(store: &Store) -> String {
+    match store.expired_by(now_ms()) {
+        0 => String::new(),
+        count => format!(
+            "note: the TTL of {count} of these keys has run out since, so a restored cluster \
+             deletes them\n"
+        ),
+    }
 }
 
 /// The replicas to try, in order.
@@ -144,7 +195,7 @@ fn addresses(args: &BackupArgs) -> Result<Vec<String>> {
 }
 
 /// Where a backup goes.
-enum Destination {
+pub(crate) enum Destination {
     /// Standard output, a pipe or a device.
     Stream(File),
     /// A regular file, which is replaced when the backup is complete.
@@ -152,7 +203,7 @@ enum Destination {
 }
 
 impl Destination {
-    fn of(path: &Path) -> Result<Self> {
+    pub(crate) fn of(path: &Path) -> Result<Self> {
         if path == Path::new("-") {
             if io::stdout().is_terminal() {
                 bail!("standard output is a terminal: redirect it, or name a file");
@@ -173,9 +224,17 @@ impl Destination {
         }
     }
 
+    /// Where to print messages, so that they do not end up in the backup.
+    pub(crate) fn messages(&self) -> Box<dyn Write> {
+        match self {
+            Self::Stream(_) => Box::new(io::stderr()),
+            Self::File(_) => Box::new(io::stdout()),
+        }
+    }
+
     /// Calls `fill` to write the contents. A regular file is durable when this returns, and is
     /// unchanged after an error.
-    fn write<T>(self, fill: impl FnOnce(&mut Output<'_>) -> Result<T>) -> Result<T> {
+    pub(crate) fn write<T>(self, fill: impl FnOnce(&mut Output<'_>) -> Result<T>) -> Result<T> {
         let path = match self {
             Self::Stream(file) => return fill(&mut Output::new(&file, false)),
             Self::File(path) => path,
@@ -195,7 +254,7 @@ impl Destination {
 }
 
 /// An open [`Destination`].
-struct Output<'a> {
+pub(crate) struct Output<'a> {
     file: &'a File,
     can_rewind: bool,
     is_empty: bool,
@@ -253,7 +312,7 @@ fn fetch_from_any<'a>(
     addresses: &'a [String],
     as_rdb: bool,
     output: &mut Output<'_>,
-) -> Result<(&'a str, (Source, u64))> {
+) -> Result<(&'a str, Summary)> {
     for (number, address) in (1..).zip(addresses) {
         match fetch(address, as_rdb, output) {
             Ok(fetched) => return Ok((address, fetched)),
@@ -266,27 +325,23 @@ fn fetch_from_any<'a>(
     bail!("the configuration lists no members")
 }
 
-/// Writes a backup to `output`, and verifies it. Returns its size.
-fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<(Source, u64)> {
+/// Writes a backup to `output`, and verifies it.
+fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<Summary> {
     let reply = admin::backup(address).with_context(|| format!("cannot reach {address}"))?;
     let input = Blocks { reply, left: 0, progress: Progress::new("received") };
     let copied = if as_rdb { convert(input, output) } else { copy(input, output) };
     copied.with_context(|| format!("the transfer from {address} failed"))
 }
 
-fn copy(input: impl Read, file: impl Write) -> Result<(Source, u64)> {
-    let mut tee = Tee { input, output: file }.take(u64::MAX);
-    let id = backup::verify(&mut tee)?;
-    Ok((id, u64::MAX - tee.limit()))
+fn copy(input: impl Read, output: impl Write) -> Result<Summary> {
+    Ok(Summary::read(Tee { input, output })?)
 }
 
-/// Writes a backup as an RDB file. The size is that of the backup.
-fn convert(input: impl Read, file: impl Write) -> Result<(Source, u64)> {
-    let mut input = input.take(u64::MAX);
-    let mut machine = KvMachine::new(Limits::default());
-    let id = backup::load(&mut input, &mut machine)?;
-    rdb::export(machine.store(), io::BufWriter::new(file))?;
-    Ok((id, u64::MAX - input.limit()))
+/// Writes a backup as an RDB file. The size in the summary is the backup's.
+fn convert(input: impl Read, output: impl Write) -> Result<Summary> {
+    let (summary, machine) = Summary::load(input)?;
+    rdb::export(machine.store(), io::BufWriter::new(output))?;
+    Ok(summary)
 }
 
 /// The blocks in the reply to `QUORATE BACKUP`.
@@ -344,9 +399,9 @@ impl<R: BufRead> Read for Blocks<R> {
 }
 
 /// Writes everything that is read.
-struct Tee<R, W> {
-    input: R,
-    output: W,
+pub(crate) struct Tee<R, W> {
+    pub(crate) input: R,
+    pub(crate) output: W,
 }
 
 impl<R: Read, W: Write> Read for Tee<R, W> {

@@ -25,11 +25,6 @@ impl Progress {
         self.print();
     }
 
-    /// The bytes so far.
-    pub(crate) fn done(&self) -> u64 {
-        self.done
-    }
-
     pub(crate) fn add(&mut self, bytes: usize) {
         self.done += bytes as u64;
         self.print();

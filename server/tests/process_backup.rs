@@ -156,7 +156,10 @@ fn backup_skips_a_stopped_replica_and_records_only_a_stored_backup() {
     let pipeline = r#""$0" backup --config "$1" - | "$0" restore - --dir "$2""#;
     let output = Command::new("sh").args(["-c", pipeline, QUORATE, &config, &directory]).output();
     let output = output.expect("a shell");
-    assert!(output.status.success(), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("restored 1 keys as of"),
+        "{output:?}"
+    );
 }
 
 // Rule N8.
@@ -202,6 +205,11 @@ fn rdb_file_becomes_a_new_cluster_unless_it_is_damaged() {
     for command in ["SET later there EX 100000", "RPUSH jobs a b", "MOVE jobs 7"] {
         client.insist(command);
     }
+    // What Redis stores for `GEOADD places 13.361389 38.115556 Palermo` and `PFADD visitors`.
+    client.insist("ZADD places 3479099956230698 Palermo");
+    client.insist("ZADD delayed 1801404300250 job");
+    let empty_hyperloglog = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff";
+    assert!(client.call(&[b"SET", b"visitors", empty_hyperloglog]).is_ok());
     let path = old.root.path().join("dump.rdb");
     ran(&["backup", "--rdb", &old.address(1), &text(&path)], 0);
 
@@ -221,7 +229,11 @@ fn rdb_file_becomes_a_new_cluster_unless_it_is_damaged() {
 
     // Two machines import the file, and the third starts empty.
     fs::write(&path, file).unwrap();
-    configs.iter().for_each(|config| assert!(restore(config, 0).contains("imported 2 keys")));
+    for printed in configs.iter().map(|config| restore(config, 0)) {
+        for part in ["imported 5 keys", "1 keys are HyperLogLogs", "1 keys look like geo indexes"] {
+            assert!(printed.contains(part), "{printed}");
+        }
+    }
     cluster.start_all();
     let mut client = Client::new(&cluster.address(3));
     assert!(matches!(client.insist("TTL later"), Reply::Integer(90_000..=100_000)));

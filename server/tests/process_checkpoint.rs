@@ -19,6 +19,7 @@ pub(crate) fn frequent_checkpoints(config: &mut Config) {
     config.unstable.batch_bytes_max = Some(64 << 10);
     config.unstable.segment_bytes = SEGMENT;
     config.checkpoints.log_bytes = Some(LOG_BYTES);
+    config.checkpoints.history_bytes = Some(4 * LOG_BYTES);
     config.checkpoints.bytes_per_second = Some(0);
 }
 
@@ -95,11 +96,11 @@ fn long_disk_usage_is_bounded_and_lagging_replicas_catch_up_with_a_checkpoint() 
     for node in 1..=3 {
         account.check(&cluster.address(node));
         // The restarted replica may have received its checkpoints instead of taking them. Two
-        // checkpoints that are being sent are kept beside the usual two.
+        // checkpoints that are being sent are kept beside the usual two, and five for the history.
         cluster.wait("a vote, checkpoints and a trimmed log", || {
             let report = cluster.report(node)?;
             let found = &report.checkpoints;
-            let has = found.taken + found.received > 0 && found.kept <= 4 && found.log_first.0 > 1;
+            let has = found.taken + found.received > 0 && found.kept <= 9 && found.log_first.0 > 1;
             (report.votes && has).then_some(())
         });
     }

@@ -4,7 +4,10 @@ use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
 use quorate_cli::config::Config;
+use quorate_machine::KvMachine;
+use quorate_store::{Item, Limits};
 use quorate_support::recorded;
+use serde_json::{Map, Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -34,7 +37,42 @@ fn replay(directory: &Path) -> (String, String) {
     let export = directory.with_file_name("keys");
     let printed = ran(&["replay", &text(directory), "--slots", "--export", &text(&export)], 0);
     let slots = printed.split_inclusive('\n').filter(|line| line.starts_with(' '));
-    (slots.collect(), fs::read_to_string(export).unwrap())
+    (slots.collect(), keys_in(&export))
+}
+
+/// The keys of a backup in the form of `keys.jsonl`: one JSON object per line, sorted by database
+/// and key.
+pub(crate) fn keys_in(backup: &Path) -> String {
+    let mut machine = KvMachine::new(Limits::default());
+    quorate::backup::load(fs::File::open(backup).unwrap(), &mut machine).unwrap();
+    let databases = machine.store().databases().iter().enumerate();
+    let items = databases.flat_map(|(number, it)| it.items().map(move |item| (number, item)));
+    let mut items: Vec<_> = items.collect();
+    items.sort_unstable_by_key(|(database, item)| (*database, item.key));
+
+    let field = |name: &str, bytes: &[u8]| match std::str::from_utf8(bytes) {
+        Ok(text) => (name.to_owned(), json!(text)),
+        Err(_) => (format!("{name}_hex"), json!(hex::encode(bytes))),
+    };
+    let text = |bytes: &Vec<u8>| {
+        std::str::from_utf8(bytes).map_or(json!({ "hex": hex::encode(bytes) }), |text| json!(text))
+    };
+    let mut lines = String::new();
+    for (database, Item { key, string, collection, deadline_ms }) in items {
+        let mut object = Map::from_iter([field("key", key)]);
+        object.extend((database != 0).then(|| ("database".into(), json!(database))));
+        object.extend((deadline_ms != 0).then(|| ("deadline_ms".into(), json!(deadline_ms))));
+        match collection {
+            None => object.extend([field("value", string)]),
+            Some(collection) => {
+                let elements = collection.export().map(|it| it.iter().map(text).collect::<Value>());
+                object.insert("type".into(), json!(collection.kind().name()));
+                object.insert("elements".into(), elements.collect());
+            }
+        }
+        lines += &format!("{}\n", Value::Object(object));
+    }
+    lines
 }
 
 /// Starts the replica, lets it commit, and compares all its keys with the recorded ones.
@@ -78,6 +116,8 @@ fn a_replay_does_not_stop_silently_at_damage() {
         fs::remove_file(directory.join(format!("segment-{segment:016}"))).unwrap();
         let printed = ran(&["replay", &text(&directory)], 2);
         assert!(printed.contains(expected), "{printed}");
+        let by_time = ran(&["replay", &text(&directory), "--to", "2999-01-01T00:00:00Z"], 2);
+        assert!(by_time.contains(expected), "{by_time}");
 
         let last_offered = printed.split_whitespace().last().unwrap();
         ran(&["replay", &text(&directory), "--to", last_offered], 0);

@@ -100,6 +100,8 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let confirmed = ["recover", "--config", &file, "--merge", &second, "--accept-loss", &lost];
     let printed = ran(&confirmed, 0);
     assert!(printed.contains("replica 3 as its only member"), "{printed}");
+    let printed = ran(&["recover", "--config", &file, "--accept-loss", &lost], 2);
+    assert!(printed.contains(&format!("already recovered from cluster {lost}")), "{printed}");
 
     cluster.restart(3);
     leads(&cluster, 3);

@@ -1,11 +1,18 @@
 //! `quorate replay`: the state as of any slot, without changes to the directory.
 
-use crate::process::client::{Client, Reply};
+use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::load::{Account, Load};
 use crate::process::{Cluster, quorate};
+use crate::process_formats::keys_in;
+use quorate_cli::point_in_time::{format_time, now_ms};
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{BufReader, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
 
 fn output(arguments: &[&str]) -> (Option<i32>, String) {
     let output = quorate(arguments);
@@ -87,8 +94,8 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
     let newest = |node| cluster.report(node).expect("it answers").checkpoints.newest_slot.0;
     let checkpoints: Vec<u64> = (1..=3).map(newest).collect();
 
-    let printed = error_of(&["replay", &directories[0]]);
-    assert!(printed.contains("is in use by process"), "{printed}");
+    let live = replayed(&["replay", &directories[0], "--to", &middle.applied_slot.to_string()]);
+    assert_eq!(digest(&live), format!("{:016x}", middle.digest));
     // After a kill, unlike a clean stop, the last slots are possibly not known to be committed.
     for node in 1..=3 {
         cluster.kill(node);
@@ -108,11 +115,11 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
         assert!(before == contents(Path::new(directory)), "{directory} was changed");
     }
     // Export as of a slot that is certainly committed in the log.
-    let export = cluster.root.path().join("keys.jsonl");
+    let export = cluster.root.path().join("backup");
     let file = export.to_string_lossy().into_owned();
     let slot = middle.applied_slot.to_string();
     replayed(&["replay", &directories[1], "--to", &slot, "--export", &file]);
-    let exported = fs::read_to_string(&export).expect("it was written");
+    let exported = keys_in(&export);
     assert!(exported.contains(r#"{"key":"text","value":"value"}"#), "{exported}");
     assert!(exported.contains(r#"{"key_hex":"ff00","value_hex":"fe"}"#), "{exported}");
     assert!(exported.contains(r#"{"deadline_ms":"#) && !exported.contains("soon"), "{exported}");
@@ -135,6 +142,7 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
         config.unstable.segment_bytes = 512 << 10;
         config.checkpoints.log_bytes = Some(256 << 10);
         config.checkpoints.bytes_per_second = Some(0);
+        config.checkpoints.history_bytes = Some(1 << 20);
     });
     let directory = cluster.replica(2).config.replica.directory.to_string_lossy().into_owned();
     let printed = error_of(&["replay", &directory]);
@@ -144,15 +152,29 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
     let load = Load::start(&cluster.addresses(), 1, 0);
     cluster.wait("the log is trimmed", || {
         load.advance(50);
-        cluster.report(2).filter(|report| report.checkpoints.log_first.0 > 20)
+        cluster.report(2).filter(|report| report.checkpoints.history_slot > Some(quorate::Slot(20)))
     });
     load.stop();
-    let report = cluster.converged();
+    cluster.converged();
+    replayed(&["checkpoint", &cluster.address(2)]);
+    let report = cluster.report(2).expect("it answers");
     cluster.kill(2);
     let printed = error_of(&["replay", &directory, "--to", "5"]);
     assert!(printed.contains("slot 5 cannot be reached"), "{printed}");
     assert!(printed.contains("Reachable slots: "), "{printed}");
+    let printed = error_of(&["replay", &directory, "--to", "2020-01-01T00:00:00Z"]);
+    assert!(printed.contains("the history reaches back to slot"), "{printed}");
+
+    // The status and `log inspect` agree on the start of the history, and its time is reachable.
+    let history = &report.checkpoints;
+    let time = format_time(history.history_time_ms.expect("a time"));
+    let start = format!("reaches back to slot {} at {time}", history.history_slot.expect("a slot"));
+    let printed = replayed(&["log", "inspect", &directory, "--command", "flushall"]);
+    assert!(printed.contains(&start) && printed.contains("no such command"), "{start}: {printed}");
+    replayed(&["replay", &directory, "--to", &time]);
+
     // The first slot of the available range works.
+    let printed = error_of(&["replay", &directory, "--to", "5"]);
     let text = replayed(&["replay", &directory]);
     let offered = printed.split("any slot from ").nth(1).expect("it offers a range");
     let from = offered.split(' ').next().expect("a slot");
@@ -160,5 +182,207 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
     let slot = report.applied_slot.to_string();
     if text.contains(&format!("slot {slot} of")) {
         assert_eq!(digest(&text), format!("{:016x}", report.digest));
+    }
+}
+
+/// Clients that each set `WRITER-0`, `WRITER-1` and so on.
+struct Writers {
+    acknowledged: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<u64>>,
+}
+
+impl Writers {
+    fn start(addresses: &[String]) -> Self {
+        let acknowledged = Arc::new(AtomicU64::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
+        let spawn = |(writer, address): (usize, &String)| {
+            let (acknowledged, stop) = (Arc::clone(&acknowledged), Arc::clone(&stop));
+            let mut client = Client::new(address);
+            std::thread::spawn(move || {
+                let mut count = 0;
+                while !stop.load(Ordering::Relaxed) {
+                    assert!(client.insist(&format!("SET {writer}-{count} value")).is_ok());
+                    acknowledged.fetch_add(1, Ordering::Relaxed);
+                    count += 1;
+                }
+                count
+            })
+        };
+        let threads = addresses.iter().chain(addresses).enumerate().map(spawn).collect();
+        Self { acknowledged, stop, threads }
+    }
+
+    fn advance(&self, cluster: &Cluster, writes: u64) {
+        let goal = self.acknowledged.load(Ordering::Relaxed) + writes;
+        cluster
+            .wait("writes", || (self.acknowledged.load(Ordering::Relaxed) >= goal).then_some(()));
+    }
+
+    /// Returns all acknowledged keys.
+    fn stop(self) -> Vec<String> {
+        self.stop.store(true, Ordering::Relaxed);
+        let counts = self.threads.into_iter().map(|thread| thread.join().expect("no write fails"));
+        let keys = |(writer, count)| (0..count).map(move |number| format!("{writer}-{number}"));
+        counts.enumerate().flat_map(keys).collect()
+    }
+}
+
+/// Sends commands in one write, so that they share a slot, and waits for their replies.
+fn pipeline(address: &str, commands: &[&[&str]]) {
+    let mut stream = BufReader::new(TcpStream::connect(address).expect("it listens"));
+    let requests: Vec<u8> = commands.iter().flat_map(|words| encode(words)).collect();
+    stream.get_mut().write_all(&requests).expect("it is open");
+    for command in commands {
+        let reply = read_reply(&mut stream).expect("a reply");
+        assert!(!matches!(reply, Reply::Error(_)), "{command:?}: {reply:?}");
+    }
+}
+
+fn all_keys(address: &str) -> Vec<String> {
+    let Reply::Array(Some(keys)) = Client::new(address).insist("KEYS *") else {
+        panic!("no array")
+    };
+    let name = |key| match key {
+        Reply::Bulk(Some(key)) => String::from_utf8_lossy(&key).into_owned(),
+        other => panic!("{other:?}"),
+    };
+    keys.into_iter().map(name).collect()
+}
+
+/// The position and the command in each line of `log inspect --command`.
+fn find(directory: &str, command: &str) -> Vec<(String, String)> {
+    let printed = replayed(&["log", "inspect", directory, "--command", command]);
+    let rows = printed.lines().skip(1).take_while(|line| !line.is_empty());
+    let row = |line: &str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        (words[0].to_owned(), words[2..].join(" "))
+    };
+    rows.map(row).collect()
+}
+
+// Rule K16. This is the procedure "Undo a FLUSHALL" in docs/backup.md.
+#[test]
+#[ignore = "slow"]
+fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
+    let mut cluster = Cluster::prepare("undo", "file", |config| {
+        config.unstable.segment_bytes = 256 << 10;
+        config.checkpoints.log_bytes = Some(128 << 10);
+    });
+    cluster.start_all();
+    let address = cluster.address(cluster.leader());
+    let file = cluster.root.path().join("backup").to_string_lossy().into_owned();
+    let writers = Writers::start(&cluster.addresses());
+    writers.advance(&cluster, 200);
+    pipeline(
+        &address,
+        &[
+            &["SET", "short", "1", "PX", "200"],
+            &["SET", "long", "1", "EX", "100000"],
+            &["FLUSHALL"],
+            &["SET", "after", "1"],
+        ],
+    );
+    let Reply::Integer(flushed_by) = Client::new(&address).insist("QUORATE SLOT") else {
+        panic!("no slot")
+    };
+    for _ in 0..2 {
+        writers.advance(&cluster, 100);
+        replayed(&["backup", &cluster.address(1), &file]);
+    }
+    // Peers are not served from the history, so this is where the log would begin without it.
+    cluster.wait("a trim beyond the FLUSHALL", || {
+        cluster.report(1).filter(|report| report.checkpoints.log_first.0 > flushed_by as u64)
+    });
+    let checkpoints = cluster.report(1).expect("it answers").checkpoints;
+    assert!(checkpoints.taken > 3 && checkpoints.kept <= 5, "{checkpoints:?}");
+
+    // The replica and the load keep running.
+    let directory = cluster.replica(1).config.replica.directory.to_string_lossy().into_owned();
+    let found = find(&directory, "FLUSHALL");
+    let (position, command) = &found[0];
+    assert!(command == "FLUSHALL" && !position.ends_with(".1"), "{found:?}");
+    let printed = replayed(&["replay", &directory, "--before", position, "--export", &file]);
+    assert!(printed.contains("before FLUSHALL"), "{printed}");
+    assert!(printed.contains("the TTL of 1 of these keys has run out"), "{printed}");
+
+    let mut acknowledged = writers.stop();
+    let mut keys = all_keys(&address);
+    cluster.kill_all();
+    for replica in &cluster.replicas {
+        fs::remove_dir_all(&replica.config.replica.directory).expect("it is there");
+    }
+    let config = cluster.replica(1).file.to_string_lossy().into_owned();
+    let restored = replayed(&["restore", &file, "--config", &config]);
+    let count_and_date = printed.lines().find(|line| line.contains("keys as of")).expect("a count");
+    assert!(restored.contains(count_and_date.split(',').next().expect("a part")), "{restored}");
+    cluster.start_all();
+    cluster.init();
+    let mut client = Client::new(&cluster.address(3));
+    assert_eq!(client.insist("DEL absent"), Reply::Integer(0));
+    assert!(matches!(client.insist("TTL long"), Reply::Integer(90_000..=100_000)));
+
+    // Each acknowledged write either survived the FLUSHALL or is restored, and none is both.
+    keys.extend(all_keys(&cluster.address(3)));
+    keys.sort();
+    acknowledged.extend(["long".into(), "after".into()]);
+    acknowledged.sort();
+    assert!(keys == acknowledged, "{} keys of {}", keys.len(), acknowledged.len());
+}
+
+#[test]
+#[cfg(feature = "scripts")]
+fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
+    let mut cluster = Cluster::prepare_of(1, "undo-nested", "file", |config| {
+        config.unstable.segment_bytes = 256 << 10;
+        config.client.value_bytes_max = Some(64 << 10);
+        config.unstable.batch_bytes_max = Some(64 << 10);
+    });
+    cluster.start_all();
+    let address = cluster.address(1);
+    let mut client = Client::new(&address);
+    client.insist("SET first 1");
+    let between = now_ms() + 20;
+    cluster.wait("a later time", || (now_ms() > between + 200).then_some(()));
+
+    pipeline(&address, &[&["MULTI"], &["SET", "a", "1"], &["FLUSHALL"], &["EXEC"]]);
+    let flush = "redis.call('select', 3) redis.call('flushall')";
+    pipeline(&address, &[&["SET", "second", "1"], &["MULTI"], &["EVAL", flush, "0"], &["EXEC"]]);
+    // The writes of this script span several slots.
+    let large = "for i = 1, 40 do redis.call('set', 'b', string.rep('x', 60000)) end";
+    pipeline(&address, &[&["SET", "third", "1"], &["EVAL", &format!("{large} {flush}"), "0"]]);
+    // Keys in two databases, for the count.
+    pipeline(&address, &[&["SET", "c", "1"], &["SELECT", "5"], &["SET", "d", "1"]]);
+    let file = cluster.root.path().join("backup").to_string_lossy().into_owned();
+    let started = now_ms();
+    let printed = replayed(&["backup", &address, &file]);
+    let date = printed.split("2 keys as of ").nth(1).expect("a count and a date");
+    assert!(date > format_time(started - 100).as_str(), "{printed}");
+    // No later record says that this one is committed.
+    client.insist("FLUSHDB");
+    cluster.kill_all();
+
+    let directory = cluster.replica(1).config.replica.directory.to_string_lossy().into_owned();
+    let found = find(&directory, "flushdb,FLUSHALL");
+    let names = ["EXEC (SET, FLUSHALL)", "EVAL (FLUSHALL)", "EVAL (SET x40, FLUSHALL)", "FLUSHDB"];
+    assert_eq!(found.iter().map(|(_, name)| name).collect::<Vec<_>>(), names);
+    let only = |key: &str| format!("{{\"key\":\"{key}\",\"value\":\"1\"}}\n");
+    for ((position, _), key) in found.iter().zip(["first", "second", "third"]) {
+        replayed(&["replay", &directory, "--before", position, "--export", &file]);
+        assert_eq!(keys_in(Path::new(&file)), only(key));
+    }
+    assert!(replayed(&["replay", &directory, "--before", &found[3].0]).contains("2 keys"));
+    replayed(&["replay", &directory, "--to", &format_time(between + 100), "--export", &file]);
+    assert_eq!(keys_in(Path::new(&file)), only("first"));
+
+    let listed = replayed(&["log", "inspect", &directory]);
+    assert!(listed.contains("Z  commands: EXEC, SET, FLUSHALL"), "{listed}");
+    for (arguments, expected) in [
+        (["log", "inspect", &directory, "--command=FLUSHAL"], "not a command"),
+        (["replay", &directory, "--to", "2020-01-01T00:00:00Z"], "before the first write"),
+        (["replay", &directory, "--before", "3.99"], "no command number 99"),
+    ] {
+        let printed = error_of(&arguments);
+        assert!(printed.contains(expected), "{printed}");
     }
 }

@@ -105,7 +105,8 @@ fn the_log_reuses_its_segments_instead_of_zeroing_new_ones() {
     const RECORD_BYTES: u64 = 28 << 10;
     let (_cluster, mut client, process) = start_one("recycling", "file", |config| {
         config.unstable.segment_bytes = 2 << 20;
-        config.checkpoints.log_bytes = Some(8 << 20);
+        config.checkpoints.log_bytes = Some(2 << 20);
+        config.checkpoints.history_bytes = Some(16 << 20);
     });
     let written = || proc_field(&format!("{}/io", threads(process, "quorate-sync")[0]), "wchar");
     let mut write = |count| (0..count).for_each(|_| set(&mut client, "key", &[7; VALUE_BYTES]));

@@ -41,7 +41,7 @@ pub use block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
 pub use encoder::BlockEncoder;
 pub use parts::checkpoint_disk_bytes_max;
 pub use reader::CheckpointReader;
-pub use stream::BlockStream;
+pub use stream::{BlockSink, BlockStream};
 pub use writer::{CheckpointReceiver, CheckpointWriter, Finished};
 
 pub(crate) use parts::is_checkpoint;
@@ -196,7 +196,7 @@ impl CheckpointStore {
 
         for (slot, certified) in slots {
             if certified {
-                store.add_certified(slot);
+                store.add_certified(slot, access);
             } else if access == Access::ReadWrite {
                 store.add_partial(slot)?;
             }
@@ -206,11 +206,14 @@ impl CheckpointStore {
     }
 
     /// Adds a checkpoint that has a certificate.
-    fn add_certified(&mut self, slot: Slot) {
+    fn add_certified(&mut self, slot: Slot, access: Access) {
         match self.read_certificate(slot) {
             Ok(checkpoint) => {
                 self.log_from = self.log_from.max(checkpoint.log_from);
                 self.installed.push(checkpoint);
+            }
+            // A running replica has removed it since the directory was listed.
+            Err(error) if access == Access::ReadOnly && error.kind() == io::ErrorKind::NotFound => {
             }
             Err(error) => {
                 // The lost certificate may be that of a received checkpoint. Assume so: then the

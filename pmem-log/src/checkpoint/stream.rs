@@ -1,8 +1,8 @@
-//! Reading a checkpoint from a stream of its blocks: a backup.
+//! Reading and writing a checkpoint as a stream of its blocks: a backup.
 
-use super::block::{BLOCK_MAGIC, BlockHeader, HEADER_BYTES, Progress};
+use super::block::{BLOCK_MAGIC, BLOCK_PAYLOAD_BYTES, BlockHeader, HEADER_BYTES, Progress};
 use super::{CheckpointId, legacy};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 
 /// The image in a stream of blocks, which [`super::CheckpointStore::blocks`] returned. Every block
 /// is verified. A stream that ends early or continues after its last block is an error.
@@ -70,6 +70,57 @@ impl<R: Read> Read for BlockStream<R> {
     }
 }
 
+/// Encodes an image of unknown size into the blocks that [`BlockStream`] reads.
+#[derive(Debug)]
+pub struct BlockSink<W> {
+    output: W,
+    progress: Progress,
+    /// The payload of the current block.
+    payload: Vec<u8>,
+}
+
+impl<W: Write> BlockSink<W> {
+    /// Starts the image with this ID.
+    pub fn new(output: W, id: CheckpointId) -> Self {
+        Self { output, progress: Progress::new(id), payload: Vec::new() }
+    }
+
+    /// Appends to the image.
+    ///
+    /// # Errors
+    /// Those of the output, which is then unusable.
+    pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            if self.payload.len() == BLOCK_PAYLOAD_BYTES {
+                self.write_block(false)?;
+            }
+            let taken = bytes.len().min(BLOCK_PAYLOAD_BYTES - self.payload.len());
+            self.payload.extend_from_slice(&bytes[..taken]);
+            bytes = &bytes[taken..];
+        }
+        Ok(())
+    }
+
+    /// Writes the last block and flushes the output. Readers reject a stream without that block.
+    ///
+    /// # Errors
+    /// Those of the output.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.write_block(true)?;
+        self.output.flush()
+    }
+
+    fn write_block(&mut self, is_last: bool) -> io::Result<()> {
+        let header = self.progress.header(&self.payload, is_last);
+        self.output.write_all(&header.encode())?;
+        self.output.write_all(&self.payload)?;
+        self.progress.next += 1;
+        self.progress.checksum = header.image_checksum;
+        self.payload.clear();
+        Ok(())
+    }
+}
+
 fn read_header(input: &mut impl Read, block: &mut Vec<u8>) -> io::Result<BlockHeader> {
     block.clear();
     fill(input, block, HEADER_BYTES)?;
@@ -98,7 +149,7 @@ fn invalid(what: String) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkpoint::{BLOCK_PAYLOAD_BYTES, CheckpointStore};
+    use crate::checkpoint::CheckpointStore;
     use crate::medium::MappedMedium;
     use quorate_consensus::Slot;
     use std::sync::Arc;
@@ -119,6 +170,23 @@ mod tests {
         let mut image = Vec::new();
         BlockStream::new(blocks)?.read_to_end(&mut image)?;
         Ok(image)
+    }
+
+    #[test]
+    fn a_sink_writes_the_same_blocks_as_a_stored_checkpoint() {
+        let (image, stored) = backup();
+        let id = BlockStream::new(&stored[..]).unwrap().id();
+        let write = |image: &[u8]| {
+            let mut blocks = Vec::new();
+            let mut sink = BlockSink::new(&mut blocks, id);
+            image.chunks(1000).for_each(|piece| sink.write(piece).unwrap());
+            sink.finish().unwrap();
+            blocks
+        };
+        assert!(write(&image) == stored);
+        for length in [0, BLOCK_PAYLOAD_BYTES] {
+            assert!(read(&write(&image[..length])).unwrap() == image[..length]);
+        }
     }
 
     #[test]

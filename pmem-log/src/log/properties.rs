@@ -39,6 +39,20 @@ impl Log {
         self.index.first_without_a_hole(last.min(self.last_slot))
     }
 
+    /// The lowest slot that has not been trimmed. Unlike [`Log::first_slot`], this takes constant
+    /// time, but there may be holes above it.
+    #[must_use]
+    pub fn first_untrimmed_slot(&self) -> Slot {
+        self.index.first().unwrap_or(self.last_slot.next())
+    }
+
+    /// The slot after the highest one that [`Log::trim_keeping`] would remove with these arguments.
+    #[must_use]
+    pub fn first_slot_if_trimmed(&self, below: Slot, tail_bytes: u64) -> Slot {
+        let trimmed = self.segments.iter().take(self.trimmable_segments(below, tail_bytes));
+        trimmed.map(|segment| segment.last_slot.next()).max().unwrap_or(Slot::ZERO)
+    }
+
     /// The lowest slot above `slot` whose newest record was found lost when the log was opened, and
     /// was not written again.
     #[must_use]

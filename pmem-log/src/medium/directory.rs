@@ -51,8 +51,14 @@ impl Directory {
 
     /// Opens the directory for reading. Fails if a log is open in it.
     pub(super) fn open_read_only(path: &Path) -> Result<Self, OpenError> {
+        let directory = Self::open_unlocked(path)?;
+        lock(&directory.handle, FlockOperation::NonBlockingLockShared, path)?;
+        Ok(directory)
+    }
+
+    /// Opens the directory for reading, even if a log is open in it.
+    pub(super) fn open_unlocked(path: &Path) -> Result<Self, OpenError> {
         let handle = File::open(path).map_err(|source| io_error("open", path, source))?;
-        lock(&handle, FlockOperation::NonBlockingLockShared, path)?;
         Ok(Self { path: path.to_owned(), handle, syncs: true })
     }
 

@@ -49,6 +49,11 @@ impl FileMedium {
         Ok(Self { directory: Directory::open_read_only(directory)?, writable: false })
     }
 
+    /// As [`FileMedium::open_read_only`], without the lock: a replica may change the files.
+    pub(crate) fn open_unlocked(directory: &Path) -> Result<Self, OpenError> {
+        Ok(Self { directory: Directory::open_unlocked(directory)?, writable: false })
+    }
+
     fn check_writable(&self) -> io::Result<()> {
         if self.writable { Ok(()) } else { Err(io::ErrorKind::ReadOnlyFilesystem.into()) }
     }

@@ -166,6 +166,11 @@ pub(crate) struct Head {
 }
 
 impl Head {
+    /// The state machine's time, in milliseconds since 1970.
+    pub(crate) fn machine_time_ms(&self) -> u64 {
+        self.time_ms.saturating_sub(self.set_back_ms)
+    }
+
     /// Whether both are heads of the same state, in any cluster.
     pub(crate) fn has_state_of(&self, other: &Self) -> bool {
         (self.id.slot, self.id.digest) == (other.id.slot, other.id.digest)

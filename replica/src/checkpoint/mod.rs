@@ -84,8 +84,8 @@ pub(crate) enum Job {
     OpenSnapshot { preamble: Preamble, snapshot: Box<dyn Snapshot> },
     /// Drop that snapshot.
     CloseSnapshot,
-    /// Remove the checkpoints before the newest one, for their disk space.
-    RemoveOlder { now: Nanos },
+    /// Remove the checkpoints before the newest one, except those at these slots.
+    RemoveOlder { except: Vec<Slot>, now: Nanos },
     /// Verify entries of the log.
     ScrubLog(ScrubPiece),
     /// Verify blocks of the checkpoint at `slot` or, if that is gone, of the next newer one.
@@ -231,6 +231,11 @@ impl CheckpointSteps {
         let shared = Arc::new(Shared { queue, has_results, stopped: Condvar::new(), wake });
         let worker = Worker::new(store, purpose, Arc::clone(&shared));
         (Self { shared, worker: Arc::new(Mutex::new(worker)) }, head)
+    }
+
+    /// Reads the heads of all readable checkpoints. This blocks, so it is only for startup.
+    pub(crate) fn read_heads(&self) -> Vec<Head> {
+        self.worker.lock().read_heads()
     }
 
     /// Whether [`CheckpointSteps::step`] has work.

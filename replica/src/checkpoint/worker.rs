@@ -2,7 +2,7 @@
 
 use super::image::{IMAGE_PIECE_BYTES, read_head, read_preamble};
 use super::snapshot::OpenSnapshot;
-use super::{Contents, Done, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
+use super::{Contents, Done, Head, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
 use crate::checkpoint::view::Pieces;
 use crate::client::outcome::{Failure, Reason};
 use crate::state::durable::Snapshot;
@@ -105,6 +105,11 @@ impl Worker {
         moved
     }
 
+    pub(super) fn read_heads(&self) -> Vec<Head> {
+        let read = |found| read_head(&mut self.store.reader(found).ok()?).ok();
+        self.store.installed().iter().filter_map(read).collect()
+    }
+
     fn has_view(&self) -> bool {
         self.taking.is_some() || self.digesting.is_some()
     }
@@ -140,10 +145,10 @@ impl Worker {
                 }
                 0
             }
-            Job::RemoveOlder { now } => {
+            Job::RemoveOlder { mut except, now } => {
                 self.now = self.now.max(now);
-                let pinned = self.pinned();
-                if let Err(error) = self.store.remove_older(&pinned) {
+                except.extend(self.pinned());
+                if let Err(error) = self.store.remove_older(&except) {
                     tracing::debug!(%error, "an old checkpoint cannot be removed; retrying later");
                 }
                 0

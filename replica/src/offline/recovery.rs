@@ -72,7 +72,7 @@ pub enum RecoverError {
         first_commit_slot: Slot,
     },
     /// The survivors are a majority of every configuration that may still decide a slot.
-    #[error("the replicas named are enough for a majority: start them, nothing is lost")]
+    #[error("the replicas named are enough for a majority: start them instead of recovering")]
     HasQuorum,
     /// The directory is not a voter's, so it may hold any part of the data, or none. See
     /// [`Recovery::plan_from_non_voter`].

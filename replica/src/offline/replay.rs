@@ -1,15 +1,22 @@
 //! Offline replay: the state of a data directory as of any committed slot.
 //!
 //! A replay does what a restart does (rule K7): it restores the newest valid checkpoint at or below
-//! the slot and applies the log. It changes nothing in the directory, and fails while a replica
-//! runs there.
+//! the slot and applies the log. It changes nothing in the directory. The result can be written as
+//! a backup, which gives a point-in-time restore.
+//!
+//! A replica may be running there. The replay can then fail if the replica trims what it reads, or
+//! if the target is at the very end of the log, but it never yields a wrong state.
 
-use crate::checkpoint::read_preamble;
+use crate::checkpoint::{self, Head, Source, read_head, read_preamble};
 use crate::state::replicated_state::{AppliedCommands, Outcomes, ReplicatedState, is_supported};
 use crate::state::state_machine::AnyStateMachine;
-use quorate_consensus::{BootstrapRecord, NodeId, PROTOCOL_NEWEST, Slot, ValueKind};
-use quorate_pmem_log::{Checkpoint, CheckpointStore, LogError, LogReader, OpenError};
-use std::io::{self, BufReader};
+use bytes::BytesMut;
+use quorate_consensus::batch::{
+    BATCH_HEADER_BYTES, CONTROL_SESSION, Group, GroupHeader, take_group, take_item,
+};
+use quorate_consensus::{BootstrapRecord, NodeId, PROTOCOL_NEWEST, Slot, Value, ValueKind};
+use quorate_pmem_log::{BlockSink, Checkpoint, CheckpointStore, LogError, LogReader, OpenError};
+use std::io::{self, BufReader, Write};
 use std::path::Path;
 
 /// Payload bytes per read of the log.
@@ -80,6 +87,20 @@ pub enum ReplayError {
         /// Slots that a replay can reach.
         reachable: String,
     },
+    /// The requested time is before the oldest checkpoint, and the log has been trimmed.
+    #[error("the log does not reach back to that time. Reachable slots: {reachable}")]
+    TooEarly {
+        /// Slots that a replay can reach.
+        reachable: String,
+    },
+    /// The slot has fewer commands than [`Target::Before`] assumes.
+    #[error("slot {slot} has no command number {number}")]
+    NoSuchCommand {
+        /// The requested slot.
+        slot: Slot,
+        /// The requested command.
+        number: u32,
+    },
     /// No slot was requested, and the log may have lost its newest committed slots.
     #[error(
         "the end of the log may be lost, and committed slots with it: use the directory of another \
@@ -99,6 +120,61 @@ pub enum ReplayError {
     },
 }
 
+/// Where a replay stops.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Target {
+    /// After the newest slot that is known to be chosen.
+    End,
+    /// After this slot.
+    Slot(Slot),
+    /// After the last slot whose replicated time is at most this, in milliseconds since 1970.
+    Time(u64),
+    /// Just before a command, so that the earlier commands of the same slot are applied.
+    Before {
+        /// The slot that contains the command.
+        slot: Slot,
+        /// The command's number among the client commands in that slot, starting at 1.
+        number: u32,
+    },
+}
+
+/// The earliest state that a replay of a directory can reach.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct HistoryStart {
+    /// Its slot; 0 for the empty state.
+    pub slot: Slot,
+    /// Its replicated time, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// How far replicated time is behind the time stamps in the log at that slot (rule T6).
+    pub set_back_ms: u64,
+}
+
+impl HistoryStart {
+    /// The oldest state that the log continues without a gap; `None` if there is none.
+    ///
+    /// # Errors
+    /// If the checkpoints cannot be listed.
+    pub fn of(log: &LogReader) -> Result<Option<Self>, ReplayError> {
+        let store = log.checkpoints().map_err(ReplayError::Checkpoints)?;
+        let contents = Contents::of(&store, log);
+        let newest = contents.heads.last().map_or(Slot::ZERO, |head| head.id.slot);
+        let checkpoints = contents.heads.iter().map(|head| Self {
+            slot: head.id.slot,
+            time_ms: head.machine_time_ms(),
+            set_back_ms: head.set_back_ms,
+        });
+        // The end of a running replica's log can look corrupt.
+        let is_intact = |from| {
+            log.is_live() || log.first_damaged_above(from).is_none_or(|damaged| damaged > newest)
+        };
+        let is_continued =
+            |start: &Self| start.slot.next() >= contents.first && is_intact(start.slot);
+        Ok(std::iter::once(Self::default()).chain(checkpoints).find(is_continued))
+    }
+}
+
 /// A replayed slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -113,14 +189,19 @@ pub struct Replayed {
     pub digest: u64,
 }
 
-/// The replicated state of a stopped replica.
+/// The replicated state, rebuilt from a replica's directory.
 pub struct Replay<M: AnyStateMachine> {
     log: LogReader,
-    cluster: u64,
+    record: BootstrapRecord,
+    target: Target,
     /// Newest slot that is known to be chosen.
     chosen: Slot,
     /// Last slot to replay.
     to: Slot,
+    /// The error to return if a replay to a time gets to `to`: the log is unusable after it.
+    cut_short: Option<ReplayError>,
+    /// The command of [`Target::Before`], once the replay has reached it.
+    next_command: Option<Vec<u8>>,
     /// Slot of the checkpoint; 0 without one.
     from: Slot,
     applied: Slot,
@@ -147,6 +228,8 @@ impl Outcomes for CommandCount {
 struct Contents<'a> {
     /// Valid checkpoints, the oldest first.
     checkpoints: Vec<Checkpoint>,
+    /// Their heads.
+    heads: Vec<Head>,
     /// First slot of the log that may be used.
     first: Slot,
     /// Newest slot that is known to be chosen, whether or not a replay can reach it.
@@ -157,7 +240,10 @@ struct Contents<'a> {
 impl<'a> Contents<'a> {
     fn of(store: &CheckpointStore, log: &'a LogReader) -> Self {
         let is_valid = |found: &&Checkpoint| store.verify(found).is_ok();
-        let checkpoints = store.installed().iter().filter(is_valid).copied().collect();
+        let with_head =
+            |found: &Checkpoint| Some((*found, read_head(&mut store.reader(found).ok()?).ok()?));
+        let (checkpoints, heads) =
+            store.installed().iter().filter(is_valid).filter_map(with_head).unzip();
         let recovered = log.recovered();
         let first = store.log_from().max(recovered.valid_from).max(recovered.first_slot);
 
@@ -166,7 +252,7 @@ impl<'a> Contents<'a> {
         let covered = store.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
         let chosen =
             recovered.commit_slot.min(recovered.last_slot).max(covered).max(first.previous());
-        Self { checkpoints, first, chosen, log }
+        Self { checkpoints, heads, first, chosen, log }
     }
 
     /// The last slot that a replay reaches from the checkpoint at `from`. As at a restart, damage
@@ -218,17 +304,17 @@ impl<'a> Contents<'a> {
 }
 
 impl<M: AnyStateMachine> Replay<M> {
-    /// Opens the log in `directory` for a replay to slot `to`, by default the newest one that is
-    /// known to be chosen. `machine` must be empty and configured like that of the replica.
+    /// Opens the log in `directory` for a replay to `target`. `machine` must be empty and
+    /// configured like the replica's.
     ///
     /// # Errors
-    /// [`ReplayError`]. Damage on the way to that slot is an error also without `to`, since an
-    /// earlier state could be taken for the whole one.
-    pub fn open(directory: &Path, mut machine: M, to: Option<Slot>) -> Result<Self, ReplayError> {
+    /// [`ReplayError`]. Corruption on the way is an error even for [`Target::End`], since an
+    /// earlier state could be mistaken for the whole one.
+    pub fn open(directory: &Path, mut machine: M, target: Target) -> Result<Self, ReplayError> {
         if machine.as_durable().is_some() {
             return Err(ReplayError::Durable);
         }
-        let log = LogReader::open(directory)?;
+        let log = LogReader::open_live(directory)?;
         let recovered = log.recovered();
         let record =
             recovered.identity.bootstrap_record.as_ref().ok_or(ReplayError::NotBootstrapped)?;
@@ -237,17 +323,56 @@ impl<M: AnyStateMachine> Replay<M> {
         let store = log.checkpoints().map_err(ReplayError::Checkpoints)?;
         let contents = Contents::of(&store, &log);
         let chosen = contents.chosen;
-        if to.is_none() && (recovered.end_lost || recovered.lost_by_reboot) {
-            return Err(ReplayError::EndLost { reachable: contents.reachable() });
-        }
-        let to = to.unwrap_or(chosen);
-        let start = contents.checkpoints.iter().rfind(|found| found.id.slot <= to).copied();
-        let from = start.map_or(Slot::ZERO, |found| found.id.slot);
-        contents.check_reachable(from, to)?;
+        let end_lost = (recovered.end_lost || recovered.lost_by_reboot)
+            .then(|| ReplayError::EndLost { reachable: contents.reachable() });
+        // The log learns that a slot is chosen only from a later record, and there may be none.
+        let target = match target {
+            Target::Before { slot, number: 1 } if slot == chosen.next() => Target::Slot(chosen),
+            target => target,
+        };
+        let mut to = match target {
+            Target::End | Target::Time(_) => chosen,
+            Target::Slot(slot) | Target::Before { slot, .. } => slot,
+        };
 
-        let state = ReplicatedState::new(Box::new(machine));
-        let cluster = record.cluster;
-        let mut replay = Self { log, cluster, chosen, to, from, applied: from, state };
+        let is_early_enough = |head: &Head| match target {
+            Target::Time(time_ms) => head.machine_time_ms() <= time_ms,
+            Target::Before { slot, .. } => head.id.slot < slot,
+            Target::End | Target::Slot(_) => head.id.slot <= to,
+        };
+        let start = contents.heads.iter().rposition(is_early_enough);
+        let start = start.map(|index| contents.checkpoints[index]);
+        let from = start.map_or(Slot::ZERO, |found| found.id.slot);
+
+        let mut cut_short = None;
+        match (target, end_lost) {
+            (Target::End, Some(error)) => return Err(error),
+            (Target::Before { slot: Slot::ZERO, number }, _) => {
+                return Err(ReplayError::NoSuchCommand { slot: Slot::ZERO, number });
+            }
+            (Target::Time(_), _) if from.next() < contents.first => {
+                return Err(ReplayError::TooEarly { reachable: contents.reachable() });
+            }
+            // The slot of that time is not known yet, so later corruption may not matter.
+            (Target::Time(_), end_lost) => {
+                cut_short = contents.check_reachable(from, to).err().or(end_lost);
+                to = contents.last_reachable(from);
+            }
+            _ => contents.check_reachable(from, to)?,
+        }
+
+        let mut replay = Self {
+            log,
+            record,
+            target,
+            chosen,
+            to,
+            cut_short,
+            next_command: None,
+            from,
+            applied: from,
+            state: ReplicatedState::new(Box::new(machine)),
+        };
         if let Some(start) = start {
             replay.restore(&store, &start)?;
         }
@@ -269,10 +394,10 @@ impl<M: AnyStateMachine> Replay<M> {
         Ok(())
     }
 
-    /// Applies the log up to the requested slot. Calls `each` after every slot.
+    /// Applies the log up to the target. Calls `each` after every slot.
     ///
     /// # Errors
-    /// [`ReplayError::Log`].
+    /// [`ReplayError`].
     pub fn run(&mut self, each: &mut dyn FnMut(&Replayed)) -> Result<(), ReplayError> {
         let mut entries = Vec::new();
         while self.applied < self.to {
@@ -284,7 +409,14 @@ impl<M: AnyStateMachine> Replay<M> {
             }
 
             let to = self.to;
-            for entry in entries.drain(..).take_while(|entry| entry.slot <= to) {
+            for mut entry in entries.drain(..).take_while(|entry| entry.slot <= to) {
+                match self.target {
+                    Target::Time(time_ms) if self.time_of(&entry.value) > time_ms => return Ok(()),
+                    Target::Before { slot, number } if slot == entry.slot => {
+                        entry.value = self.commands_before(slot, number, &entry.value)?;
+                    }
+                    _ => {}
+                }
                 if !is_supported(&entry.value, PROTOCOL_NEWEST) {
                     return Err(ReplayError::Protocol(entry.slot));
                 }
@@ -301,7 +433,60 @@ impl<M: AnyStateMachine> Replay<M> {
                 });
             }
         }
-        Ok(())
+        self.cut_short.take().map_or(Ok(()), Err)
+    }
+
+    /// The replicated time at which `value` would be applied.
+    fn time_of(&self, value: &Value) -> u64 {
+        let stamp = value.bytes.first_chunk().filter(|_| value.kind == ValueKind::Commands);
+        self.state.machine_time_ms(stamp.map_or(0, |stamp| u64::from_le_bytes(*stamp)))
+    }
+
+    /// Replaces `value` by a batch that ends before its command `number`. That batch has another
+    /// checksum, so the digest shows that this state differs from the one after the whole slot.
+    fn commands_before(
+        &mut self,
+        slot: Slot,
+        number: u32,
+        value: &Value,
+    ) -> Result<Value, ReplayError> {
+        let resolved = self.state.parts.on_value(value);
+        let batch = resolved.as_deref().unwrap_or(&value.bytes[..]);
+        let cut = cut_batch(batch, number).filter(|_| value.kind == ValueKind::Commands);
+        let (before, command) = cut.ok_or(ReplayError::NoSuchCommand { slot, number })?;
+        self.next_command = Some(command.to_vec());
+        Ok(Value::new(ValueKind::Commands, before.freeze()))
+    }
+
+    /// Writes the current state to `out` as a backup, and flushes it. Syncing a file is up to the
+    /// caller.
+    ///
+    /// # Errors
+    /// If `out` fails, if the state machine has no checkpoints, or if no slot has been applied.
+    pub fn backup(&self, out: impl Write) -> io::Result<()> {
+        if self.applied == Slot::ZERO {
+            return Err(io::Error::other("there is no state before the first slot"));
+        }
+        let view = self.state.machine.methods().checkpoint();
+        let view = view.ok_or_else(|| io::Error::other("the state machine has no checkpoints"))?;
+        let preamble = self.state.preamble(self.applied, &self.record, checkpoint::Contents::View);
+        let mut blocks = BlockSink::new(out, preamble.head.id);
+        let mut source = Source::new(preamble, view);
+        let mut piece = BytesMut::new();
+        loop {
+            let has_more = source.next(&mut piece)?;
+            blocks.write(&piece)?;
+            piece.clear();
+            if !has_more {
+                return blocks.finish();
+            }
+        }
+    }
+
+    /// The command before which a replay to [`Target::Before`] has stopped.
+    #[must_use]
+    pub fn next_command(&self) -> Option<&[u8]> {
+        self.next_command.as_deref()
     }
 
     /// Replica ID of the directory.
@@ -313,7 +498,7 @@ impl<M: AnyStateMachine> Replay<M> {
     /// Cluster ID of the directory.
     #[must_use]
     pub fn cluster(&self) -> u64 {
-        self.cluster
+        self.record.cluster
     }
 
     /// Slot of the checkpoint that the replay started from; 0 without one.
@@ -363,5 +548,63 @@ impl<M: AnyStateMachine> Replay<M> {
     #[must_use]
     pub fn machine(&self) -> &M {
         &self.state.machine
+    }
+}
+
+/// Splits a batch at its client command `number`, which starts at 1. Returns a batch with
+/// everything before that command, and the command.
+fn cut_batch(batch: &[u8], number: u32) -> Option<(BytesMut, &[u8])> {
+    let mut count = number.checked_sub(1)?;
+    let mut rest = batch.get(BATCH_HEADER_BYTES..)?;
+    loop {
+        let earlier_groups = &batch[..batch.len() - rest.len()];
+        let Group { header, commands } = take_group(&mut rest)?;
+        if header.session == CONTROL_SESSION {
+            continue;
+        }
+        if count >= header.count {
+            count -= header.count;
+            continue;
+        }
+
+        let mut later = commands;
+        for _ in 0..count {
+            take_item(&mut later)?;
+        }
+        let kept = &commands[..commands.len() - later.len()];
+        let mut before = BytesMut::from(earlier_groups);
+        if count > 0 {
+            GroupHeader { count, length: kept.len() as u32, ..header }.encode(&mut before);
+            before.extend_from_slice(kept);
+        }
+        return Some((before, take_item(&mut later)?));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_consensus::batch::put_item;
+
+    /// A batch with these groups, each a session and its commands of one byte.
+    fn batch(groups: &[(u64, &str)]) -> BytesMut {
+        let mut batch = BytesMut::from(&7u64.to_le_bytes()[..]);
+        for (session, commands) in groups {
+            let count = commands.len() as u32;
+            GroupHeader::new(*session, 1, count, 2 * count).encode(&mut batch);
+            commands.bytes().for_each(|command| put_item(&mut batch, &[command]));
+        }
+        batch
+    }
+
+    #[test]
+    fn a_batch_is_cut_before_any_client_command() {
+        let control = (CONTROL_SESSION, "x");
+        let whole = batch(&[(5, "ab"), control, (6, "cde")]);
+        assert_eq!(cut_batch(&whole, 1), Some((batch(&[]), &b"a"[..])));
+        assert_eq!(cut_batch(&whole, 3), Some((batch(&[(5, "ab"), control]), &b"c"[..])));
+        let before = batch(&[(5, "ab"), control, (6, "cd")]);
+        assert_eq!(cut_batch(&whole, 5), Some((before, &b"e"[..])));
+        assert_eq!([0, 6].map(|number| cut_batch(&whole, number)), [None, None]);
     }
 }

@@ -143,18 +143,34 @@ fn restore_image(
 }
 
 /// Restores `machine` from a backup, and creates no replica. Checksums alone do not show that this
-/// version of a program can read it. Returns the cluster and the slot of the backup.
+/// version of a program can read it. Returns the ID of the backup, and its replicated time.
 ///
 /// # Errors
 /// [`RestoreError::Backup`].
 pub fn check_backup(
     backup: impl Read,
     machine: &mut dyn AnyStateMachine,
-) -> Result<CheckpointId, RestoreError> {
+) -> Result<(CheckpointId, u64), RestoreError> {
     let mut image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
     let preamble = read_preamble(&mut image).map_err(RestoreError::Backup)?;
     preamble.restore(machine, &mut image).map_err(RestoreError::Backup)?;
-    Ok(preamble.head.id)
+    Ok((preamble.head.id, preamble.head.machine_time_ms()))
+}
+
+/// Reads a backup to its end and verifies its checksums. `inspect` gets the state machine's bytes,
+/// and may read any number of them. Returns the ID of the backup, and its replicated time.
+///
+/// # Errors
+/// The error of `backup` or `inspect`, or one that describes the corruption.
+pub fn verify_backup(
+    backup: impl Read,
+    inspect: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+) -> io::Result<(CheckpointId, u64)> {
+    let mut image = BlockStream::new(backup)?;
+    let head = read_preamble(&mut image)?.head;
+    inspect(&mut image)?;
+    io::copy(&mut image, &mut io::sink())?;
+    Ok((head.id, head.machine_time_ms()))
 }
 
 fn create(

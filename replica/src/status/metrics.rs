@@ -228,7 +228,7 @@ impl Page {
             ),
             (
                 "quorate_log_first_slot",
-                "Lowest slot in the log.",
+                "Lowest slot that peers can fetch from the log.",
                 status.checkpoints.log_first.0 as f64,
             ),
             (
@@ -249,6 +249,18 @@ impl Page {
     }
 
     fn checkpoints(&mut self, checkpoints: &CheckpointStatus) {
+        self.family(
+            Kind::Gauge,
+            "quorate_history_first_slot",
+            "Earliest slot that a replay can reach.",
+            checkpoints.history_slot.map(|slot| (String::new(), slot.0 as f64)),
+        );
+        self.family(
+            Kind::Gauge,
+            "quorate_history_first_time_seconds",
+            "Earliest time that a replay can reach, since 1970; 0: the creation of the cluster.",
+            checkpoints.history_time_ms.map(|time_ms| (String::new(), time_ms as f64 / 1e3)),
+        );
         self.gauges([
             ("quorate_checkpoints_kept", "Valid checkpoints.", checkpoints.kept as f64),
             ("quorate_checkpoints_bad", "Damaged checkpoints.", checkpoints.bad as f64),

@@ -197,8 +197,13 @@ pub struct CheckpointStatus {
     pub failed: u64,
     /// Checkpoints fetched from peers since the start.
     pub received: u64,
-    /// First slot that is still in the log.
+    /// First slot that peers can fetch from the log.
     pub log_first: Slot,
+    /// The earliest slot whose state an offline replay can rebuild; 0 is the empty state before the
+    /// first command. `None` if there is none, as with a log in memory.
+    pub history_slot: Option<Slot>,
+    /// Replicated time at `history_slot`, in milliseconds since 1970; 0 for the initial state.
+    pub history_time_ms: Option<u64>,
     /// Disk space of the log.
     pub log_disk_bytes: u64,
     /// Why the last checkpoint failed; empty if it succeeded.

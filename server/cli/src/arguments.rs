@@ -4,10 +4,12 @@ use crate::config::location::{self, CONFIG_VARIABLE, PACKAGED_CONFIG};
 use crate::config::{Config, Followers, TimerConfig, TransportKind};
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
+use crate::point_in_time;
 use crate::setup::{CA_DAYS, Host};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use quorate::replay::Target;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -104,9 +106,11 @@ pub enum Command {
     /// Inspect a log, or skip a slot in it.
     #[command(subcommand)]
     Log(LogCommand),
-    /// Show or export the state of a stopped replica as of a slot.
+    /// Rebuild an earlier state from a replica's log, and write it as a backup.
     ///
-    /// Reads the replica's directory and never changes it.
+    /// To undo a command, find its position with `quorate log inspect DIR --command NAME`, run
+    /// `quorate replay DIR --before POSITION --export FILE`, and then `quorate restore FILE`. The
+    /// directory is never changed, and the replica may be running.
     Replay(ReplayArgs),
     /// Recover from permanent quorum loss by starting a new cluster from one surviving replica.
     ///
@@ -559,8 +563,8 @@ pub struct DoctorArgs {
 /// `quorate log`
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
-    /// Print the records.
-    Inspect(LogArgs),
+    /// Print the records with their times and command names, and how far back the log reaches.
+    Inspect(InspectArgs),
     /// Verify all checksums of the log and the checkpoints. Exit code 0: intact; 1: damaged.
     Verify(LogArgs),
     /// Print all records with their values, one JSON object per line. Exit code 1: a damaged log.
@@ -596,20 +600,38 @@ pub struct LogArgs {
     pub directory: PathBuf,
 }
 
+/// `quorate log inspect`
+#[derive(Debug, Args)]
+pub struct InspectArgs {
+    /// Log directory of a replica.
+    #[arg(value_name = "DIR")]
+    pub directory: PathBuf,
+    /// List only these commands, comma separated, with their positions for `quorate replay
+    /// --before`. Also finds them inside transactions and scripts.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub command: Vec<String>,
+}
+
 /// `quorate replay`
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
     /// Log directory of a replica, with its checkpoints.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
-    /// Last slot to apply [default: the last one that is known to be committed].
-    #[arg(long, value_name = "SLOT")]
-    pub to: Option<u64>,
+    /// Last slot to apply, or a time with its zone, such as 2027-01-31T14:05:00Z [default: the last
+    /// slot that is known to be committed].
+    #[arg(long, value_name = "SLOT|TIME", value_parser = point_in_time::parse_slot_or_time)]
+    pub to: Option<Target>,
+    /// Stop just before the command at this position, which `quorate log inspect` prints as
+    /// SLOT.NUMBER.
+    #[arg(long, value_name = "POSITION", conflicts_with = "to",
+          value_parser = point_in_time::parse_position)]
+    pub before: Option<Target>,
     /// Print the digest after each slot. Diff the output of two replicas to find where they
     /// diverge.
     #[arg(long)]
     pub slots: bool,
-    /// Export all keys to this file, one JSON object per line.
+    /// Write the state to this file as a backup for `quorate restore`; `-` for standard output.
     #[arg(long, value_name = "FILE")]
     pub export: Option<PathBuf>,
 }

@@ -307,6 +307,12 @@ pub struct CheckpointConfig {
     pub replay_time: Option<Duration>,
     /// Number of checkpoints to keep.
     pub keep: Option<usize>,
+    /// How far back a point-in-time restore should reach.
+    #[serde(with = "units::duration")]
+    pub history: Option<Duration>,
+    /// Log bytes after which `history` ends early.
+    #[serde(with = "units::size")]
+    pub history_bytes: Option<u64>,
     /// Bandwidth limit for checkpoints in bytes per second; 0 for no limit.
     #[serde(with = "units::size")]
     pub bytes_per_second: Option<u64>,
@@ -411,6 +417,8 @@ impl CheckpointConfig {
         replace(&mut options.checkpoint_log_bytes, self.log_bytes);
         replace(&mut options.checkpoint_replay_time, self.replay_time);
         replace(&mut options.checkpoints_kept, self.keep);
+        replace(&mut options.history, self.history);
+        replace(&mut options.history_bytes, self.history_bytes);
         if options.checkpoint_log_bytes > 0 {
             options.log_tail_bytes = options.log_tail_bytes.min(options.checkpoint_log_bytes / 4);
         }
@@ -574,6 +582,7 @@ impl Config {
         for (key, bytes) in [
             ("limits.memory_max", limits.memory_max),
             ("checkpoints.log_bytes", checkpoints.log_bytes),
+            ("checkpoints.history_bytes", checkpoints.history_bytes),
             ("checkpoints.bytes_per_second", checkpoints.bytes_per_second),
         ] {
             if let Some(bytes @ 1..10_000) = bytes {
@@ -583,6 +592,11 @@ impl Config {
         ensure!(
             client.buffer_bytes_max.is_none_or(|bytes| bytes >= 32 << 20),
             "client.buffer_bytes_max must be at least \"32MiB\""
+        );
+        ensure!(
+            self.replica.durability != MediumKind::Memory
+                || checkpoints.history.is_none_or(|history| history.is_zero()),
+            "checkpoints.history has no effect with durability = \"memory\": remove it"
         );
         ensure!(self.replica.protocol_max != Some(0), "replica.protocol_max must be at least 1");
         Ok(())
@@ -634,6 +648,10 @@ impl Config {
         self.timers.apply(&mut options);
         options.window_bytes_max =
             self.limits.scale().of(options.window_bytes_max).max(LOG_BUFFER_BYTES_MIN);
+        // The other media are memory of some kind, which is too scarce to fill by default.
+        if self.replica.durability == MediumKind::File {
+            options.history = Duration::from_hours(1);
+        }
         self.checkpoints.apply(&mut options);
         self.unstable.apply(&mut options);
         // The cache and the log tail both serve lagging followers, the cache being the faster tier.

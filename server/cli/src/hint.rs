@@ -102,7 +102,9 @@ impl Hint for RecoverError {
     fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::Open(error) => return error.hint(),
-            Self::IncompleteLog { .. } => "`quorate replay --to SLOT --export` exports the data",
+            Self::IncompleteLog { .. } => {
+                "`quorate replay --to SLOT --export FILE` writes a backup"
+            }
             Self::TooFarAhead { .. } => "Pass the other directory with `--merge`",
             _ => return None,
         };

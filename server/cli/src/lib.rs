@@ -30,6 +30,7 @@ pub mod doctor;
 pub mod hint;
 pub mod local;
 pub mod logging;
+pub mod point_in_time;
 pub mod problem;
 pub mod setup;
 pub mod shell;

@@ -7,7 +7,7 @@ use quorate_cli::arguments::{LogCommand, SkipArgs};
 use quorate_cli::{print, println};
 use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
-    Damage, End, LogReader, RecordSummary, Report, Truncation, export, inspect, truncation, verify,
+    Damage, End, LogReader, RecordSummary, Report, Truncation, export, truncation, verify,
 };
 use serde_json::json;
 use std::io::{BufWriter, Write};
@@ -20,7 +20,7 @@ use std::process::ExitCode;
 /// When the directory is not a log, is unreadable, or is in use by a replica.
 pub fn run(command: &LogCommand) -> Result<ExitCode> {
     match command {
-        LogCommand::Inspect(args) => print_records(&args.directory),
+        LogCommand::Inspect(args) => super::inspect::run(args),
         LogCommand::Verify(args) => {
             let report = verify(&args.directory)?;
             print!("{}", summary(&report));
@@ -230,7 +230,7 @@ fn truncation_text(truncation: &Truncation) -> String {
     text
 }
 
-fn kind(record: &RecordSummary) -> &'static str {
+pub(super) fn kind(record: &RecordSummary) -> &'static str {
     record.value_kind.map_or("promise", value_kind_name)
 }
 
@@ -242,48 +242,8 @@ pub(crate) fn value_kind_name(kind: ValueKind) -> &'static str {
     }
 }
 
-fn print_records(directory: &Path) -> Result<ExitCode> {
-    let mut out = BufWriter::new(std::io::stdout().lock());
-    writeln!(
-        out,
-        "{:>8} {:>12} {:>6} {:>12} {:>12} {:>12} {:>10}  what",
-        "segment", "offset", "epoch", "slot", "ballot", "commit", "bytes"
-    )?;
-
-    // A closed pipe (`| head`) ends the output. The exit code still covers the whole log.
-    let mut write_error = None;
-    let report = inspect(directory, &mut |record| {
-        if write_error.is_none() {
-            write_error = print_record(&mut out, record).err();
-        }
-    })?;
-
-    let mut end = || write!(out, "\n{}", summary(&report)).and_then(|()| out.flush());
-    match write_error.or_else(|| end().err()) {
-        Some(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(error).context("cannot write the records")
-        }
-        _ => Ok(verdict(&report)),
-    }
-}
-
-fn print_record(out: &mut impl Write, record: &RecordSummary) -> std::io::Result<()> {
-    let what = kind(record);
-    writeln!(
-        out,
-        "{:>8} {:>12} {:>6} {:>12} {:>12} {:>12} {:>10}  {what}",
-        record.segment,
-        record.offset,
-        record.epoch,
-        record.slot,
-        record.ballot,
-        record.commit_slot,
-        record.payload_bytes,
-    )
-}
-
 /// Describes the contents and the condition of a log.
-fn summary(report: &Report) -> String {
+pub(super) fn summary(report: &Report) -> String {
     let identity = &report.identity;
     let cluster = identity
         .bootstrap_record
@@ -374,7 +334,7 @@ fn summary(report: &Report) -> String {
     text
 }
 
-fn verdict(report: &Report) -> ExitCode {
+pub(super) fn verdict(report: &Report) -> ExitCode {
     let is_suspect =
         report.lost_by_reboot || report.unsafe_shutdown || report.watermark_copy_invalid;
     if report.is_whole() && !is_suspect { ExitCode::SUCCESS } else { ExitCode::from(1) }

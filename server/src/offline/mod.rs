@@ -1,5 +1,7 @@
-//! Commands that work on the directory of a stopped replica.
+//! Commands that work on a replica's directory. Only `log inspect` and `replay` allow the replica
+//! to be running.
 
+mod inspect;
 pub mod log_command;
 pub mod recover;
 pub mod replay;

@@ -8,7 +8,10 @@ use quorate_cli::arguments::RecoverArgs;
 use quorate_cli::config::Config;
 use quorate_cli::shell::quoted;
 use quorate_cli::{print, println};
+use quorate_consensus::BootstrapRecord;
+use quorate_pmem_log::LogReader;
 use std::fmt::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 /// Runs the command. Without the confirmation it is a dry run.
@@ -25,6 +28,17 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
             "{error}. While the replicas run, `quorate status` names the one to recover from. If no \
              voter's directory is left, restore a backup or pass --from-non-voter"
         ),
+        Err(RecoverError::HasQuorum)
+            if args.merge.is_empty()
+                && let Some(lost) = recovered_from(directory) =>
+        {
+            bail!(
+                "this directory was already recovered from cluster {lost:016x}, and is the only \
+                 voter of a new cluster. Nothing was changed: writes that the recovery lost remain \
+                 lost. {}",
+                next_steps(config.replica.node, &args.config)
+            )
+        }
         plan => plan?,
     };
     check_stopped(&config, &plan)?;
@@ -53,14 +67,28 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
     let done = plan.carry_out(quorate::random()).context("the recovery is incomplete")?;
     println!(
         "Done: cluster {:016x} has replica {node} as its only member, with all entries up to slot \
-         {}. Next:\n  1. Start replica {node} with its own configuration. It serves at once.\n  \
-         2. Give every other replica an EMPTY directory, also if it survived. Start it.\n  \
-         3. Make them voters: quorate member ensure {}",
+         {}. {}",
         done.cluster,
         done.through,
-        quoted(&args.config)
+        next_steps(node.0, &args.config)
     );
     Ok(ExitCode::SUCCESS)
+}
+
+fn next_steps(node: u16, config: &Path) -> String {
+    format!(
+        "Next:\n  1. Start replica {node} with its own configuration. It serves at once.\n  \
+         2. Give every other replica an EMPTY directory, also if it survived. Start it.\n  \
+         3. Make them voters: quorate member ensure {}\n\
+         Until then, replica {node} has the only copy of the data.",
+        quoted(config)
+    )
+}
+
+/// The ID of the lost cluster, if the directory's cluster was created by a recovery.
+fn recovered_from(directory: &Path) -> Option<u64> {
+    let log = LogReader::open(directory).ok()?;
+    BootstrapRecord::decode(log.recovered().identity.bootstrap_record.as_ref()?)?.lost_cluster()
 }
 
 /// Fails if a replica of the cluster is running: it could serve beside the new cluster.

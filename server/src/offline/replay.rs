@@ -1,132 +1,131 @@
-//! `quorate replay`: the state in a stopped replica's directory, as of a slot.
+//! `quorate replay`: rebuilds an earlier state from a replica's directory, and can write it as a
+//! backup.
 
+use crate::backup::{Destination, expiry_note};
+use crate::offline::inspect::{command_names, history_line};
 use crate::offline::log_command::value_kind_name;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow, bail};
 use quorate::Slot;
-use quorate::replay::Replay;
+use quorate::replay::{HistoryStart, Replay, ReplayError, Target};
 use quorate_cli::arguments::ReplayArgs;
+use quorate_cli::point_in_time::format_time;
 use quorate_machine::KvMachine;
-use quorate_resp::files;
-use quorate_store::{Item, Limits, Store};
-use serde_json::{Map, Value, json};
-use std::io::{BufWriter, Write};
+use quorate_pmem_log::{FileMedium, LogReader, OpenError};
+use quorate_store::Limits;
+use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
 /// Runs the command.
 ///
 /// # Errors
-/// When the directory is not a log or is in use, the slot cannot be reached, or writing fails.
+/// When the directory is not a log, the target cannot be reached, or writing fails.
 pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
-    let machine = KvMachine::new(Limits::default());
-    let mut replay = Replay::open(&args.directory, machine, args.to.map(Slot))?;
+    let target = args.to.or(args.before).unwrap_or(Target::End);
+    let cannot_write = |path: &Path| format!("cannot write {}", path.display());
+    let export = args
+        .export
+        .as_deref()
+        .map(|path| Destination::of(path).map(|it| (path, it)).with_context(|| cannot_write(path)));
+    let export = export.transpose()?;
+    let messages = export.as_ref().map(|(_, destination)| destination.messages());
+    let mut out = BufWriter::new(messages.unwrap_or_else(|| Box::new(io::stdout())));
 
-    let mut out = BufWriter::new(std::io::stdout().lock());
-    let mut write_error = None;
-    replay.run(&mut |step| {
-        if args.slots && write_error.is_none() {
+    let mut replay = open(&args.directory, target)?;
+    let mut written = Ok(());
+    let ran = replay.run(&mut |step| {
+        if args.slots && written.is_ok() {
             let kind = value_kind_name(step.kind);
             let slot = step.slot.0;
             let commands = step.commands;
             let digest = step.digest;
-            write_error = writeln!(out, "{slot:>12} {digest:016x} {kind:<13} {commands}").err();
+            written = writeln!(out, "{slot:>12} {digest:016x} {kind:<13} {commands}");
         }
-    })?;
-
-    let written = write_error.map_or(Ok(()), Err).and_then(|()| {
-        write!(out, "{}", summary(&replay))?;
-        out.flush()
     });
-    if let Err(error) = written
-        && error.kind() != std::io::ErrorKind::BrokenPipe
-    {
-        return Err(error).context("cannot write to standard output");
+    ran.map_err(|error| explain(error, &args.directory))?;
+    if matches!(target, Target::Time(_)) && replay.time_ms() == 0 {
+        bail!("that time is before the first write to this cluster");
     }
 
-    if let Some(path) = &args.export {
-        let exported = export(replay.machine().store(), path);
-        exported.with_context(|| format!("cannot write {}", path.display()))?;
+    let mut text = summary(&replay, target);
+    if let Some((path, destination)) = export {
+        let exported = destination.write(|output| Ok(replay.backup(output)?));
+        exported.with_context(|| cannot_write(path))?;
+        text += &expiry_note(replay.machine().store());
+        text +=
+            &format!("wrote this state to {}, a backup for `quorate restore`\n", path.display());
     }
-    Ok(ExitCode::SUCCESS)
+    match written.and_then(|()| out.write_all(text.as_bytes())).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(error).context("cannot write to standard output")
+        }
+        _ => Ok(ExitCode::SUCCESS),
+    }
 }
 
-fn summary(replay: &Replay<KvMachine>) -> String {
+fn open(directory: &Path, target: Target) -> Result<Replay<KvMachine>> {
+    match Replay::open(directory, KvMachine::new(Limits::default()), target) {
+        // The library names slots only, but the operator asked for a time.
+        Err(error @ ReplayError::TooEarly { .. }) => {
+            let start = HistoryStart::of(&LogReader::open_live(directory)?)?;
+            bail!("{error}; {}. Try another replica, or restore a backup", history_line(start))
+        }
+        opened => opened.map_err(|error| explain(error, directory)),
+    }
+}
+
+/// Adds advice to an error that a running replica may have caused.
+fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
+    let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
+    match error {
+        ReplayError::NoSuchCommand { .. } => error.into(),
+        _ if is_running => {
+            anyhow!(
+                "{error}. If that is unexpected, retry or stop the replica: it is changing its log"
+            )
+        }
+        _ => error.into(),
+    }
+}
+
+fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
     let store = replay.machine().store();
-    let (digest, keys, expiring) = (store.digest(), store.len(), store.expiring_len());
+    let (applied, chosen, accepted) = (replay.applied(), replay.chosen(), replay.accepted());
+    let time = format_time(replay.time_ms());
     let from = match replay.from() {
         Slot::ZERO => "the beginning of the log".to_owned(),
         slot => format!("the checkpoint at slot {slot}"),
     };
-    let chosen = replay.chosen();
-    let accepted = replay.accepted();
-    let above = match accepted > chosen {
-        true => {
-            format!("; slots {} to {accepted} are accepted, possibly not committed", chosen.next())
-        }
-        false => String::new(),
-    };
-
-    format!(
-        "replica {}, cluster {:016x}, from {from}\nslot {} of {chosen} committed{above}\n\
-         digest {:016x} (equals `digest` in the status of a replica at this slot)\nstate {:016x} \
-         (keys, values and expirations only), {} keys, {} of them expire, {} sessions, replicated \
-         time {} ms\n",
+    let mut text = format!(
+        "replica {}, cluster {:016x}, from {from}\nslot {applied} of {chosen} committed",
         replay.node(),
         replay.cluster(),
-        replay.applied(),
-        replay.digest(),
-        digest,
-        keys,
-        expiring,
-        replay.sessions(),
-        replay.time_ms(),
-    )
-}
-
-/// Writes one JSON object per line, sorted by database and key. The file gets its name when it is
-/// complete.
-fn export(store: &Store, path: &Path) -> std::io::Result<()> {
-    let mut out = BufWriter::new(files::create(path)?);
-    let databases = store.databases().iter().enumerate();
-    let items = databases.flat_map(|(number, it)| it.items().map(move |item| (number, item)));
-    let mut items: Vec<_> = items.collect();
-    items.sort_unstable_by_key(|(database, item)| (*database, item.key));
-
-    for (database, Item { key, string, collection, deadline_ms }) in items {
-        let mut object = Map::new();
-        if database != 0 {
-            object.insert("database".into(), json!(database));
-        }
-        put(&mut object, "key", key);
-        match collection {
-            None => put(&mut object, "value", string),
-            Some(collection) => {
-                object.insert("type".into(), json!(collection.kind().name()));
-                let element =
-                    |texts: Vec<Vec<u8>>| texts.iter().map(|it| text(it)).collect::<Value>();
-                object.insert("elements".into(), collection.export().map(element).collect());
-            }
-        }
-        if deadline_ms != 0 {
-            object.insert("deadline_ms".into(), json!(deadline_ms));
-        }
-        writeln!(out, "{}", Value::Object(object))?;
+    );
+    if accepted > chosen {
+        text += &format!(
+            "; slots {} to {accepted} are accepted, possibly not committed",
+            chosen.next()
+        );
     }
 
-    let file = out.into_inner().map_err(std::io::IntoInnerError::into_error)?;
-    files::finish(path, &file)
-}
-
-/// Inserts UTF-8 text under `name`, and other bytes in hexadecimal under `NAME_hex`.
-fn put(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.into(), json!(text)),
-        Err(_) => object.insert(format!("{name}_hex"), json!(hex::encode(bytes))),
+    text += &match replay.next_command() {
+        Some(command) => format!("\nstopped in this slot before {}\n", command_names(command)),
+        None => format!(
+            "\ndigest {:016x} (equals `digest` in the status of a replica at this slot)\n",
+            replay.digest()
+        ),
     };
-}
-
-/// UTF-8 text as it is, and other bytes as `{"hex": …}`.
-fn text(bytes: &[u8]) -> Value {
-    let hex = |_| json!({ "hex": hex::encode(bytes) });
-    std::str::from_utf8(bytes).map_or_else(hex, |text| json!(text))
+    text += &format!(
+        "state {:016x} (keys, values and expirations only), {} sessions\n{} keys as of {time}, {} \
+         of them with a TTL\n",
+        store.digest(),
+        replay.sessions(),
+        store.len(),
+        store.expiring_len(),
+    );
+    if matches!(target, Target::Time(time_ms) if time_ms > replay.time_ms()) && applied == chosen {
+        text += "warning: this replica's committed log ends before the requested time. If it was \
+                 stopped or behind by then, later writes are missing\n";
+    }
+    text
 }

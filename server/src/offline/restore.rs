@@ -1,5 +1,6 @@
 //! `quorate restore`: creates a new cluster from a backup, or from an RDB file of Redis.
 
+use crate::backup::{Summary, Tee, expiry_note};
 use crate::progress::{Counted, Progress, megabytes};
 use anyhow::{Context, Result, bail};
 use quorate::options::MediumKind;
@@ -10,8 +11,8 @@ use quorate_cli::config::memory;
 use quorate_cli::local::cluster_directory::ClusterDirectory;
 use quorate_cli::local::manifest::{self, Manifest};
 use quorate_cli::shell::quoted;
-use quorate_machine::{KvMachine, checkpoint_view};
-use quorate_store::{Limits, Store, rdb};
+use quorate_machine::checkpoint_view;
+use quorate_store::{Collection, Item, Kind, Limits, Store, rdb};
 use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Seek, Write};
@@ -79,21 +80,22 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
 
     // A pipe can be read only once.
     let mut identity = [random(), random(), random()];
+    let mut note = String::new();
     if input.metadata()?.is_file() {
         let after_header = (&input).stream_position()?;
         let whole = header.chain(&input);
         match is_rdb {
             true => identity = identify(whole).with_context(failed)?,
             false => {
-                let machine = &mut KvMachine::new(Limits::default());
-                quorate::backup::load(whole, machine).with_context(failed)?;
+                let (_, machine) = Summary::load(whole).with_context(failed)?;
+                note = expiry_note(machine.store());
             }
         }
         (&input).seek(io::SeekFrom::Start(after_header))?;
     }
     let mut progress = Progress::new("restored");
     progress.set_total(bytes);
-    let mut input = Counted { input: header.chain(input), progress };
+    let input = Counted { input: header.chain(input), progress };
     if is_rdb {
         let [digest, hash_key @ ..] = identity;
         let store = read_rdb(input, hash_key, configs, args).with_context(failed)?;
@@ -105,17 +107,24 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
         return Ok(());
     }
 
-    let restored = quorate::backup::restore(&mut input, &members);
-    let restored = restored.with_context(failed)?;
-
-    print(&format!(
-        "restored {} MB in {:.1} s, all writes up to slot {} of cluster {:016x}\n",
-        megabytes(input.progress.done()),
-        started.elapsed().as_secs_f64(),
-        restored.slot,
-        restored.source
-    ));
+    let summary = restore_backup(input, &members).with_context(failed)?;
+    let seconds = started.elapsed().as_secs_f64();
+    print(&format!("restored {summary}, in {seconds:.1} s\n{note}"));
     Ok(())
+}
+
+/// Restores a backup, and summarizes it on another thread, since a pipe can be read only once.
+fn restore_backup(input: impl Read, members: &[Builder]) -> Result<Summary> {
+    let (mut copy, output) = io::pipe()?;
+    let summary = std::thread::spawn(move || {
+        let summary = Summary::read(&mut copy);
+        // The restore reports corruption, and must not fail on a closed pipe instead.
+        let _ = io::copy(&mut copy, &mut io::sink());
+        summary
+    });
+    quorate::backup::restore(Tee { input, output }, members)?;
+    let summary = summary.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    summary.context("it is not a backup of this server. Empty the data directories again")
 }
 
 /// Opens a file, or standard input for `-`.
@@ -183,7 +192,46 @@ fn read_rdb(
              the last rewrite: for all data, use the file of `redis-cli --rdb`\n",
         );
     }
+    warn_about_unusable_keys(&imported.store);
     Ok(imported.store)
+}
+
+/// Warns about keys that import as ordinary types, but whose commands Quorate does not have.
+fn warn_about_unusable_keys(store: &Store) {
+    let mut found = [("are HyperLogLogs", "PF*"), ("look like geo indexes", "GEO*")]
+        .map(|(what, commands)| (what, commands, 0, String::new()));
+    for Item { key, string, collection, .. } in store.databases().iter().flat_map(|it| it.items()) {
+        let (.., count, example) = match collection {
+            None if is_hyperloglog(string) => &mut found[0],
+            Some(collection) if is_geo_index(&collection) => &mut found[1],
+            _ => continue,
+        };
+        if *count == 0 {
+            *example = key[..key.len().min(128)].escape_ascii().to_string();
+        }
+        *count += 1;
+    }
+    for (what, commands, count, example) in found.into_iter().filter(|it| it.2 > 0) {
+        print(&format!(
+            "warning: {count} keys {what}, such as \"{example}\". They are imported, but Quorate \
+             has no {commands} commands\n"
+        ));
+    }
+}
+
+/// The header has 16 bytes: the magic, the encoding, three zeros, and a cached count.
+fn is_hyperloglog(value: &[u8]) -> bool {
+    value.len() >= 16 && matches!(value, [b'H', b'Y', b'L', b'L', 0 | 1, 0, 0, 0, ..])
+}
+
+/// A geo index is a sorted set whose scores are 52-bit geohashes. Nothing else marks it, so this is
+/// a guess. Scores below 2^44 are more likely to be counters or times in milliseconds.
+fn is_geo_index(collection: &Collection) -> bool {
+    let is_geohash = |member: Vec<Vec<u8>>| {
+        let score = std::str::from_utf8(&member[1]).ok().and_then(|text| text.parse::<u64>().ok());
+        score.is_some_and(|score| (1 << 44..1 << 52).contains(&score))
+    };
+    collection.kind() == Kind::SortedSet && collection.export().take(100).all(is_geohash)
 }
 
 /// A replica with those options that its directory depends on.

@@ -298,6 +298,12 @@ impl Store {
         self.databases.iter().map(|database| database.deadlines.len()).sum()
     }
 
+    /// The number of keys whose deadline is at or before `time_ms`. Reads all keys.
+    pub fn expired_by(&self, time_ms: u64) -> usize {
+        let entries = self.databases.iter().flat_map(|database| database.table.entries());
+        entries.filter(|entry| (1..=time_ms).contains(&entry.deadline_ms)).count()
+    }
+
     /// The number of modifications and removals of keys so far.
     pub fn modifications(&self) -> u64 {
         self.modifications

@@ -33,6 +33,7 @@ exec ip netns exec "$1" unshare --mount bash -euc '
     export HOME=$machines/$0/home PATH=$machines/bin:$PATH
     cd
     export CLUSTER_ID=$(sed -n "s/.* --accept-loss //p" recover 2>/dev/null)
+    export POSITION=$(grep -so "^[0-9][0-9.]*" inspect | tail -n 1)
     exec bash -euo pipefail -s' "$1"
 END
 define ssh <<'END'
@@ -55,6 +56,7 @@ case $1 in
         echo "$output"
         exit $failed ;;
     recover) "$program" "$@" 2>&1 | tee ~/recover ;;
+    log) set -o pipefail; "$program" "$@" | tee ~/inspect ;;
     cluster) setsid "$program" "$@" >>~/cluster.log 2>&1 </dev/null &
         quorate status --addr 127.0.0.1:7000 ;;
     *) exec "$program" "$@" ;;
@@ -74,7 +76,7 @@ define systemctl <<'END'
 process=/var/lib/quorate.pid
 [ "$1" != disable ] || set -- stop
 if [ "$1" = stop ] || [ "$1" = restart ]; then
-    kill "$(cat $process)"
+    kill "$(cat $process)" 2>/dev/null
     while kill -0 "$(cat $process)" 2>/dev/null; do sleep 0.02; done
 fi
 if [ "$1" != stop ]; then

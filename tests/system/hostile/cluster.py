@@ -108,7 +108,9 @@ class Cluster(launcher.Processes):
                    for node in NODES}
         cluster = launcher.Cluster(self, members, ("ops", "ops-password"), self.options.binary)
         settings = {"replica.secret_file": self.directory / "secret",
-                    "replica.trusted_network": False, "client.users": self.directory / "users"}
+                    "replica.trusted_network": False, "client.users": self.directory / "users",
+                    # Three default histories would exceed DISK_PAUSE_BYTES.
+                    "checkpoints.history_bytes": "256MiB"}
 
         for node in NODES:
             group = ControlGroup(parent / f"quorate-hostile-{os.getpid()}-{node}")

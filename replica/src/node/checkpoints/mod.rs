@@ -4,6 +4,7 @@
 //! thread, and `steps` connects both to the consensus core, the log and the state machine.
 
 mod fetch;
+mod history;
 mod readers;
 mod replay_time;
 mod space;

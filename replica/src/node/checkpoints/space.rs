@@ -123,6 +123,17 @@ impl Space {
         self.usage.is_some_and(|usage| usage.spare() >= usage.reserved())
     }
 
+    /// How much disk space the history may take, if the log now has `log_bytes` (rule K16).
+    ///
+    /// It may take as much as remains free beyond the reserve, which is half of what there would be
+    /// without it. The disk is not measured during a checkpoint, so the room shrinks as the log
+    /// grows, and is gone by the time that the log has used half of its allowance.
+    pub(crate) fn room_for_history(&self, log_bytes: u64) -> u64 {
+        let Some(usage) = self.usage else { return u64::MAX };
+        let grown = log_bytes.saturating_sub(self.log_bytes);
+        if self.is_ample() { usage.spare().saturating_sub(6 * grown) } else { 0 }
+    }
+
     /// Whether the log has no space beyond the reserve, not even for a peer that catches up.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.usage.is_some_and(|usage| usage.spare() == 0)
@@ -202,6 +213,17 @@ mod tests {
             let image = usage.newest + usage.behind_newest;
             let free = usage.free + image - grown - checkpoint_disk_bytes_max(image);
             assert!(free >= checkpoint_disk_bytes_max(image + grown), "{free_mib} MiB");
+        }
+    }
+
+    // Rule K16.
+    #[test]
+    fn the_history_loses_its_room_before_space_is_low_or_the_log_has_to_wait() {
+        assert_eq!(space(1_064).room_for_history(12 * MIB) / MIB, 999);
+        assert!(space(127).room_for_history(12 * MIB) == 0 && !space(127).is_low());
+        for free_mib in (128..2_000).step_by(7) {
+            let full = 12 * MIB + space(free_mib).allowance(Stage::Begun, 12 * MIB);
+            assert_eq!(space(free_mib).room_for_history(full), 0, "{free_mib} MiB");
         }
     }
 

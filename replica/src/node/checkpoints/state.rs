@@ -1,13 +1,16 @@
 //! [`Checkpoints`] decides when to take or restore a checkpoint, and how much log to keep.
 
+mod retention;
+
 use super::RETRY_DELAY;
 use super::fetch::Fetch;
+use super::history::History;
 use super::readers::Readers;
 use super::replay_time::ReplayTime;
-use super::space::{Space, Stage};
+use super::space::Space;
 use super::storage::{MembershipSnapshot, Storage, answer};
 use crate::checkpoint::view::CheckpointView;
-use crate::checkpoint::{CheckpointSteps, Contents, Head, Job, Preamble, READER_TIMEOUT, Source};
+use crate::checkpoint::{CheckpointSteps, Contents, Head, Job, Preamble, Source};
 use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
 use crate::node::application::Application;
@@ -15,7 +18,7 @@ use crate::node::log::ReplicaLog;
 use crate::options::CheckpointPolicy;
 use crate::status::{CheckpointStatus, CheckpointTaken};
 use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, Slot};
-use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Log};
+use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Durability, Log};
 use std::sync::Arc;
 use std::{io, mem};
 
@@ -109,6 +112,7 @@ pub(crate) struct Checkpoints {
     /// When a peer last requested blocks.
     requested_at: Option<Nanos>,
     readers: Readers,
+    history: History,
     /// When the last checkpoint began.
     started_at: Nanos,
     /// Before this time, only an explicit request starts a checkpoint.
@@ -138,6 +142,10 @@ impl Checkpoints {
         head: Option<Head>,
         storage: Option<Storage>,
     ) -> Self {
+        let mut history = History::default();
+        for head in worker.read_heads() {
+            history.on_checkpoint(head.id.slot, head.machine_time_ms());
+        }
         Self {
             newest: worker.summary().installed.last().copied(),
             has_copy: head.as_ref().is_some_and(|head| head.contents == Contents::Files),
@@ -153,6 +161,7 @@ impl Checkpoints {
             is_wanted: false,
             requested_at: None,
             readers: Readers::default(),
+            history,
             started_at: Nanos(0),
             retry_at: Nanos(0),
             replay_time: ReplayTime::default(),
@@ -255,8 +264,11 @@ impl Checkpoints {
             && self.storage.as_ref().is_none_or(|storage| storage.is_idle(applied))
     }
 
-    pub(crate) fn status(&self, log_first: Slot, log_disk_bytes: u64) -> CheckpointStatus {
+    pub(crate) fn status(&self, log_first: Slot, log: &Log) -> CheckpointStatus {
         let summary = self.worker.summary();
+        let can_replay = self.storage.is_none() && log.durability() != Durability::Volatile;
+        let oldest_base = self.bases(&summary.installed, log).next().filter(|_| can_replay);
+        let history_slot = oldest_base.map(|(slot, _)| slot);
         CheckpointStatus {
             supported: self.supported,
             kept: summary.installed.len(),
@@ -271,7 +283,9 @@ impl Checkpoints {
             failed: self.totals.failed,
             received: self.totals.received,
             log_first,
-            log_disk_bytes,
+            history_slot,
+            history_time_ms: history_slot.and_then(|slot| self.history.time_ms(slot)),
+            log_disk_bytes: log.disk_bytes(),
             error: self.error.clone().unwrap_or_default(),
         }
     }
@@ -402,6 +416,7 @@ impl Checkpoints {
     ) -> bool {
         let id = preamble.head.id;
         tracing::info!(slot = %id.slot, "taking a checkpoint");
+        self.on_time_known(&preamble.head);
         self.started_at = now;
         self.replay_time.on_checkpoint_begun();
         self.supported = true;
@@ -411,6 +426,14 @@ impl Checkpoints {
         let source = Box::new(Source::new(preamble, view));
         self.phase = Phase::AwaitingLog { attempt, barrier, id, source };
         is_requested
+    }
+
+    /// Records the time of a checkpoint that is being taken, or was restored.
+    pub(super) fn on_time_known(&mut self, head: &Head) {
+        let installed = self.worker.summary().installed;
+        let taking = self.is_taking();
+        self.history.retain_times(|slot| taking || installed.iter().any(|it| it.id.slot == slot));
+        self.history.on_checkpoint(head.id.slot, head.machine_time_ms());
     }
 
     /// Hands the checkpoint to the worker if it no longer has to wait for the log. The caller must
@@ -658,116 +681,5 @@ impl Checkpoints {
                 self.fetch.fail(now);
             }
         }
-    }
-}
-
-/// How much log to keep.
-impl Checkpoints {
-    /// Whether the log is in memory, where it is trimmed without checkpoints (rule K8).
-    pub(super) fn is_log_volatile(&self) -> bool {
-        self.policy.on_demand
-    }
-
-    /// Measures the disk, and removes older checkpoints if space is low (rule K15). Returns whether
-    /// the log should be trimmed too.
-    pub(super) fn free_space(&mut self, log: &Log, now: Nanos) -> bool {
-        // The files of a checkpoint in progress are part of the reserve, and must not count twice.
-        if !self.is_taking() && !self.policy.on_demand {
-            self.space.measure(now, log, self.newest_slot(), self.newest_bytes());
-        }
-
-        // A checkpoint frees the log that was written since the previous one. That exceeds the
-        // threshold under load, hence the factor. Spares never raise the peak disk usage, since
-        // each of them was part of the log.
-        let freed = self.policy.log_bytes.max(self.newest_bytes()).saturating_mul(2);
-        log.keep_spares(if self.space.is_ample() { freed } else { 0 });
-
-        let is_needed = self.space.is_low() && !self.will_restore();
-        if is_needed && self.worker.summary().installed.len() > 1 {
-            self.worker.submit(Job::RemoveOlder { now });
-        }
-        is_needed
-    }
-
-    /// Keeps the log out of the next checkpoint's disk space (rule K15). Call this after
-    /// [`Self::schedule`].
-    pub(crate) fn limit_log(&mut self, log: &mut ReplicaLog) {
-        let stage = match self.phase {
-            Phase::Idle => Stage::NotDue,
-            Phase::AwaitingLog { .. } => Stage::AwaitsLog,
-            Phase::AwaitingView | Phase::Writing(_) => Stage::Begun,
-        };
-        let allowance = self.space.allowance(stage, log.get().disk_bytes());
-        log.limit_growth(allowance, stage == Stage::AwaitsLog);
-
-        // Throttling protects log writes, but they are now waiting for this checkpoint.
-        if stage == Stage::Begun && allowance == 0 {
-            self.worker.hurry();
-        }
-    }
-
-    /// Maximum size of a volatile log.
-    pub(crate) fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
-        let usual = self.policy.usual_log_bytes();
-        match self.requested_at {
-            Some(at) if now.since(at) < READER_TIMEOUT => {
-                usual.max(self.newest_bytes()).max(self.worker.summary().taken_bytes)
-            }
-            _ => usual,
-        }
-    }
-
-    /// Bytes of the log that are kept although no checkpoint needs them. Markers are frequent, and
-    /// a peer that has missed more than this must fetch the whole state.
-    pub(crate) fn log_tail_bytes(&self) -> u64 {
-        match self.storage {
-            _ if self.space.is_low() => 0,
-            Some(_) => self.policy.usual_log_bytes(),
-            None => self.policy.log_tail_bytes,
-        }
-    }
-
-    /// The slot below which the log can be trimmed. Entries from `needed` on are kept for peers, as
-    /// long as there is space.
-    pub(super) fn trim_slot(&self, log: &Log, needed: Option<Slot>) -> Option<Slot> {
-        let installed = self.worker.summary().installed;
-        let oldest = installed.len().saturating_sub(self.policy.kept.max(1));
-        let below = installed.get(oldest)?.id.slot.next();
-        let has_space = log.disk_bytes() <= self.log_bytes_max(log) && !self.space.is_exhausted();
-        Some(needed.filter(|_| has_space).map_or(below, |needed| below.min(needed)))
-    }
-
-    /// The first slot that is needed by a peer catching up from a checkpoint.
-    pub(super) fn slot_needed_by_readers(
-        &mut self,
-        core: &Paxos,
-        peers: impl Iterator<Item = NodeId>,
-    ) -> Option<Slot> {
-        let needed = self.readers.first_needed(core, peers, self.newest_slot());
-        // While a backup reads the only snapshot, a peer cannot get a newer one.
-        needed.into_iter().chain(self.snapshot_slot().map(Slot::next)).min()
-    }
-
-    /// Stops keeping the log for peers. Returns whether any of it was kept.
-    pub(super) fn release_readers(&mut self) -> bool {
-        self.readers.clear() || self.snapshot_slot().is_some()
-    }
-
-    /// Maximum size of a log that is kept for peers.
-    fn log_bytes_max(&self, log: &Log) -> u64 {
-        let free_bytes = log.shared_medium().free_bytes().unwrap_or(0);
-        self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
-    }
-
-    /// How much may be written while a peer fetches a checkpoint: four times its size, since the
-    /// peer has to read that next. The limit is half the log's maximum, which leaves room for what
-    /// the log already holds.
-    pub(crate) fn log_bytes_for_peers(&self, log: &Log) -> u64 {
-        if self.policy.on_demand {
-            return self.policy.usual_log_bytes() / 2;
-        }
-        let half = self.log_bytes_max(log) / 2;
-        // A marker does not show the size of the state.
-        if self.storage.is_some() { half } else { half.min(4 * self.newest_bytes()) }
     }
 }

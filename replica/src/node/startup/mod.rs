@@ -524,13 +524,22 @@ fn open_checkpoints(
     supported: bool,
 ) -> Result<Checkpoints, NodeError> {
     let is_durable = machine.as_durable().is_some();
-    let policy = options.checkpoint_policy(log.durability());
+    let mut policy = options.checkpoint_policy(log.durability());
+    if is_durable {
+        // Its state cannot be replayed.
+        policy.history = Nanos(0);
+    }
     if is_durable && policy.on_demand {
         let message =
             "a durable state machine needs a log that survives a restart: give it a directory";
         return Err(OptionError::new("medium", message).into());
     }
-    let kept = if policy.on_demand { 1 } else { policy.kept };
+    let kept = match policy.history {
+        _ if policy.on_demand => 1,
+        Nanos(0) => policy.kept,
+        // `Checkpoints::retain_history` decides which ones to remove.
+        _ => usize::MAX,
+    };
     let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;
     let mut log_from = store.log_from().max(recovered.valid_from);
     // Periodic checkpoints would remove each other before a peer has asked again.

@@ -128,6 +128,19 @@ pub fn command_name(command: &[u8]) -> &'static str {
     }
 }
 
+/// Calls `each` with the lowercase name of an encoded command, and then with the names of the
+/// commands inside it, if it is a transaction or a resolved script. The leader resolves a
+/// transaction that contains a script into one flat list of writes.
+pub fn for_each_command_name(command: &[u8], each: &mut dyn FnMut(&'static str)) {
+    let inner = match Command::decode(split_database(command).1) {
+        Ok(Command::Transaction { commands, .. }) => Some(commands),
+        Ok(Command::Effects { writes, .. }) => Some(writes),
+        _ => None,
+    };
+    let commands = std::iter::once(command).chain(inner.iter().flat_map(Items::iter));
+    commands.map(command_name).filter(|name| !name.is_empty()).for_each(each);
+}
+
 impl<'a> Command<'a> {
     /// The command of the table with this name in lower case, and the seed 0.
     ///

@@ -126,6 +126,38 @@ impl Store {
     /// Restores a store from a stream that ends with the image. Buffers one part of the image for
     /// each thread that decodes.
     pub fn restore_from(limits: Limits, input: &mut dyn Read) -> Result<Store, CheckpointError> {
+        Self::read_image(limits, input, Self::restore_database)
+    }
+
+    /// Counts the keys in an image without keeping them in memory.
+    pub fn count_keys(input: &mut dyn Read) -> Result<u64, CheckpointError> {
+        let mut count = 0u64;
+        let mut part = Vec::new();
+        Self::read_image(Limits::default(), input, |_, input, len, _| {
+            count = count.saturating_add(len);
+            loop {
+                part.clear();
+                let has_next = read_part(input, &mut part)?;
+                if has_next || part.is_empty() {
+                    return Ok(has_next);
+                }
+            }
+        })?;
+        Ok(count)
+    }
+
+    /// Reads the header of an image, and passes each database to `read_database`, which has the
+    /// signature of [`Store::restore_database`].
+    fn read_image(
+        limits: Limits,
+        input: &mut dyn Read,
+        mut read_database: impl FnMut(
+            &mut Self,
+            &mut dyn Read,
+            u64,
+            bool,
+        ) -> Result<bool, CheckpointError>,
+    ) -> Result<Store, CheckpointError> {
         let mut magic = [0; MAGIC.len()];
         let length = read_up_to(input, &mut magic)?;
         let is_legacy = magic == *LEGACY_MAGIC;
@@ -162,7 +194,7 @@ impl Store {
         }
 
         let mut len = len;
-        while store.restore_database(input, len, is_legacy)? {
+        while read_database(&mut store, input, len, is_legacy)? {
             let mut number = || read_varint(input)?.ok_or(Damaged("a database ends early"));
             let database = u8::try_from(number()?).unwrap_or(DATABASES);
             if !(store.selected + 1..DATABASES).contains(&database) {

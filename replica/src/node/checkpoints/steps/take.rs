@@ -287,6 +287,7 @@ impl Running<'_> {
         tracing::info!(%slot, sessions, "state restored from a checkpoint");
 
         self.parts.checkpoints.end_restore(Some(slot));
+        self.parts.checkpoints.on_time_known(&head);
         self.parts.application.change(|state| state.resume(restored));
         self.parts.env.shared.publish_limit(head.limit);
         self.parts.env.shared.publish_applied(slot);

@@ -1,4 +1,4 @@
-//! Log trimming: removes the entries that neither a restart nor a lagging peer needs.
+//! Log trimming: removes the entries that no restart, lagging peer or history needs.
 //!
 //! # Why a volatile log is trimmed without a checkpoint
 //!
@@ -55,10 +55,17 @@ impl Running<'_> {
     }
 
     fn trim_keeping_from(&mut self, needed: Option<Slot>) {
-        let Parts { checkpoints, log, .. } = &*self.parts;
-        let Some(below) = checkpoints.trim_slot(log.get(), needed) else { return };
+        let Parts { checkpoints, env, log, .. } = &mut *self.parts;
+        let Some(mut below) = checkpoints.trim_slot(log.get(), needed) else { return };
+        let tail_bytes = checkpoints.log_tail_bytes();
+        if let Some(first) = checkpoints.retain_history(log.get(), env.now()) {
+            // Peers do not see the history. A new member would replay gigabytes of it, where a
+            // small checkpoint will do.
+            self.core.on_log_trimmed(log.get().first_slot_if_trimmed(below, tail_bytes));
+            below = below.min(first);
+        }
         if !checkpoints.is_log_volatile() {
-            self.trim_below(below, checkpoints.log_tail_bytes());
+            self.trim_below(below, tail_bytes);
         }
         self.report_log_start();
     }

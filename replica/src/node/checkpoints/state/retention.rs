@@ -1,0 +1,175 @@
+//! How much of the log and how many checkpoints to keep: for restarts, for peers that are catching
+//! up, and for the history, as far as the disk has room.
+
+use super::{Checkpoints, Phase};
+use crate::checkpoint::{Job, READER_TIMEOUT};
+use crate::node::checkpoints::history::{self, Base};
+use crate::node::checkpoints::space::Stage;
+use crate::node::log::ReplicaLog;
+use quorate_consensus::{Nanos, NodeId, Paxos, Slot};
+use quorate_pmem_log::{Checkpoint, Log};
+
+impl Checkpoints {
+    /// Whether the log is in memory, where it is trimmed without checkpoints (rule K8).
+    pub(in crate::node::checkpoints) fn is_log_volatile(&self) -> bool {
+        self.policy.on_demand
+    }
+
+    /// Measures the disk, and removes older checkpoints if space is low (rule K15). Returns whether
+    /// the log should be trimmed too.
+    pub(in crate::node::checkpoints) fn free_space(&mut self, log: &Log, now: Nanos) -> bool {
+        // The files of a checkpoint in progress are part of the reserve, and must not count twice.
+        if !self.is_taking() && !self.policy.on_demand {
+            self.space.measure(now, log, self.newest_slot(), self.newest_bytes());
+        }
+
+        // A checkpoint frees the log that was written since the previous one. That exceeds the
+        // threshold under load, hence the factor. Spares never raise the peak disk usage, since
+        // each of them was part of the log.
+        let freed = self.policy.log_bytes.max(self.newest_bytes()).saturating_mul(2);
+        // The history is trimmed in larger steps.
+        let step = self.history.bytes().min(self.policy.history_bytes / history::STEPS);
+        log.keep_spares(if self.space.is_ample() { freed.saturating_add(step) } else { 0 });
+
+        let is_needed = self.space.is_low() && !self.will_restore();
+        if is_needed && self.worker.summary().installed.len() > 1 {
+            self.worker.submit(Job::RemoveOlder { except: Vec::new(), now });
+        }
+        is_needed || self.history.bytes() > self.room_for_history(log)
+    }
+
+    /// The slots from which a replay can reach the end of the log, oldest first, each with the size
+    /// of its checkpoint.
+    pub(super) fn bases<'a>(
+        &self,
+        installed: &'a [Checkpoint],
+        log: &Log,
+    ) -> impl Iterator<Item = (Slot, u64)> + use<'a> {
+        let first = log.first_untrimmed_slot().max(self.log_from);
+        let checkpoints = installed.iter().map(|found| (found.id.slot, found.bytes));
+        let all = std::iter::once((Slot::ZERO, 0)).chain(checkpoints);
+        all.filter(move |(slot, _)| slot.next() >= first)
+    }
+
+    fn room_for_history(&self, log: &Log) -> u64 {
+        // A quota can stop the log although the file system reports free space.
+        if log.full() { 0 } else { self.space.room_for_history(log.disk_bytes()) }
+    }
+
+    /// Removes the checkpoints that neither a restart nor the history needs (rule K16). Returns the
+    /// first slot that the log must keep for the history, if there is one.
+    pub(in crate::node::checkpoints) fn retain_history(
+        &mut self,
+        log: &Log,
+        now: Nanos,
+    ) -> Option<Slot> {
+        if self.policy.history == Nanos(0) {
+            return None;
+        }
+        let installed = self.worker.summary().installed;
+        let (older, needed) = installed.split_at(installed.len().saturating_sub(self.policy.kept));
+        let base = |(slot, bytes)| Base {
+            slot,
+            bytes,
+            log_bytes: log.bytes_between(slot, Slot(u64::MAX)),
+        };
+        let oldest_needed = needed.first().map(|it| base((it.id.slot, it.bytes)))?;
+        let bases: Vec<Base> = self.bases(older, log).map(base).collect();
+        let room = self.room_for_history(log);
+        let mut except = self.history.select(&self.policy, &bases, oldest_needed, room);
+
+        let first = except.first().map(|slot| slot.next());
+        if older.iter().any(|found| !except.contains(&found.id.slot)) {
+            except.extend(needed.iter().map(|found| found.id.slot));
+            self.worker.submit(Job::RemoveOlder { except, now });
+        }
+        first
+    }
+
+    /// Keeps the log out of the next checkpoint's disk space (rule K15). Call this after
+    /// [`Self::schedule`].
+    pub(crate) fn limit_log(&mut self, log: &mut ReplicaLog) {
+        let stage = match self.phase {
+            Phase::Idle => Stage::NotDue,
+            Phase::AwaitingLog { .. } => Stage::AwaitsLog,
+            Phase::AwaitingView | Phase::Writing(_) => Stage::Begun,
+        };
+        let allowance = self.space.allowance(stage, log.get().disk_bytes());
+        log.limit_growth(allowance, stage == Stage::AwaitsLog);
+
+        // Throttling protects log writes, but they are now waiting for this checkpoint.
+        if stage == Stage::Begun && allowance == 0 {
+            self.worker.hurry();
+        }
+    }
+
+    /// Maximum size of a volatile log.
+    pub(crate) fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
+        let usual = self.policy.usual_log_bytes();
+        match self.requested_at {
+            Some(at) if now.since(at) < READER_TIMEOUT => {
+                usual.max(self.newest_bytes()).max(self.worker.summary().taken_bytes)
+            }
+            _ => usual,
+        }
+    }
+
+    /// Bytes of the log that are kept although no checkpoint needs them. Markers are frequent, and
+    /// a peer that has missed more than this must fetch the whole state.
+    pub(crate) fn log_tail_bytes(&self) -> u64 {
+        match self.storage {
+            _ if self.space.is_low() => 0,
+            Some(_) => self.policy.usual_log_bytes(),
+            None => self.policy.log_tail_bytes,
+        }
+    }
+
+    /// The slot below which the log can be trimmed. Entries from `needed` on are kept for peers, as
+    /// long as there is space.
+    pub(in crate::node::checkpoints) fn trim_slot(
+        &self,
+        log: &Log,
+        needed: Option<Slot>,
+    ) -> Option<Slot> {
+        let installed = self.worker.summary().installed;
+        let oldest = installed.len().saturating_sub(self.policy.kept.max(1));
+        let below = installed.get(oldest)?.id.slot.next();
+        let bytes = log.disk_bytes().saturating_sub(self.history.bytes());
+        let has_space = bytes <= self.log_bytes_max(log) && !self.space.is_exhausted();
+        Some(needed.filter(|_| has_space).map_or(below, |needed| below.min(needed)))
+    }
+
+    /// The first slot that is needed by a peer catching up from a checkpoint.
+    pub(in crate::node::checkpoints) fn slot_needed_by_readers(
+        &mut self,
+        core: &Paxos,
+        peers: impl Iterator<Item = NodeId>,
+    ) -> Option<Slot> {
+        let needed = self.readers.first_needed(core, peers, self.newest_slot());
+        // While a backup reads the only snapshot, a peer cannot get a newer one.
+        needed.into_iter().chain(self.snapshot_slot().map(Slot::next)).min()
+    }
+
+    /// Stops keeping the log for peers. Returns whether any of it was kept.
+    pub(in crate::node::checkpoints) fn release_readers(&mut self) -> bool {
+        self.readers.clear() || self.snapshot_slot().is_some()
+    }
+
+    /// Maximum size of a log that is kept for peers.
+    fn log_bytes_max(&self, log: &Log) -> u64 {
+        let free_bytes = log.shared_medium().free_bytes().unwrap_or(0);
+        self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
+    }
+
+    /// How much may be written while a peer fetches a checkpoint: four times its size, since the
+    /// peer has to read that next. The limit is half the log's maximum, which leaves room for what
+    /// the log already holds.
+    pub(crate) fn log_bytes_for_peers(&self, log: &Log) -> u64 {
+        if self.policy.on_demand {
+            return self.policy.usual_log_bytes() / 2;
+        }
+        let half = self.log_bytes_max(log) / 2;
+        // A marker does not show the size of the state.
+        if self.storage.is_some() { half } else { half.min(4 * self.newest_bytes()) }
+    }
+}

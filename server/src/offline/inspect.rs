@@ -1,0 +1,226 @@
+//! `quorate log inspect`: lists the records of a log with their times and command names, or finds
+//! certain commands in it.
+//!
+//! It shows what was logged and executes nothing, so it needs no memory for the data and also works
+//! on a corrupt log. A retried command can therefore appear twice, and failed ones appear too.
+
+use super::log_command::{kind, summary, verdict};
+use anyhow::{Context, Result, bail};
+use quorate::Slot;
+use quorate::replay::HistoryStart;
+use quorate_cli::arguments::InspectArgs;
+use quorate_cli::point_in_time::format_time;
+use quorate_consensus::ValueKind;
+use quorate_consensus::batch::{CONTROL_SESSION, Part, ResetTime, take_group, take_item};
+use quorate_pmem_log::{LogReader, RecordSummary};
+use quorate_store::{OPERATIONS, for_each_command_name};
+use std::io::{self, BufWriter, Write};
+use std::process::ExitCode;
+
+pub(super) fn run(args: &InspectArgs) -> Result<ExitCode> {
+    let wanted = args.command.iter().map(|name| logged_name(name)).collect::<Result<Vec<_>>>()?;
+    let log = LogReader::open_live(&args.directory)?;
+    let start = HistoryStart::of(&log)?;
+    let mut decoder = Decoder::new(start.unwrap_or_default());
+    let mut out = BufWriter::new(io::stdout().lock());
+    let mut written = match wanted.is_empty() {
+        true => writeln!(
+            out,
+            "{:>8} {:>10} {:>6} {:>12} {:>8} {:>12} {:>9}  {:<24}  what",
+            "segment", "offset", "epoch", "slot", "ballot", "commit", "bytes", "time"
+        ),
+        false => writeln!(out, "{:<16} {:<24}  command", "position", "time"),
+    };
+
+    // A closed pipe (`| head`) ends the output. The exit code still covers the whole log.
+    let mut matches = 0;
+    let report = log.export(&mut |record, value| {
+        if written.is_err() {
+            return;
+        }
+        let batch = decoder.decode(record, value);
+        if wanted.is_empty() {
+            written = print_record(&mut out, record, &batch);
+            return;
+        }
+        for (number, command) in (1..).zip(&batch.commands) {
+            let mut is_wanted = false;
+            for_each_command_name(command, &mut |name| is_wanted |= wanted.contains(&name));
+            if is_wanted && written.is_ok() {
+                matches += 1;
+                let position = format!("{}.{number}", record.slot);
+                let is_reachable = start.is_some_and(|start| start.slot < record.slot);
+                let note = if is_reachable { "" } else { "  (too old to undo)" };
+                let names = command_names(command);
+                written = writeln!(out, "{position:<16} {:<24}  {names}{note}", batch.time());
+            }
+        }
+    })?;
+
+    let mut text = format!("\n{}\n", history_line(start));
+    // Records that are being written or trimmed look corrupt.
+    let code = if log.is_live() { ExitCode::SUCCESS } else { verdict(&report) };
+    if log.is_live() {
+        text += "the replica is running, so this is no check for corruption\n";
+    } else if wanted.is_empty() || code != ExitCode::SUCCESS {
+        text += &summary(&report);
+    }
+    if !wanted.is_empty() {
+        text += match matches {
+            0 => "no such command is in this log\n",
+            _ => "to go back: quorate replay DIR --before POSITION --export FILE\n",
+        };
+    }
+    match written.and_then(|()| out.write_all(text.as_bytes())).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(error).context("cannot write the records")
+        }
+        _ => Ok(code),
+    }
+}
+
+/// The name under which a command appears in the log. A typo must not look like a clean log.
+fn logged_name(name: &str) -> Result<&'static str> {
+    let lowercase = name.to_ascii_lowercase().replace(' ', "|");
+    let operation = OPERATIONS.iter().find(|operation| operation.name == lowercase);
+    match (lowercase.as_str(), operation) {
+        ("multi" | "exec", _) => Ok("exec"),
+        ("eval" | "evalsha", _) => Ok("eval"),
+        (_, Some(operation)) => Ok(operation.name),
+        (_, None) => bail!("`{name}` is not a command that enters the log; try FLUSHALL or DEL"),
+    }
+}
+
+/// Says how far back a replay can go.
+pub(super) fn history_line(start: Option<HistoryStart>) -> String {
+    let reach = match start {
+        None => return "no state can be replayed from this directory".into(),
+        Some(HistoryStart { slot: Slot::ZERO, .. }) => "the creation of the cluster".into(),
+        Some(HistoryStart { slot, time_ms: 0, .. }) => format!("slot {slot}"),
+        Some(start) => format!("slot {} at {}", start.slot, format_time(start.time_ms)),
+    };
+    format!("the history reaches back to {reach}")
+}
+
+/// Names a command, and those inside it: `FLUSHALL`, or `EXEC (SET x2, FLUSHALL)`.
+pub(super) fn command_names(command: &[u8]) -> String {
+    let mut outer = None;
+    let mut inner = Tally::default();
+    for_each_command_name(command, &mut |name| match outer {
+        None => outer = Some(name.to_ascii_uppercase()),
+        Some(_) => inner.add(name),
+    });
+    match outer {
+        None => "an internal command".into(),
+        Some(outer) if inner.0.is_empty() => outer,
+        Some(outer) => format!("{outer} ({inner})"),
+    }
+}
+
+/// Command names with their counts, in order of first appearance.
+#[derive(Default)]
+struct Tally(Vec<(&'static str, u64)>);
+
+impl Tally {
+    fn add(&mut self, name: &'static str) {
+        match self.0.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, count)) => *count += 1,
+            None => self.0.push((name, 1)),
+        }
+    }
+}
+
+impl std::fmt::Display for Tally {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        for (index, (name, count)) in self.0.iter().enumerate() {
+            let separator = if index == 0 { "" } else { ", " };
+            write!(f, "{separator}{}", name.to_ascii_uppercase())?;
+            if *count > 1 {
+                write!(f, " x{count}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn print_record(out: &mut impl Write, record: &RecordSummary, batch: &Batch) -> io::Result<()> {
+    let mut names = Tally::default();
+    for command in &batch.commands {
+        for_each_command_name(command, &mut |name| names.add(name));
+    }
+    writeln!(
+        out,
+        "{:>8} {:>10} {:>6} {:>12} {:>8} {:>12} {:>9}  {:<24}  {}{}{names}",
+        record.segment,
+        record.offset,
+        record.epoch,
+        record.slot.0,
+        record.ballot.to_string(),
+        record.commit_slot.0,
+        record.payload_bytes,
+        batch.time(),
+        kind(record),
+        if names.0.is_empty() { "" } else { ": " },
+    )
+}
+
+/// The client commands of a record.
+#[derive(Default)]
+struct Batch<'a> {
+    /// Replicated time, in milliseconds since 1970; 0 if the record has none.
+    time_ms: u64,
+    commands: Vec<&'a [u8]>,
+}
+
+impl Batch<'_> {
+    fn time(&self) -> String {
+        if self.time_ms == 0 { "-".into() } else { format_time(self.time_ms) }
+    }
+}
+
+/// Decodes records in log order, as a replica would see them.
+struct Decoder {
+    /// How far replicated time is behind the time stamps (rule T6).
+    set_back_ms: u64,
+    /// The parts of a resolved batch so far (rule S13). They hold the writes of large scripts.
+    parts: Vec<u8>,
+    /// Their total length, while the last record was a part.
+    parts_total: Option<usize>,
+}
+
+impl Decoder {
+    fn new(start: HistoryStart) -> Self {
+        Self { set_back_ms: start.set_back_ms, parts: Vec::new(), parts_total: None }
+    }
+
+    fn decode<'a>(&'a mut self, record: &RecordSummary, value: &'a [u8]) -> Batch<'a> {
+        let mut batch = Batch::default();
+        let Some(kind) = record.value_kind else { return batch };
+        let is_resolved = self.parts_total.take() == Some(self.parts.len());
+        if kind != ValueKind::Commands {
+            return batch;
+        }
+        if let Some(Part { total, offset, bytes }) = Part::of_batch(value) {
+            if offset as usize != self.parts.len() {
+                self.parts.clear();
+            }
+            self.parts.extend_from_slice(bytes);
+            self.parts_total = Some(total as usize);
+            return batch;
+        }
+
+        let value = if is_resolved { &self.parts } else { value };
+        let Some((stamp, mut groups)) = value.split_first_chunk() else { return batch };
+        batch.time_ms = u64::from_le_bytes(*stamp).saturating_sub(self.set_back_ms);
+        while let Some(mut group) = take_group(&mut groups) {
+            while let Some(item) = take_item(&mut group.commands) {
+                if group.header.session != CONTROL_SESSION {
+                    batch.commands.push(item);
+                } else if let Some(reset) = ResetTime::decode(item) {
+                    self.set_back_ms = self.set_back_ms.max(reset.set_back_ms);
+                }
+            }
+        }
+        batch
+    }
+}
