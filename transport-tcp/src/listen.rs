@@ -1,23 +1,37 @@
 //! Resolution of listen addresses.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 /// Resolves the listen address `HOST:PORT`. The result is never empty.
 ///
 /// Debian's `/etc/hosts` maps the name of the machine itself to 127.0.1.1, where no other machine
 /// can connect. If a host name has only loopback addresses, the result is therefore the address of
-/// all interfaces. `localhost` and IP addresses are used as they are.
+/// all interfaces. `localhost` and IP addresses are used as they are, except that `[::]` becomes
+/// `0.0.0.0` on a kernel without IPv6. So `[::]` means all interfaces on every machine.
 ///
 /// # Errors
 /// If the address is malformed, or the name cannot be resolved.
 pub fn listen_addresses(address: &str) -> io::Result<Vec<SocketAddr>> {
-    let resolved: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
+    let usable = |address| without_missing_ipv6(address, has_ipv6);
+    let resolved: Vec<SocketAddr> = address.to_socket_addrs()?.map(usable).collect();
     let addresses = if means_loopback(address) { resolved } else { reachable(resolved) };
     if addresses.is_empty() {
         return Err(io::Error::other("the name has no IP address"));
     }
     Ok(addresses)
+}
+
+/// Whether the kernel supports IPv6 sockets. Containers and `ipv6.disable=1` may rule them out.
+fn has_ipv6() -> bool {
+    UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
+}
+
+fn without_missing_ipv6(address: SocketAddr, has_ipv6: fn() -> bool) -> SocketAddr {
+    if address.ip() == Ipv6Addr::UNSPECIFIED && !has_ipv6() {
+        return (Ipv4Addr::UNSPECIFIED, address.port()).into();
+    }
+    address
 }
 
 /// Whether `address` names the loopback interface, and not a machine.
@@ -46,6 +60,16 @@ fn reachable(resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_ipv6_wildcard_falls_back_to_ipv4() {
+        let usable = |address: &str, has_ipv6| {
+            without_missing_ipv6(address.parse().unwrap(), has_ipv6).to_string()
+        };
+        assert_eq!(usable("[::]:7100", || true), "[::]:7100");
+        assert_eq!(usable("[::]:7100", || false), "0.0.0.0:7100");
+        assert_eq!(usable("[::1]:7100", || false), "[::1]:7100");
+    }
 
     #[test]
     fn a_machine_whose_name_is_a_loopback_address_listens_on_all_interfaces() {
