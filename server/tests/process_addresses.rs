@@ -88,4 +88,14 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let report = quorate_cli::admin::status(&client).expect("it answers");
     let members = report.configuration.clone().expect("members");
     assert_eq!((process::voters(&members), members.id), (Some(vec![1, 2, 3, 4]), before + 1));
+
+    // The file of replica 1 lacks replica 4, which is the leader by now.
+    let file = cluster.replica(1).file.to_string_lossy().into_owned();
+    let printed = ran(&["member", "ensure", &file, "--timeout", "60"]);
+    assert!(printed.contains("replica 4 is a member but not in"), "{printed}");
+    let printed = ran(&["member", "ensure", &file, "--prune", "--timeout", "60"]);
+    assert!(printed.contains("does not need replica 4"), "{printed}");
+    cluster.wait("three voters", || {
+        (process::voters(&cluster.report(1)?.configuration?)? == [1, 2, 3]).then_some(())
+    });
 }

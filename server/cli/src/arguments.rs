@@ -501,11 +501,15 @@ pub enum MemberCommand {
     },
     /// Make every member in a configuration file a voter, with the addresses in the file.
     ///
-    /// Skips members that match already, and keeps members that are not in the file.
+    /// Skips members that match already. Keeps members that are not in the file, unless --prune
+    /// is given.
     Ensure {
         /// Configuration file.
         #[arg(value_name = "FILE")]
         file: PathBuf,
+        /// Then remove the members that are not in the file.
+        #[arg(long)]
+        prune: bool,
         /// The cluster; by default the members in FILE.
         #[command(flatten)]
         args: MemberArgs,

@@ -75,7 +75,7 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             }
             println!("{}", removal_notice(&members, old, was_member));
         }
-        MemberCommand::Ensure { file, args } => ensure(file, args)?,
+        MemberCommand::Ensure { file, prune, args } => ensure(file, *prune, args)?,
         MemberCommand::Move { node, peer, client, args } => {
             let goal = MemberChange::Move(address(*node, Some(peer), client.as_ref()));
             let members = Client::new(args)?.change(&goal)?;
@@ -267,7 +267,8 @@ impl Client {
 }
 
 /// Adds the members in `file` that the cluster lacks, and updates their addresses, one by one.
-fn ensure(file: &Path, args: &MemberArgs) -> Result<()> {
+/// With `prune` it then removes all others, so the cluster never shrinks below the file's members.
+fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
     let wanted = Config::read_members(file)?;
     let mut cluster = if args.cluster.is_empty() {
         let addresses = wanted.iter().map(|member| member.client.clone()).collect();
@@ -283,9 +284,13 @@ fn ensure(file: &Path, args: &MemberArgs) -> Result<()> {
 
     let members = cluster.finalized(0)?;
     let is_wanted = |node: NodeId| wanted.iter().any(|member| member.node == node.0);
-    for member in members.voters.iter().chain(&members.learners) {
-        if !is_wanted(member.node) {
-            println!("replica {} is a member but not in {}: kept", member.node, file.display());
+    for node in members.members().map(|member| member.node).filter(|node| !is_wanted(*node)) {
+        if prune {
+            let members = cluster.change(&MemberChange::Remove(node))?;
+            println!("{}", removal_notice(&members, node, true));
+            changed += 1;
+        } else {
+            println!("replica {node} is a member but not in {}: kept", file.display());
         }
     }
     if changed == 0 {
