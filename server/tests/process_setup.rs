@@ -103,9 +103,13 @@ impl Generated {
         self.wait_for_status(true, "All replicas are up");
     }
 
+    fn http_address(&self) -> String {
+        Config::read(&self.file(1, "replica.toml")).unwrap().metrics.listen.unwrap()
+    }
+
     /// A load balancer keeps replica 1, but a rolling restart stops.
     fn assert_serves_but_is_unsafe(&self) {
-        let address = Config::read(&self.file(1, "replica.toml")).unwrap().metrics.listen.unwrap();
+        let address = self.http_address();
         wait("a ready replica", PATIENCE, || (get(&address, "/ready").0 == 200).then_some(()));
         assert_eq!(get(&address, "/ready/cluster").0, 503);
     }
@@ -381,6 +385,27 @@ fn status_fails_after_a_renewal_that_would_cut_a_replica_off() {
     // Now it is this replica that rejects its peers.
     trust(1, &new.pem());
     cluster.wait_for_status(false, "new connections to replica 2 fail");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_replica_with_an_expired_ca_serves_but_reports_it() {
+    let mut cluster = Generated::new(1);
+    let expired = ca("expired", -1, None);
+    replace(&cluster.file(1, "ca.crt"), &expired.pem());
+    cluster.issue(&expired, &Generated::ip(1), BOTH, "");
+    cluster.serve(1);
+    // The command creates the cluster, but then fails because of the CA.
+    wait("a cluster", PATIENCE, || {
+        text(&cluster.run("init --timeout 3")).contains("is not healthy").then_some(())
+    });
+    cluster.assert_serves_but_is_unsafe();
+    cluster.fail("status", "replica.tls_ca has expired");
+
+    let metrics = get(&cluster.http_address(), "/metrics").1;
+    let series = "quorate_certificate_expiry_time_seconds{key=\"replica.tls_certificate\"} ";
+    let end = metrics.lines().find_map(|line| line.strip_prefix(series)).expect(&metrics);
+    assert!(end.parse::<f64>().unwrap() < SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64());
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub enum ServerProblem {
     #[error(
         "a certificate in {key} {}: renew it. The replica loads the new files automatically",
         match *.seconds_left {
-            ..0 => "has expired, so no new connection works".into(),
+            ..0 => "has expired, so new connections may fail".into(),
             seconds @ ..7200 => format!("expires in {} min", seconds / 60),
             seconds => format!("expires in {} h", seconds / 3600),
         }
@@ -119,7 +119,12 @@ impl ServerProblem {
     /// `/ready`: a bad renewal reaches all replicas at once, and a load balancer would drop them.
     #[must_use]
     pub fn is_latent(&self) -> bool {
-        matches!(self, Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. })
+        match self {
+            Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => true,
+            // Replicas still accept an expired CA, and clients have their own copy of it.
+            Self::CertificateExpires { key, .. } => key.ends_with(".tls_ca"),
+            _ => false,
+        }
     }
 }
 
