@@ -100,3 +100,24 @@ fn the_effects_of_a_script_span_entries_and_survive_a_restart() {
     }
     cluster.converged();
 }
+
+#[test]
+fn status_reports_a_maxmemory_that_differs_from_the_file_or_exceeds_the_memory() {
+    let mut cluster = Cluster::prepare_of(1, "limits-maxmemory", "file", |config| {
+        config.limits.memory_bytes = Some(1 << 30);
+        config.limits.memory_max = Some(100 << 20);
+    });
+    cluster.start_all();
+    let mut client = Client::new(&cluster.address(1));
+    for (maxmemory, expected) in [
+        ("200mb", Some("Run `CONFIG SET maxmemory 104857600`, or correct the file")),
+        ("900mb", Some("maxmemory is 900.0 MiB, but this replica has memory for at most 624.9")),
+        ("100mb", None),
+    ] {
+        client.insist(&format!("CONFIG SET maxmemory {maxmemory}"));
+        cluster.wait(maxmemory, || match (cluster.report(1)?.problem, expected) {
+            (Some(problem), Some(text)) => problem.to_string().contains(text).then_some(()),
+            (problem, _) => (problem.is_none() && expected.is_none()).then_some(()),
+        });
+    }
+}

@@ -188,4 +188,19 @@ fn status_names_the_survivor_and_recover_refuses_a_replacement_disk() {
     assert!(printed.contains("surviving: no voter; missing: 1, 2, 3"), "{printed}");
     let printed = ran(&["recover", "--config", &old], 1);
     assert!(printed.contains("surviving: replica 3; missing: 1, 2."), "{printed}");
+
+    // A recovered cluster reports its missing voters until they are back.
+    let id = printed.split_whitespace().last().expect("the ID to confirm");
+    ran(&["recover", "--config", &old, "--accept-loss", id], 0);
+    for node in [1, 2] {
+        fs::remove_dir_all(&cluster.replica(node).config.replica.directory).unwrap();
+    }
+    cluster.spawn_all();
+    let problem = || Some(cluster.report(3)?.problem?.to_string());
+    let unfinished = "the recovery is not finished: the cluster has 1 voter(s), and replica 1, 2";
+    cluster.wait("the report", || problem().filter(|text| text.contains(unfinished)));
+    let printed = ran(&["status", "--addr", &cluster.address(3), "--require", "safe-to-stop"], 1);
+    assert_eq!(printed.matches(unfinished).count(), 1, "{printed}");
+    ran(&["member", "ensure", &old, "--timeout", "60"], 0);
+    cluster.wait("no problem", || problem().is_none().then_some(()));
 }

@@ -2,6 +2,7 @@
 
 use crate::hint::Hint;
 use crate::verdict::Verdict;
+use bytesize::ByteSize;
 use quorate::status::{Problem, Status};
 use quorate::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
@@ -78,6 +79,24 @@ pub enum ServerProblem {
          users"
     )]
     UsersDiffer { peer: NodeId },
+    #[error(
+        "the recovery is not finished: the cluster has {voters} voter(s), and replica {} in the \
+         configuration file cannot vote yet",
+        .missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    RecoveryUnfinished { voters: usize, missing: Vec<NodeId> },
+    #[error(
+        "maxmemory is {}, but this replica has memory for at most {} of data, so it may be killed \
+         before the limit applies: lower the limit, or give the replica more memory",
+        ByteSize(*.maxmemory),
+        ByteSize(*.capacity)
+    )]
+    MaxmemoryTooHigh { maxmemory: u64, capacity: u64 },
+    #[error(
+        "the cluster's maxmemory is {maxmemory} bytes, but memory_max in the configuration file \
+         is {file}. The file only applies to a new cluster"
+    )]
+    MaxmemoryDiffers { maxmemory: u64, file: u64 },
     #[error(transparent)]
     #[serde(untagged)]
     Replica(#[from] Problem),
@@ -94,11 +113,15 @@ impl ServerProblem {
             | Self::VoterDisconnected { .. }
             | Self::VoterUnhealthy { .. } => false,
             Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => false,
+            // It takes three voters to survive the loss of one.
+            Self::RecoveryUnfinished { voters, .. } => *voters >= 3,
             Self::CertificateExpires { seconds_left, .. } => *seconds_left >= 0,
             Self::MemoryFull { .. }
             | Self::CeilingMet { .. }
             | Self::DiskLow { .. }
             | Self::DiskTooSmall { .. }
+            | Self::MaxmemoryTooHigh { .. }
+            | Self::MaxmemoryDiffers { .. }
             | Self::UsersDiffer { .. } => true,
         }
     }
@@ -121,6 +144,7 @@ impl ServerProblem {
     pub fn is_latent(&self) -> bool {
         match self {
             Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => true,
+            Self::RecoveryUnfinished { .. } => true,
             // Replicas still accept an expired CA, and clients have their own copy of it.
             Self::CertificateExpires { key, .. } => key.ends_with(".tls_ca"),
             _ => false,
@@ -137,6 +161,14 @@ impl Hint for ServerProblem {
                 "If `quorate setup` created it, run `quorate setup --renew`"
             }
             Self::MemoryFull { .. } => "`CONFIG SET maxmemory` sets it",
+            Self::MaxmemoryTooHigh { .. } => "`CONFIG SET maxmemory` sets the limit",
+            Self::MaxmemoryDiffers { file, .. } => {
+                return Some(format!("Run `CONFIG SET maxmemory {file}`, or correct the file"));
+            }
+            Self::RecoveryUnfinished { .. } => {
+                "Start them with empty directories and run `quorate member ensure FILE`, or delete \
+                 them from the file and restart"
+            }
             Self::UsersDiffer { .. } => {
                 "Run the `ACL` command on every replica. Or run `ACL SAVE` where the users are \
                  correct, copy that file, and run `ACL LOAD` on the others"

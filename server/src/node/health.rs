@@ -2,6 +2,7 @@
 //! [`super::verdict`] combines them with evidence from recent writes.
 
 use super::certificates::CertificateHealth;
+use super::drift::Drift;
 use super::pause::Pauses;
 use super::verdict::Checks;
 use parking_lot::Mutex;
@@ -40,6 +41,8 @@ pub struct Checked {
     pub users: Arc<Users>,
     /// The counters of the client port.
     pub statistics: Arc<Statistics>,
+    /// What the configuration file says about the cluster.
+    pub drift: Drift,
 }
 
 /// The health of one server.
@@ -162,6 +165,8 @@ impl Health {
         problems.extend(
             self.peer_with_other_users(status).map(|peer| ServerProblem::UsersDiffer { peer }),
         );
+        let maxmemory = self.keyspace.initialized.load(Ordering::Relaxed).then_some(memory.max);
+        problems.extend(self.checked.drift.problems(status, maxmemory));
         problems
     }
 

@@ -3,6 +3,7 @@
 pub mod backend;
 mod certificates;
 mod disk;
+mod drift;
 pub mod health;
 pub mod http;
 pub mod metrics;

@@ -2,6 +2,7 @@
 
 use crate::node::backend::ReplicaBackend;
 use crate::node::certificates::CertificateHealth;
+use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
 use crate::node::http;
 use crate::node::metrics::Monitored;
@@ -214,6 +215,7 @@ async fn start(
         certificates: CertificateHealth::default(),
         users: Arc::clone(&settings.users),
         statistics: Arc::clone(statistics),
+        drift: Drift::new(config),
     };
     checked.certificates.ports.extend(client_certificates);
     let replica = start_replica(config, machine, settings.event_loop.clone(), &mut checked)?;

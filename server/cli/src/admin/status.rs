@@ -79,7 +79,6 @@ impl Report {
             problems.extend(verdicts.find(|it| !it.safe_to_stop).map(|it| it.reason.clone()));
         }
         problems.extend(attributed(members(), |poll| notices(poll).0));
-        problems.extend(newest.and_then(|newest| unfinished_recovery(polls, newest)));
 
         // A learner does not count towards a majority, so its failure is only a warning.
         let learners = members().filter(|poll| is_learner(poll, newest));
@@ -362,20 +361,6 @@ fn replication_problems(polls: &[Poll]) -> Vec<String> {
     let Some((_, leader)) = admin::leader(polls) else { return Vec::new() };
     let peers = leader.peers.iter().filter(|peer| is_named(leader, peer.node));
     peers.filter_map(|peer| lagging(polls, leader, peer)).collect()
-}
-
-/// A recovered cluster that has no voter to spare, although more replicas are listed.
-fn unfinished_recovery(polls: &[Poll], newest: &Status) -> Option<String> {
-    let voters = newest.recovered_from.and(newest.configuration.as_ref())?.voters.len();
-    let is_absent = |poll: &&Poll| poll.status.is_err() && !is_member(poll, Some(newest));
-    let absent: Vec<_> = polls.iter().filter(is_absent).map(|poll| poll.address.as_str()).collect();
-    (voters < 3 && !absent.is_empty()).then(|| {
-        format!(
-            "the cluster has only {voters} voter(s) since its recovery. Start {} with an empty data \
-             directory and run `quorate member ensure`, or remove it from the configuration file",
-            absent.join(" and ")
-        )
-    })
 }
 
 /// Why replicas that have no leader are not connected to others that run. The cause is often in

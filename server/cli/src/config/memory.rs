@@ -35,6 +35,14 @@ pub fn memory_max(config: &Config) -> u64 {
     config.limits.memory_max.unwrap_or(limit_within(bytes, config.client.connections_max))
 }
 
+/// The most data that this replica can hold at all, in bytes: a single copy, with only the fixed
+/// buffers. The default limit is lower, because it also allows for checkpoints and busy clients.
+#[must_use]
+pub fn capacity(config: &Config) -> u64 {
+    let bytes = config.limits.memory_bytes.unwrap_or_else(|| available_bytes(1));
+    (bytes.saturating_sub(FIXED_BYTES) / 17 * 16).max(bytes / 2)
+}
+
 /// The memory for each of `replicas` on this machine.
 #[must_use]
 pub fn available_bytes(replicas: u64) -> u64 {
