@@ -1,6 +1,6 @@
 # docs/kubernetes.md explains how to change these values in a running cluster.
 
-# Number of voters, from 1 to 9. Change it with `helm upgrade`, never with `kubectl scale`.
+# Number of voters, from 1 to 9. Change it here, never with `kubectl scale`.
 replicas: 3
 
 image:
@@ -10,15 +10,11 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Whether `helm install` creates the cluster. With `helm template`, and so with Argo CD, each
-# rendering counts as an installation: turn this off once the cluster exists.
+# Run a job that creates the cluster if every replica's volume is empty. Turn this off once the
+# cluster exists, so that an upgrade after the loss of all volumes does not start an empty one.
 init: true
 
-# Upgrade although so many pods are down that the restart of another one stops the cluster.
-allowOutage: false
-
 # The pods run no replica, so that `quorate restore` or `quorate recover` can change their volumes.
-# The image must have `sleep`.
 maintenance: false
 
 # Kubernetes does not let an upgrade change these.
@@ -33,9 +29,11 @@ resources:
   requests: {cpu: 500m, memory: 4Gi}
   limits: {memory: 4Gi}
 
-# The secret of the replicas, and the users of the client port with their rules (docs/security.md).
-# An empty secret or password is generated once, and then kept. The chart logs in as `ops`.
+# The replicas' shared secret, and the users of the client port (docs/security.md). The chart logs
+# in as `ops`. Set the secret and every password, or leave them all empty and use `existingSecret`.
 secret: ""
+# During a rotation, the old secret stays valid here. A user has `previousPassword` for that.
+previousSecret: ""
 users:
   app:
     password: ""
@@ -43,8 +41,17 @@ users:
   ops:
     password: ""
     rules: ~* &* +@all
-# In place of both: a Secret of yours with the files `secret` and `users`, and `password-ops`.
+# Your own Secret, with the keys `secret`, `users` and `password-ops`. If `secret` is empty too, the
+# chart expects one with the same name as the StatefulSet.
 existingSecret: ""
+
+backup:
+  # A cron schedule, such as "0 3 * * *". Empty for no scheduled backups.
+  schedule: ""
+  # An existing PersistentVolumeClaim, with room for `keep` + 1 backups.
+  claimName: ""
+  keep: 7
+  timeoutSeconds: 7200
 
 tls:
   # A Secret with `tls.crt`, `tls.key` and `ca.crt`, as cert-manager writes it. It turns TLS on, for
@@ -73,9 +80,37 @@ config: {}
 # The wait between two pods of a rolling restart. A restarted pod has a new IP address, so this must
 # outlast the DNS caches of peers and clients. That of CoreDNS lasts for 30 seconds.
 minReadySeconds: 30
+# How long a deleted pod keeps running. Meanwhile the Service stops sending it new clients, and
+# after a lower `replicas` it is removed from the cluster while it can still vote.
+preStopSeconds: 10
 clusterDomain: cluster.local
-podAnnotations: {}
+
+# For the init, check and backup jobs, and the admin pod.
+jobs:
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {cpu: 1, memory: 256Mi}
+
+# These apply to all pods.
+podLabels: {}
+priorityClassName: ""
 nodeSelector: {}
 tolerations: []
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 1000
+  runAsGroup: 1000
+  fsGroup: 1000
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# These apply only to the replicas.
+podAnnotations: {}
+# The chart adds the label selector. Use DoNotSchedule to require different zones.
+topologySpreadConstraints:
+  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
 # By default replicas prefer different machines, and with RDMA they require them.
 affinity: {}

@@ -1,6 +1,6 @@
 {{- $name := include "quorate.name" . }}
-{{- $replica := dict "directory" "/data/log" "secret_file" "/etc/quorate/secret" "readmit" true "listen_peer" "0.0.0.0:7101" }}
-{{- $client := dict "listen" "0.0.0.0:6379" "users" "/etc/quorate/users" }}
+{{- $replica := dict "directory" "/data/log" "secret_file" "/etc/quorate/secret" "readmit" true "listen_peer" "[::]:7101" }}
+{{- $client := dict "listen" "[::]:6379" "users" "/etc/quorate/users" }}
 {{- if .Values.tls.secretName }}
   {{- $files := dict "tls_certificate" "/etc/quorate/tls.crt" "tls_key" "/etc/quorate/tls.key" }}
   {{- $_ := merge $client $files }}
@@ -9,9 +9,10 @@
 {{- if .Values.rdma.enabled }}
   {{- $_ := merge $replica (dict "transport" "rdma" "dedicated_core" -1) }}
 {{- end }}
-{{- $defaults := dict "replica" $replica "client" $client "metrics" (dict "listen" "0.0.0.0:9101") }}
-{{- $sections := mergeOverwrite $defaults .Values.config }}
-# A file for each pod, under its name. They differ in the ID of the replica.
+{{- $defaults := dict "replica" $replica "client" $client "metrics" (dict "listen" "[::]:9101") }}
+{{- $sections := mergeOverwrite $defaults (deepCopy .Values.config) }}
+# One file for each pod, which differ only in the replica ID. The admin pod's file has the cluster
+# size in its name, so that pod never acts on the member list of an earlier or later version.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -19,9 +20,11 @@ metadata:
   labels: {{- include "quorate.labels" . | nindent 4 }}
 data:
   {{- $ordinals := until (int .Values.replicas) }}
-  {{- range $ordinals }}
-  {{- $_ := set $sections.replica "node" (add1 .) }}
-  {{ $name }}-{{ . }}.toml: |
+  {{- $files := dict (printf "members-%d.toml" (len $ordinals)) 1 }}
+  {{- range $ordinals }}{{ $_ := set $files (printf "%s-%d.toml" $name .) (add1 .) }}{{ end }}
+  {{- range $file, $node := $files }}
+  {{- $_ := set $sections.replica "node" $node }}
+  {{ $file }}: |
     {{- range $section, $keys := $sections }}
     [{{ $section }}]
     {{- /* `toToml` would write the integers of a values file as floats. */}}

@@ -1,22 +1,5 @@
 {{- $name := include "quorate.name" . }}
 {{- $rdma := .Values.rdma }}
-{{- $credentials := "" }}
-{{- if not .Values.existingSecret }}
-{{- /* The Secret is in this file because a second call would generate other passwords. */}}
-{{- $credentials = include "quorate.credentials" . }}
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ $name }}
-  labels: {{- include "quorate.labels" . | nindent 4 }}
-  # Like the volumes it outlasts the release, so that clients can log in after a new installation.
-  annotations: {helm.sh/resource-policy: keep}
-data:
-  {{- range $key, $value := fromJson $credentials }}
-  {{ $key }}: {{ b64enc $value | quote }}
-  {{- end }}
-{{- end }}
----
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -32,7 +15,6 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
-  annotations: {quorate/storage: {{ toJson .Values.storage | quote }}}
 spec:
   serviceName: {{ $name }}-replicas
   replicas: {{ .Values.replicas }}
@@ -43,11 +25,11 @@ spec:
     matchLabels: {{- include "quorate.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "quorate.selector" . | nindent 8 }}
+      labels: {{ include "quorate.podLabels" (list . "replica") }}
       annotations:
         # A change of these files restarts the pods. The members are left out: they are in the log.
         checksum/config: {{ toJson .Values.config | sha256sum | quote }}
-        checksum/credentials: {{ sha256sum $credentials | quote }}
+        checksum/credentials: {{ include (print .Template.BasePath "/secret.yaml") . | sha256sum | quote }}
         {{- if and $rdma.enabled $rdma.network }}
         k8s.v1.cni.cncf.io/networks: {{ quote $rdma.network }}
         {{- end }}
@@ -57,6 +39,11 @@ spec:
       {{- include "quorate.volumes" . | nindent 6 }}
       {{- $selector := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
       {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector | toJson }}
+      terminationGracePeriodSeconds: {{ add .Values.preStopSeconds 20 }}
+      topologySpreadConstraints:
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ merge (deepCopy .) (dict "labelSelector" $selector) | toJson }}
+        {{- end }}
       affinity:
         {{- if .Values.affinity }}
         {{- toYaml .Values.affinity | nindent 8 }}
@@ -94,29 +81,21 @@ spec:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 3
-          # The Service takes a moment to stop sending new connections to a pod that ends.
           lifecycle:
-            preStop: {sleep: {seconds: 3}}
+            preStop: {sleep: {seconds: {{ .Values.preStopSeconds }}}}
           {{- if $rdma.enabled }}
           # The kubelet dedicates cores only to a pod whose requests are its limits.
           {{- $memory := required "RDMA needs resources.limits.memory" (.Values.resources.limits).memory }}
           {{- $all := dict "cpu" $rdma.cores "memory" $memory $rdma.resource 1 | toJson }}
           resources: {requests: {{ $all }}, limits: {{ $all }}}
+          # A pod cannot set its limit of locked memory. IPC_LOCK lifts it, and Kubernetes makes a
+          # capability effective only for root.
+          {{- $root := dict "runAsNonRoot" false "runAsUser" 0 "capabilities" (dict "add" (list "IPC_LOCK")) }}
+          securityContext: {{ mergeOverwrite (deepCopy .Values.securityContext) $root | toJson }}
           {{- else }}
           resources: {{ toJson .Values.resources }}
+          securityContext: {{ toJson .Values.securityContext }}
           {{- end }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            {{- if $rdma.enabled }}
-            # A pod cannot set its limit of locked memory. IPC_LOCK lifts it, and Kubernetes makes a
-            # capability effective only for root.
-            runAsNonRoot: false
-            runAsUser: 0
-            capabilities: {drop: [ALL], add: [IPC_LOCK]}
-            {{- else }}
-            capabilities: {drop: [ALL]}
-            {{- end }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: files, mountPath: /etc/quorate}

@@ -6,6 +6,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {{- include "quorate.selector" . | nindent 4 }}
   ports:
     - {name: redis, port: 6379}
@@ -17,6 +18,7 @@ metadata:
   name: {{ $name }}-replicas
   labels: {{- include "quorate.labels" . | nindent 4 }}
 spec:
+  ipFamilyPolicy: PreferDualStack
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {{- include "quorate.selector" . | nindent 4 }}

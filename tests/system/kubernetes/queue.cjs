@@ -23,7 +23,8 @@ new Worker("jobs", async (job) => void print("done", job.data.id), { connection,
 
 (async () => {
   for (let id = 0; id < 100000; id++) {
-    await queue.add("job", { id }).then(() => print("added", id, Date.now()), report);
+    await queue.add("job", { id }, { jobId: `job${id}` })
+      .then(() => print("added", id, Date.now()), report);
     await new Promise((resume) => setTimeout(resume, 50));
   }
 })();

@@ -1,0 +1,62 @@
+{{- $name := include "quorate.name" . }}
+{{- $files := (include (print .Template.BasePath "/config.yaml") . | fromYaml).data }}
+# The new image checks the new files. As a hook, a failure stops the upgrade before anything has
+# changed. `kubectl apply` runs it as an ordinary job, which only reports.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-check
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+data:
+  replica.toml: {{ get $files (printf "%s-%d.toml" $name (sub .Values.replicas 1)) | quote }}
+  {{- if .Values.secret }}
+  secret: a-placeholder-for-the-check
+  users: |
+    {{- range $user, $it := .Values.users }}{{ if $it }}
+    user {{ $user }} on >a-placeholder-for-the-check {{ $it.rules }}
+    {{- end }}{{ end }}
+  {{- end }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # Jobs are immutable, so other values need another name.
+  name: {{ $name }}-check-{{ print .Chart.Version .Chart.AppVersion (toJson .Values) | sha256sum | trunc 6 }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  activeDeadlineSeconds: 600
+  ttlSecondsAfterFinished: 3600
+  template:
+    metadata:
+      labels: {{ include "quorate.podLabels" (list . "check") }}
+    spec:
+      restartPolicy: Never
+      terminationGracePeriodSeconds: 1
+      {{- include "quorate.pod" . | nindent 6 }}
+      containers:
+        - name: quorate
+          args: [config, check, /etc/quorate/replica.toml]
+          {{- include "quorate.jobContainer" . | nindent 10 }}
+      volumes:
+        - name: files
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - configMap: {name: {{ $name }}-check}
+              {{- if not .Values.secret }}
+              # If it is missing, the check fails at once instead of waiting for it.
+              - secret: {name: {{ include "quorate.secretName" . }}, optional: true}
+              {{- end }}
+              {{- with .Values.tls.secretName }}
+              - secret: {name: {{ . }}}
+              {{- end }}
