@@ -54,6 +54,8 @@ pub struct Health {
     /// Device and inode of the directory at the start.
     directory_id: Option<(u64, u64)>,
     pub(super) checks: Mutex<Checks>,
+    /// The loop's iteration count in the newest status, and when that status was first seen.
+    newest_status: Mutex<(u64, Instant)>,
     /// `maxmemory` and `command-time-limit` at the last look at them, and its time.
     ceiling_settings: Mutex<Option<((u64, Duration), Instant)>>,
     /// The most data that the disk of this replica has room for.
@@ -72,6 +74,7 @@ impl Health {
             checked,
             directory_id,
             checks: Mutex::default(),
+            newest_status: Mutex::new((0, Instant::now())),
             ceiling_settings: Mutex::default(),
             disk_limit: u64::MAX.into(),
             pauses: Pauses::new(),
@@ -99,7 +102,7 @@ impl Health {
     /// Returns the replica's status and all current problems, and updates the tag that tells the
     /// peers about them.
     pub(super) fn examine(&self) -> (Status, Vec<ServerProblem>) {
-        let status = self.replica.status();
+        let (status, _) = self.replica_status();
         let mut problems = Vec::from_iter(status.problem.clone().map(ServerProblem::Replica));
         problems.extend(self.own_problems(&status));
 
@@ -109,6 +112,23 @@ impl Health {
             self.replica.set_app_tag(tag);
         }
         (status, problems)
+    }
+
+    /// Returns the replica's status, and for how long it has not been renewed.
+    ///
+    /// A status stops changing when the event loop hangs, for example in an fsync. Its age is added
+    /// to the ages in it, because otherwise the last write would look recent forever.
+    pub(super) fn replica_status(&self) -> (Status, Duration) {
+        let mut status = self.replica.status();
+        let mut newest = self.newest_status.lock();
+        if status.counters.steps > newest.0 {
+            *newest = (status.counters.steps, Instant::now());
+        }
+        let age = newest.1.elapsed();
+        for ms in [&mut status.last_commit_ms, &mut status.last_reply_ms].into_iter().flatten() {
+            *ms += age.as_millis() as u64;
+        }
+        (status, age)
     }
 
     fn users_tag(&self) -> u32 {

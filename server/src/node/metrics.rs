@@ -36,6 +36,11 @@ pub async fn text(server: &Monitored) -> String {
         ),
         ("quorate_ready", "1 if /ready succeeds.", f64::from(verdict.ready)),
         ("quorate_safe_to_stop", "1 if /ready/cluster succeeds.", f64::from(verdict.safe_to_stop)),
+        (
+            "quorate_status_age_seconds",
+            "Time since the event loop last updated these metrics.",
+            server.health.replica_status().1.as_secs_f64(),
+        ),
     ]);
     page.gauges([(
         "quorate_users_differ",

@@ -55,7 +55,7 @@ impl Health {
         if scope == Scope::Cluster {
             self.checks.lock().started_at = Some(start);
         }
-        let slot = evidence_slot(&self.replica.status());
+        let slot = evidence_slot(&self.replica_status().0);
         let verdict = loop {
             let (status, problems) = self.examine();
             let has_write = has_own_write(&status, slot) && !self.pauses.is_aftermath();
