@@ -34,6 +34,7 @@ mod process_service;
 mod process_setup;
 mod process_space;
 mod process_status;
+mod process_status_page;
 mod process_storage;
 mod process_subscriptions;
 mod process_threads;

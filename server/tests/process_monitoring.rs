@@ -10,15 +10,27 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+/// Sends a GET request, without waiting for the reply.
+pub(crate) fn send_get(address: &str, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).expect("the endpoint listens");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    stream.write_all(request.as_bytes()).expect("open");
+    stream
+}
+
+/// Head and body of a reply over HTTP.
+pub(crate) fn get_with_head(address: &str, path: &str) -> (String, String) {
+    let mut reply = String::new();
+    send_get(address, path).read_to_string(&mut reply).expect("a reply");
+    let (head, text) = reply.split_once("\r\n\r\n").expect("a head");
+    (head.to_owned(), text.to_owned())
+}
+
 /// Status code and text of a reply over HTTP.
 pub(crate) fn get(address: &str, path: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(address).expect("the endpoint listens");
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("open");
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply).expect("a reply");
-    let (head, text) = reply.split_once("\r\n\r\n").expect("a head");
+    let (head, text) = get_with_head(address, path);
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    (code.expect("a status code"), text.to_owned())
+    (code.expect("a status code"), text)
 }
 
 /// A cluster that is ready, and the HTTP addresses of its replicas.
@@ -76,7 +88,7 @@ fn value(page: &str, name: &str) -> f64 {
 }
 
 /// The names that `text` contains of this server's metrics.
-fn names(text: &str) -> BTreeSet<&str> {
+pub(crate) fn names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("quorate_") || word.starts_with("process_")).collect()
 }

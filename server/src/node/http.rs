@@ -2,12 +2,14 @@
 //!
 //! | path | reply |
 //! | --- | --- |
+//! | `/` | the [status page](super::page) |
 //! | `/metrics` | the metrics of the replica |
 //! | `/healthz` | 200 while the process and the replica's thread run |
 //! | `/ready` | 200 if this replica serves, votes and is up to date, otherwise 503 and the reason |
 //! | `/ready/cluster` | the same, and it is safe to stop the next replica |
 
 use crate::node::metrics::{self, Monitored};
+use crate::node::page;
 use crate::node::verdict::Scope;
 use anyhow::{Context, Result};
 use quorate::sockets::Strangers;
@@ -24,14 +26,25 @@ use tokio::time::{sleep, timeout};
 const SILENT_MAX: usize = 48;
 /// Maximum number of requests that are answered at a time.
 const ANSWERS_MAX: usize = 16;
+/// How many of those may be readiness checks from status pages. A check can take seconds during an
+/// outage, which is also when people open the page, and Kubernetes' probes must not wait for them.
+const PAGE_CHECKS_MAX: usize = ANSWERS_MAX / 2;
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Maximum duration of an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The version is that of Prometheus' text format.
+const PLAIN_TEXT: &str = "text/plain; version=0.0.4";
 
 /// The server, once it has started.
 pub type Started = Arc<OnceLock<Monitored>>;
+
+/// Limits how many requests are answered at a time.
+struct Limits {
+    answers: Arc<Semaphore>,
+    page_checks: Arc<Semaphore>,
+}
 
 /// Starts to listen on `address`.
 ///
@@ -50,7 +63,10 @@ pub async fn listen(address: &str) -> Result<TcpListener> {
 
 /// Answers requests until the runtime ends.
 pub async fn serve(listener: TcpListener, server: Started) {
-    let answers = Arc::new(Semaphore::new(ANSWERS_MAX));
+    let limits = Arc::new(Limits {
+        answers: Arc::new(Semaphore::new(ANSWERS_MAX)),
+        page_checks: Arc::new(Semaphore::new(PAGE_CHECKS_MAX)),
+    });
     let strangers = Strangers::default();
     let accept = async {
         loop {
@@ -58,7 +74,7 @@ pub async fn serve(listener: TcpListener, server: Started) {
                 sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
-            let request = receive(stream, Arc::clone(&server), Arc::clone(&answers));
+            let request = receive(stream, Arc::clone(&server), Arc::clone(&limits));
             strangers.greet(SILENT_MAX, request).await;
         }
     };
@@ -66,7 +82,7 @@ pub async fn serve(listener: TcpListener, server: Started) {
 }
 
 /// Reads a request, and passes it to a task that no other connection displaces.
-async fn receive(mut stream: TcpStream, server: Started, answers: Arc<Semaphore>) {
+async fn receive(mut stream: TcpStream, server: Started, limits: Arc<Limits>) {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
         let read = stream.read_buf(&mut request).await;
@@ -75,35 +91,46 @@ async fn receive(mut stream: TcpStream, server: Started, answers: Arc<Semaphore>
         }
     }
 
+    let request = String::from_utf8_lossy(&request);
+    let mut words = request.split_ascii_whitespace();
+    let method = words.next().unwrap_or("");
+    let target = words.next().unwrap_or("");
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+
+    let mut permits = Vec::new();
+    if query == "page" {
+        permits.extend(Arc::clone(&limits.page_checks).acquire_owned().await);
+    }
     // Other requests may wait for a disk or for their clients, which must not restart this replica.
-    let is_short = request.starts_with(b"GET /healthz");
-    let place = if is_short { None } else { answers.acquire_owned().await.ok() };
+    if path != "/healthz" {
+        permits.extend(Arc::clone(&limits.answers).acquire_owned().await);
+    }
+    let (method, path) = (method.to_owned(), path.to_owned());
     tokio::spawn(async move {
         // The client may be gone.
-        let _ = timeout(ANSWER_TIMEOUT, answer(stream, &request, server.get())).await;
-        drop(place);
+        let _ = timeout(ANSWER_TIMEOUT, answer(stream, &method, &path, server.get())).await;
+        drop(permits);
     });
 }
 
 async fn answer(
     mut stream: TcpStream,
-    request: &[u8],
+    method: &str,
+    path: &str,
     server: Option<&Monitored>,
 ) -> io::Result<()> {
-    let request = String::from_utf8_lossy(request);
-    let mut words = request.split_ascii_whitespace();
-    let method = words.next().unwrap_or("");
-    let target = words.next().unwrap_or("");
-    let path = target.split('?').next().unwrap_or("");
-    let (status, text) = match method {
-        "GET" | "HEAD" => reply(path, server).await,
-        _ => ("405 Method Not Allowed", "use GET\n".to_owned()),
+    let (content_type, (status, text)) = match (method, page::file(path)) {
+        ("GET" | "HEAD", Some(file)) => (file.content_type, ("200 OK", file.text.to_owned())),
+        ("GET" | "HEAD", None) => (PLAIN_TEXT, reply(path, server).await),
+        _ => (PLAIN_TEXT, ("405 Method Not Allowed", "use GET\n".to_owned())),
     };
 
     let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n\
-         Content-Length: {}\r\nConnection: close\r\n\r\n",
-        text.len()
+        "HTTP/1.1 {status}\r\nContent-Type: {content_type}; charset=utf-8\r\n\
+         Content-Length: {}\r\nContent-Security-Policy: {}\r\n\
+         X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n",
+        text.len(),
+        page::CONTENT_SECURITY_POLICY,
     );
     stream.write_all(head.as_bytes()).await?;
     if method != "HEAD" {
@@ -133,6 +160,6 @@ async fn reply(path: &str, server: Option<&Monitored>) -> (&'static str, String)
         ("/metrics" | "/ready" | "/ready/cluster", None) => {
             (UNAVAILABLE, "the replica is starting\n".into())
         }
-        _ => ("404 Not Found", "use /metrics, /healthz or /ready\n".into()),
+        _ => ("404 Not Found", "use / (the status page), /metrics, /healthz or /ready\n".into()),
     }
 }

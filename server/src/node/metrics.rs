@@ -2,6 +2,7 @@
 
 use crate::node::health::Health;
 use quorate::metrics::{Kind, Page};
+use quorate::status::{PeerStatus, Status};
 use quorate_machine::Keyspace;
 use quorate_resp::Statistics;
 use quorate_resp::process_usage::ProcessUsage;
@@ -11,6 +12,9 @@ use rustix::process::{Resource, getrlimit};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Maximum length of a label that contains an error message, in characters.
+const MESSAGE_CHARS_MAX: usize = 300;
 
 /// The parts of a server that have metrics.
 #[derive(Clone, Debug)]
@@ -62,11 +66,48 @@ pub async fn text(server: &Monitored) -> String {
         "When a backup from this replica was last stored, since 1970; 0: none since its start.",
         server.statistics.last_backup_seconds.load(Ordering::Relaxed) as f64,
     )]);
+    topology(&mut page, &status);
     store(&mut page, &server.health.keyspace);
     clients(&mut page, &server.statistics);
     disk(&mut page, &server.directory);
     process(&mut page);
     page.into_text()
+}
+
+/// The members and the links to them. Their addresses are left out, because the port has no login.
+fn topology(page: &mut Page, status: &Status) {
+    page.gauges([("quorate_replica_id", "ID of this replica.", f64::from(status.node.0))]);
+
+    let members = status.configuration.iter().flat_map(|it| {
+        let voters = it.voters.iter().map(|member| (member.node, "voter"));
+        voters.chain(it.learners.iter().map(|member| (member.node, "learner")))
+    });
+    page.family(
+        Kind::Gauge,
+        "quorate_member_info",
+        "Always 1; one series for each member of the cluster.",
+        members.map(|(node, kind)| (format!("member=\"{node}\",kind=\"{kind}\""), 1.0)),
+    );
+
+    let link = |PeerStatus { node, link, .. }: &PeerStatus| {
+        // Other errors are left out: they change often, and each text would be a new series.
+        let reason = label_value(if link.is_fallback() { &link.last_error } else { "" });
+        let transport = link.carrier;
+        (format!("peer=\"{node}\",transport=\"{transport}\",fallback_reason=\"{reason}\""), 1.0)
+    };
+    page.family(
+        Kind::Gauge,
+        "quorate_peer_link_info",
+        "Always 1; the labels have the transport of the log, and why the link fell back to TCP.",
+        status.peers.iter().map(link),
+    );
+}
+
+/// Truncates and escapes a message, which may come from a peer, for use as a label's value.
+fn label_value(message: &str) -> String {
+    let printable = message.chars().map(|char| if char.is_control() { ' ' } else { char });
+    let message: String = printable.take(MESSAGE_CHARS_MAX).collect();
+    message.replace('\\', r"\\").replace('"', r#"\""#)
 }
 
 fn store(page: &mut Page, keyspace: &Keyspace) {
@@ -150,4 +191,15 @@ fn process(page: &mut Page) {
             usage.started_at_seconds,
         ),
     ]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_cannot_end_its_label_or_its_line() {
+        assert_eq!(label_value("a\\\"} 1\nquorate_leader 9"), r#"a\\\"} 1 quorate_leader 9"#);
+        assert_eq!(label_value(&"\"".repeat(1000)), r#"\""#.repeat(MESSAGE_CHARS_MAX));
+    }
 }

@@ -7,6 +7,7 @@ mod drift;
 pub mod health;
 pub mod http;
 pub mod metrics;
+pub mod page;
 mod pause;
 #[cfg(feature = "rdma")]
 mod rdma_clients;

@@ -155,6 +155,7 @@ fn print_overview(manifest: &Manifest, directory: &Path, cluster: &ClusterProces
         ));
     }
     print(format_args!("an acknowledged write survives: {}\n", medium.durability()));
+    print(format_args!("status page: {}\n", manifest.status_page_url()));
     let port = manifest.base_port;
     print(format_args!("try: redis-cli -p {port} set hello world   (Ctrl-C stops all)\n"));
     Ok(())

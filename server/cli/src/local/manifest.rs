@@ -128,7 +128,19 @@ impl Manifest {
     /// Address of the metrics endpoint of replica `node`.
     #[must_use]
     pub fn metrics_address(&self, node: u16) -> String {
-        format!("127.0.0.1:{}", self.base_port + 199 + node)
+        format!("127.0.0.1:{}", self.metrics_port(node))
+    }
+
+    /// URL of replica 1's status page. The fragment lists every replica's HTTP port, so that the
+    /// page can link to the others: replicas do not know those ports.
+    #[must_use]
+    pub fn status_page_url(&self) -> String {
+        let ports = (1..=self.replicas).map(|node| format!("{node}={}", self.metrics_port(node)));
+        format!("http://{}/#{}", self.metrics_address(1), ports.collect::<Vec<_>>().join(","))
+    }
+
+    fn metrics_port(&self, node: u16) -> u16 {
+        self.base_port + 199 + node
     }
 
     /// Configuration of replica `node`.

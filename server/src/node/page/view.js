@@ -1,0 +1,257 @@
+// Draws the page from the state that main.js collects.
+
+import { chart } from './chart.js';
+import { html, show, svg } from './dom.js';
+import { isWell } from './metrics.js';
+
+const TRANSPORTS = new Map([['rdma', 'RDMA'], ['shm', 'Shared memory'], ['tcp', 'TCP']]);
+/** The diagram has no room for more replicas. The table lists them all. */
+const DIAGRAM_MEMBERS_MAX = 9;
+
+const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+const integer = (value) => Math.round(value).toLocaleString('en-US');
+const plural = (count, noun) => `${integer(count)} ${noun}${count === 1 ? '' : 's'}`;
+
+/** Formats `value` with three digits, in the largest of `units` that fits. */
+function scaled(value, step, units) {
+  if (value === undefined) return '–';
+  let unit = 0;
+  for (; value >= 999.5 && unit < units.length - 1; unit++) value /= step;
+  return `${Number(value.toPrecision(3))} ${units[unit]}`;
+}
+
+const bytes = (value) => scaled(value, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB']);
+const latency = (seconds) => scaled(seconds * 1e6, 1000, ['µs', 'ms', 's']);
+
+function age(seconds) {
+  if (seconds < 120) return `${Math.round(seconds)} s`;
+  return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
+}
+
+/** A message from the server as a sentence, with its `commands` set as code. */
+function sentence(text) {
+  const parts = capitalize(text.replace(/\.?$/, '.')).split('`');
+  return parts.map((part, index) => (index % 2 ? html('code', {}, part) : part));
+}
+
+/**
+ * The URLs of the replicas' pages by ID, from a fragment such as `#1=7200,2=db2:9101`.
+ * Replicas do not know each other's HTTP ports, so only the URL can supply them.
+ */
+function otherPages() {
+  const entries = location.hash.slice(1).split(',').flatMap((entry) => {
+    const match = /^(\d+)=(?:([\w.-]+|\[[\da-f:]+\]):)?(\d+)$/i.exec(entry);
+    if (!match) return [];
+    const [, id, host = location.hostname, port] = match;
+    return [[+id, `${location.protocol}//${host}:${port}/${location.hash}`]];
+  });
+  return new Map(entries);
+}
+
+/** The verdict when there is no current data. */
+function staleVerdict({ replica, failure, updatedAt }) {
+  if (failure === 'loading') return { level: 'unknown', title: 'Loading' };
+  const name = replica ? `Replica ${replica.id}` : 'The replica';
+  const cause = {
+    starting: 'is starting.',
+    hung: 'is hung: its event loop has stopped. Check its disk, and restart it if this lasts.',
+    unreachable: 'cannot be reached: it may have stopped, or the network may be down.',
+    silent: 'is not responding: it may be paused or overloaded, or the network may be down.',
+  }[failure];
+  const time = new Date(updatedAt).toLocaleTimeString();
+  const links = [...otherPages()].filter(([id]) => id !== replica?.id)
+    .map(([id, href]) => html('a', { class: 'button', href }, `Open replica ${id}`));
+  return {
+    level: 'stale',
+    title: replica ? 'Stale data' : 'No data',
+    summary: `${name} ${cause}${replica ? ` Everything below is from ${time}.` : ''}`,
+    problems: ['The rest of the cluster may be fine. Open the page of another replica, or run '
+      + '`quorate status`. This page keeps retrying'],
+    links,
+  };
+}
+
+/** The replica's own health verdict, in words. */
+function liveVerdict({ replica, problems }) {
+  const { id, leader, members } = replica;
+  const voters = members.filter((it) => it.kind === 'voter');
+  const leads = `Replica ${leader} is the leader.`;
+  const verdict = (level, title, summary, ...advice) =>
+    ({ level, title, summary, problems: [...problems, ...advice] });
+
+  if (!voters.length) return verdict('bad', 'No cluster', `Replica ${id} has not joined one.`);
+  if (!members.some((it) => it.isSelf && it.kind)) {
+    return verdict('bad', 'Not a member', `Replica ${id} is not among the cluster's members.`);
+  }
+  if (!leader) {
+    const reachable = voters.filter((it) => it.isUp).length;
+    const quorum = Math.floor(voters.length / 2) + 1;
+    if (reachable >= quorum || !voters.some((it) => it.isSelf)) {
+      return verdict('bad', 'No leader', `Replica ${id} does not know of a leader.`);
+    }
+    return verdict('bad', 'No quorum',
+      `Replica ${id} can reach ${reachable} of ${voters.length} voters, counting itself. `
+        + `It needs ${quorum}.`,
+      'Start the replicas that are down with their own data directories, or repair the network. '
+        + 'If the others can reach each other, they may be serving without this one');
+  }
+  if (replica.role === 'learner' && replica.acceptsWrites && !replica.hasProblem) {
+    const summary = `${leads} Replica ${id} serves clients, but does not vote.`;
+    return { level: 'unknown', title: 'Learner', summary };
+  }
+  if (!replica.isReady) return verdict('bad', `Replica ${id} is not ready`, leads);
+  if (!replica.acceptsWrites) return verdict('bad', 'Rejecting writes', leads);
+  if (!replica.isSafeToStop) {
+    return verdict('warning', 'Degraded',
+      `${leads} Writes are committing, but it is not safe to stop another replica.`);
+  }
+  const all = voters.length === 1 ? 'the only voter' : `all ${voters.length} voters`;
+  const summary = `${leads} A recent write has committed and reached ${all}.`;
+  if (!isWell(replica)) return verdict('warning', 'Serving, with warnings', summary);
+  return { level: 'good', title: 'Healthy', summary };
+}
+
+function banner({ level, title, summary, problems = [], links = [] }) {
+  return html('div', { class: `banner ${level}` },
+    html('h2', {}, title),
+    summary && html('p', {}, summary),
+    problems.length && html('ul', {}, problems.map((it) => html('li', {}, sentence(it)))),
+    links.length && html('nav', {}, links));
+}
+
+function tiles(replica) {
+  const tile = (name, value, note) =>
+    html('div', { class: 'card' },
+      html('dt', {}, name), html('dd', {}, value), html('dd', { class: 'note' }, note));
+  const { leader, dataBytesMax, diskFreeBytes } = replica;
+  return [
+    tile('Leader', leader ? `Replica ${leader}` : 'None',
+      `commit slot ${integer(replica.commitSlot)}`),
+    tile('Keys', integer(replica.keys), 'in all databases'),
+    tile('Data', bytes(replica.dataBytes),
+      dataBytesMax ? `limit ${bytes(dataBytesMax)}` : 'no limit'),
+    tile('Memory', bytes(replica.residentBytes), 'this process'),
+    tile('Log', bytes(replica.logBytes),
+      diskFreeBytes !== undefined && `${bytes(diskFreeBytes)} free on disk`),
+    tile('Clients', integer(replica.clients), 'at this replica'),
+  ];
+}
+
+/** How to show the link to a peer: its label, and its level of concern. */
+function link(member, replica) {
+  if (!member.isUp) return { level: 'bad', label: 'Disconnected' };
+  const label = TRANSPORTS.get(member.transport) ?? member.transport;
+  // An idle cluster may stop its heartbeats, so silence matters only while a vote is missing.
+  if (replica.role === 'leader' && member.lag > 0 && member.silentSeconds >= 2) {
+    return { level: 'bad', label, detail: `No response for ${age(member.silentSeconds)}` };
+  }
+  if (!member.isFallback) return { level: 'good', label };
+  const subject = member.transport === 'tcp' ? 'Fell back to TCP' : 'Partly fell back to TCP';
+  return { level: 'warning', label, detail: `${subject}: ${member.fallbackReason}` };
+}
+
+function role(member, replica) {
+  if (member.isSelf) return replica.role;
+  if (member.id === replica.leader) return 'leader';
+  // Only a leader hears from its followers. Other replicas know just the configuration.
+  const follows = replica.role === 'leader' && member.isUp && member.kind === 'voter';
+  return follows ? 'follower' : (member.kind ?? 'unknown');
+}
+
+function memberRow(member, replica, href) {
+  const name = `Replica ${member.id}`;
+  const { level, label, detail } = link(member, replica);
+  const muted = (text) => html('span', { class: 'muted' }, text);
+  let lag = muted('unknown');
+  if (member.id === replica.leader) lag = muted('–');
+  else if (replica.role === 'leader' && member.kind) lag = plural(member.lag, 'slot');
+  return html('tr', { id: `replica-${member.id}` },
+    html('th', { scope: 'row' }, href && !member.isSelf ? html('a', { href }, name) : name),
+    html('td', { class: `role ${role(member, replica)}` }, capitalize(role(member, replica))),
+    html('td', {}, member.isSelf ? muted('this replica') : [
+      html('span', { class: `pill ${level}` }, label),
+      detail && html('div', { class: 'detail' }, detail)]),
+    html('td', { class: 'number' }, lag));
+}
+
+/** The members on an ellipse, with this replica at the top. It knows only its own links. */
+function diagram(replica) {
+  const { members } = replica;
+  const first = members.findIndex((it) => it.isSelf);
+  const angles = members.map((_, index) => (2 * Math.PI * (index - first)) / members.length);
+  const lowest = Math.max(...angles.map((angle) => 1 - Math.cos(angle)));
+  const places = angles.map((angle) => ({
+    x: 130 - 96 * Math.sin(angle),
+    y: lowest ? 30 + (110 * (1 - Math.cos(angle))) / lowest : 85,
+  }));
+  const r = members.length > 5 ? 15 : 23;
+
+  const from = places[first];
+  const lines = members.map((member, index) => !member.isSelf && svg('line', {
+    class: link(member, replica).level,
+    x1: from.x, y1: from.y, x2: places[index].x, y2: places[index].y,
+  }));
+  const nodes = members.map((member, index) => {
+    const { x, y } = places[index];
+    const look = member.isUp ? role(member, replica) : 'down';
+    return svg('g', { class: look },
+      svg('circle', { cx: x, cy: y, r }), svg('text', { x, y }, String(member.id)));
+  });
+  return svg('svg', { viewBox: '0 0 260 170' }, lines, nodes);
+}
+
+function charts(replica) {
+  const latencies = (name) => ({
+    series: [{ key: `${name}P50`, label: 'median' }, { key: `${name}P99`, label: 'p99' }],
+    format: latency,
+    axisMin: 10e-6,
+  });
+  return [
+    {
+      id: 'throughput',
+      title: 'Throughput',
+      note: 'per second, here',
+      series: [{ key: 'writes', label: 'writes applied' }, { key: 'reads', label: 'reads served' }],
+      format: integer,
+      axisMin: 10,
+      empty: 'Collecting data',
+    },
+    {
+      id: 'write-latency',
+      title: 'Write latency',
+      note: 'request to reply, here',
+      ...latencies('request'),
+      empty: 'No writes through this replica',
+    },
+    {
+      id: 'commit-latency',
+      title: 'Commit latency',
+      note: 'proposal to quorum',
+      ...latencies('commit'),
+      empty: replica.role === 'leader' ? 'No commits' : 'Only the leader measures this',
+    },
+  ];
+}
+
+export function render(state) {
+  const { replica, failure, history, now, updatedAt } = state;
+  const verdict = failure ? staleVerdict(state) : liveVerdict(state);
+  document.title = `${verdict.title} · Quorate${replica ? ` replica ${replica.id}` : ''}`;
+  document.body.classList.toggle('is-stale', Boolean(failure));
+  show('verdict', banner(verdict));
+  if (!replica) return;
+
+  document.querySelector('main').hidden = false;
+  show('identity', `replica ${replica.id} · version ${replica.version}`,
+    ` · durability: ${replica.medium}`);
+  show('freshness', failure
+    ? html('span', { class: 'pill stale' }, `Updated ${age((now - updatedAt) / 1000)} ago`)
+    : html('span', { class: 'pill good' }, 'Live'));
+  show('tiles', tiles(replica));
+  show('viewpoint', `as seen from replica ${replica.id}`,
+    replica.role !== 'leader' && '; only the leader knows their lag');
+  show('diagram', replica.members.length <= DIAGRAM_MEMBERS_MAX && diagram(replica));
+  const pages = otherPages();
+  show('members', replica.members.map((it) => memberRow(it, replica, pages.get(it.id))));
+  show('charts', charts(replica).map((it) => chart(it, history, history.at(-1)?.at ?? now)));
+}
