@@ -187,7 +187,7 @@ impl Hint for ServerProblem {
 pub struct ServerStatus {
     status: Status,
     problem: Option<ServerProblem>,
-    /// The version of the binary, and the size of the data set.
+    /// The version of the binary, the size of the data set, and the number of clients.
     pub server: ServerInfo,
     /// Only in the reply to `QUORATE HEALTH`, which waits for evidence.
     pub verdict: Option<Verdict>,
@@ -203,6 +203,10 @@ pub struct ServerInfo {
     pub keys: u64,
     /// The size of the keys and values in bytes, as `maxmemory` counts it.
     pub data_bytes: u64,
+    /// `maxmemory` in bytes; 0 if there is no limit.
+    pub data_bytes_max: u64,
+    /// The number of open client connections.
+    pub clients: u64,
 }
 
 impl ServerStatus {

@@ -91,10 +91,13 @@ impl Health {
 
         let severity = |it: &ServerProblem| (it.is_warning(), !it.is_degradation());
         let mut status = ServerStatus::new(status, problems.into_iter().min_by_key(severity));
+        let memory = self.keyspace.memory();
         status.server = ServerInfo {
             version: env!("CARGO_PKG_VERSION").into(),
             keys: self.keyspace.counts().map(|[keys, _]| keys as u64).sum(),
-            data_bytes: self.keyspace.memory().used,
+            data_bytes: memory.used,
+            data_bytes_max: memory.max,
+            clients: self.checked.statistics.connected.load(Ordering::Relaxed),
         };
         status
     }

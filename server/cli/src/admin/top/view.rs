@@ -2,6 +2,8 @@
 
 use super::Sample;
 use crate::admin::{self, Poll, status};
+use crate::problem::ServerStatus;
+use bytesize::ByteSize;
 use quorate::status::{Latencies, Quantiles, Status};
 
 /// The latest two samples. The difference of their counters gives the rates.
@@ -47,6 +49,13 @@ impl View {
         text.push(String::new());
 
         text.extend(status::findings(polls).lines().map(str::to_owned));
+        text.push(String::new());
+
+        text.push(format!(
+            "{:>4} {:>11} {:>11} {:>11} {:>8}",
+            "node", "keys", "memory", "maxmemory", "clients"
+        ));
+        text.extend(polls.iter().filter_map(|poll| poll.status.as_ref().ok()).map(usage));
         text.push(String::new());
 
         let header = format!(
@@ -133,6 +142,18 @@ impl View {
     }
 }
 
+fn usage(status: &ServerStatus) -> String {
+    let server = &status.server;
+    format!(
+        "{:>4} {:>11} {:>11} {:>11} {:>8}",
+        status.node.0,
+        server.keys,
+        ByteSize(server.data_bytes).to_string(),
+        or_dash((server.data_bytes_max > 0).then_some(ByteSize(server.data_bytes_max))),
+        server.clients,
+    )
+}
+
 fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
 }
@@ -162,6 +183,9 @@ pub(super) mod tests {
                 },
             })
         };
+        let server = json!({
+            "keys": slot, "data_bytes": 3 << 20, "data_bytes_max": 1 << 30, "clients": node,
+        });
         let status = json!({
             "node": node, "process": node, "cluster": null, "recovered_from": null, "protocol": 1,
             "supported_protocol": 1, "role": if node == 1 { "leader" } else { "follower" },
@@ -171,7 +195,7 @@ pub(super) mod tests {
             "holds_lease": true, "configuration": null, "medium": "file",
             "durability": "power failure", "unhealthy_reason": "", "waiting_requests": 0,
             "commands_in_flight": 0, "window_bytes": 0, "checkpoints": {}, "batch_commands": {},
-            "addresses": addresses,
+            "addresses": addresses, "server": server,
             "peers": if node == 1 { vec![peer(2, true), peer(3, false)] } else { vec![] },
             "counters": { "commands_applied": slot * 10, "reads": slot },
             "log": {
@@ -182,10 +206,7 @@ pub(super) mod tests {
                 "sum": 0, "counts": (0..20).map(|at| slot * u64::from(at == 6)).collect::<Vec<_>>(),
             } } },
         });
-        Poll {
-            address: address(node),
-            status: Ok(crate::problem::ServerStatus::from_json(&status).unwrap()),
-        }
+        Poll { address: address(node), status: Ok(ServerStatus::from_json(&status).unwrap()) }
     }
 
     fn address(node: u16) -> String {
@@ -214,8 +235,12 @@ node address               role          commit     lag applied/s  reads/s link
    2 10.0.0.2:7000         follower        1199       1       995      100 rdma
    3 10.0.0.3:7000         down
 
-! 10.0.0.3:7000 is unreachable (connection refused). The others continue without \
-it. Restart it with its own data directory; it catches up automatically
+! 10.0.0.3:7000 is unreachable (connection refused). Restart it with its own data \
+directory; it catches up automatically
+
+node        keys      memory   maxmemory  clients
+   1        1200     3.0 MiB     1.0 GiB        1
+   2        1199     3.0 MiB     1.0 GiB        2
 
 node request p50  p99 ms commit p50  p99 ms fsync p50  p99 ms fsyncs/s    MB/s
    1           -       -          -       -      0.38    0.50      100     5.0
