@@ -358,3 +358,27 @@ fn cluster_command_fails_when_no_replica_is_left() {
     let status = wait("its end", process::PATIENCE, || cluster.child.try_wait().expect("a child"));
     assert_eq!(status.code(), Some(1));
 }
+
+#[test]
+fn a_lost_peer_and_a_lost_leader_are_logged_as_one_warning_each() {
+    let mut cluster = Cluster::start("operations-warnings", "memory");
+    let leader = cluster.leader();
+    let survivor = cluster.follower(&[]);
+    cluster.wait("both channels to every peer", || {
+        let peers = cluster.report(survivor)?.peers;
+        peers.iter().all(|peer| peer.link.control_up && peer.link.data_up).then_some(())
+    });
+    let start = cluster.replica(survivor).logged().len();
+    let other = cluster.follower(&[survivor]);
+    cluster.kill(other);
+    cluster.kill(leader);
+
+    let warnings = |text: &str| {
+        let logged = cluster.replicas[usize::from(survivor) - 1].logged();
+        logged[start..].lines().filter(|line| line.contains("WARN") && line.contains(text)).count()
+    };
+    cluster.wait("the warnings", || {
+        (warnings("no leader") > 0 && warnings("channel is down") >= 2).then_some(())
+    });
+    assert_eq!(warnings("channel is down"), 2, "{}", cluster.logs());
+}

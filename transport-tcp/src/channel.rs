@@ -42,6 +42,8 @@ pub(crate) struct Peer {
     /// In the order of [`CHANNELS`].
     pub(crate) channels: [ChannelSlot; 2],
     pub(crate) reconnects: u64,
+    /// Whether a lost channel has been logged as a warning since a channel last came up.
+    pub(crate) is_loss_logged: bool,
     pub(crate) last_error: String,
     /// The different error before the last one.
     earlier_error: String,
@@ -150,6 +152,7 @@ impl Peer {
                 ChannelSlot::new(tokens::of_channel(id, Channel::Data)),
             ],
             reconnects: 0,
+            is_loss_logged: false,
             last_error: String::new(),
             earlier_error: String::new(),
         }

@@ -64,6 +64,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 slot.connection = Some(Connection::new(ready, peer.id, channel));
                 slot.dial = Dial::Idle;
                 peer.reconnects += u64::from(rebuilt);
+                peer.is_loss_logged = false;
                 tracing::debug!(peer = peer.id.0, ?channel, %epoch, "channel is up");
                 events.push(Event::LinkUp { peer: peer.id, channel, incarnation: epoch });
             }
@@ -96,7 +97,12 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             if notify_peer {
                 connection.say_goodbye(reason);
             }
-            tracing::warn!(peer = peer.id.0, ?channel, reason, "channel is down");
+            // A peer that dies takes both channels with it, and one warning is enough.
+            if std::mem::replace(&mut peer.is_loss_logged, true) {
+                tracing::debug!(peer = peer.id.0, ?channel, reason, "channel is down");
+            } else {
+                tracing::warn!(peer = peer.id.0, ?channel, reason, "channel is down");
+            }
             let reason = reason.to_owned();
             self.events.push(Event::LinkDown { peer: peer.id, channel, reason });
         }

@@ -114,7 +114,7 @@ impl Running<'_> {
                 Some(Notification::Following(ballot))
             }
             Notice::Leaderless => {
-                tracing::info!("no leader");
+                tracing::warn!("no leader");
                 Some(Notification::Leaderless)
             }
             Notice::Campaigning(ballot) => {
