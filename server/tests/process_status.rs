@@ -31,6 +31,7 @@ fn healthy_cluster_has_one_leader_in_the_table_and_exit_code_zero() {
     assert_eq!(printed.matches("follower").count(), 2, "{printed}");
     assert_eq!(printed.matches(env!("CARGO_PKG_VERSION")).count(), 3, "{printed}");
     assert_eq!(printed.matches(" B  file      tcp\n").count(), 3, "{printed}");
+    assert!(printed.contains("any point since the creation of the cluster"), "{printed}");
     assert!(printed.ends_with("It is safe to stop one replica.\n"), "{printed}");
     // The leader may write entries of its own: compare while nothing changes.
     let (converged, reports, code) = cluster.wait("equal reports before and after", || {

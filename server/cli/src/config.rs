@@ -414,6 +414,11 @@ impl LimitConfig {
 
 impl CheckpointConfig {
     fn apply(&self, options: &mut NodeOptions) {
+        // Whoever shrinks the log wants to save disk space, which the default history would undo.
+        let is_small = |bytes| (1..options.checkpoint_log_bytes).contains(&bytes);
+        if self.log_bytes.is_some_and(is_small) && self.history_bytes.is_none() {
+            options.history = Duration::ZERO;
+        }
         replace(&mut options.checkpoint_log_bytes, self.log_bytes);
         replace(&mut options.checkpoint_replay_time, self.replay_time);
         replace(&mut options.checkpoints_kept, self.keep);

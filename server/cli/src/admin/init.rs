@@ -72,9 +72,9 @@ fn await_health(addresses: &[String], deadline: Instant) -> ExitCode {
         // Each voter's verdict covers all voters, including those that this command cannot reach.
         let voters = polls.iter().filter(|poll| poll.reachable().is_some_and(|it| it.votes));
         let verdicts: Vec<_> = voters.filter_map(Poll::verdict).collect();
-        let obstacle = verdicts.iter().find(|verdict| !verdict.safe_to_stop);
+        let are_safe = verdicts.iter().all(|verdict| verdict.safe_to_stop);
         let is_stuck = polls.iter().filter_map(Poll::reachable).any(needs_operator);
-        if !verdicts.is_empty() && obstacle.is_none() && !is_stuck {
+        if !verdicts.is_empty() && are_safe && !is_stuck {
             return ExitCode::SUCCESS;
         }
 
@@ -84,9 +84,8 @@ fn await_health(addresses: &[String], deadline: Instant) -> ExitCode {
             println!("To keep waiting, run this command again or use `quorate status`.");
             return ExitCode::FAILURE;
         }
-        if let Some(obstacle) = obstacle.filter(|_| !has_explained) {
-            println!("waiting: {}", obstacle.reason);
-            has_explained = true;
+        if !std::mem::replace(&mut has_explained, true) {
+            println!("waiting until every voter is up and has the data");
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -11,6 +11,7 @@ use quorate::status::{PeerStatus, Problem, Status};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A replica that is this many slots behind is reported as a problem.
 const LAG_SLOTS_MAX: u64 = 1_000;
@@ -205,6 +206,8 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         out.push_str(durability(polls));
         out.push_str(&protocol(polls));
     }
+    // Whoever looks for it has just made a mistake, so it is also shown next to problems.
+    out.push_str(&history(polls).unwrap_or_default());
     for problem in &problems {
         let _ = writeln!(out, "! {problem}");
     }
@@ -225,6 +228,26 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         out.push_str("No replica reports a problem.\n");
     }
     out
+}
+
+/// How far back a point-in-time restore can go, at the replica whose log reaches furthest.
+fn history(polls: &[Poll]) -> Option<String> {
+    let cluster = admin::newest(polls)?.cluster;
+    let replicas = polls.iter().filter_map(Poll::reachable).filter(|it| it.cluster == cluster);
+    let (slot, node, time_ms) = replicas
+        .filter_map(|it| {
+            Some((it.checkpoints.history_slot?, it.node, it.checkpoints.history_time_ms))
+        })
+        .min()?;
+    let start = match time_ms {
+        _ if slot.0 == 0 => "the creation of the cluster".into(),
+        Some(ms) => {
+            let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
+            format!("{time} (slot {slot})")
+        }
+        None => format!("slot {slot}"),
+    };
+    Some(format!("The log of replica {node} can restore any point since {start}.\n"))
 }
 
 /// What an acknowledged write survives at the least durable replica.
@@ -399,10 +422,10 @@ fn indispensable_voters(polls: &[Poll]) -> Option<String> {
 /// A replica that waits to join the cluster of `newest`, and is not among its members.
 fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
     let status = poll.reachable().filter(|status| !is_named(newest, status.node))?;
-    matches!(status.problem, Some(Problem::NoCluster { .. })).then(|| {
+    matches!(status.problem, Some(Problem::NoCluster { .. } | Problem::NotMember)).then(|| {
         format!(
             "replica {} ({}) is not a member of the cluster of replica {} yet: run `quorate member \
-             add`",
+             add`, or `quorate member ensure FILE` to add every replica in a configuration file",
             status.node, poll.address, newest.node
         )
     })

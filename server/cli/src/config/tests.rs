@@ -300,3 +300,15 @@ fn a_value_with_the_wrong_unit_is_rejected_with_its_key() {
         check(right).unwrap();
     }
 }
+
+#[test]
+fn a_smaller_log_has_a_history_only_on_request() {
+    let hours = |keys: &str| {
+        let config = parse_with(&format!("checkpoints = {{ {keys} }}")).unwrap();
+        config.node_options().history.as_secs() / 3_600
+    };
+    assert_eq!(["", "log_bytes = '1GiB'", "log_bytes = 0"].map(hours), [1; 3]);
+    assert_eq!(hours("log_bytes = '8MiB'"), 0);
+    assert_eq!(hours("log_bytes = '8MiB', history = '2h'"), 2);
+    assert_eq!(hours("log_bytes = '8MiB', history_bytes = '1GiB'"), 1);
+}
