@@ -141,7 +141,7 @@ impl ActivityReader {
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use super::*;
-    use quorate_support::network::{Landing, MemoryNetwork};
+    use quorate_support::network::{Landing, MemoryNetwork, MemoryTransport};
     use quorate_transport::integrity::Randomness;
     use std::collections::BTreeSet;
 
@@ -149,18 +149,23 @@ mod tests {
     const RECEIVER: NodeId = NodeId(2);
     const EPOCH: Incarnation = Incarnation(7);
 
+    fn connect(network: &MemoryNetwork) -> (MemoryTransport, MemoryTransport) {
+        let mut sender = network.endpoint(SENDER, &[RECEIVER]);
+        let mut receiver = network.endpoint(RECEIVER, &[SENDER]);
+        open(&mut receiver, SENDER).unwrap();
+        while !sender.status(RECEIVER).data_up {
+            sender.poll(&mut Vec::new());
+            receiver.poll(&mut Vec::new());
+        }
+        (sender, receiver)
+    }
+
     #[test]
     fn the_reader_learns_of_every_write_and_of_no_idle_shard_unless_the_list_overflows() {
         for (shards, tear_bytes) in [(3, None), (ENTRIES, Some(8)), (3 * ENTRIES, Some(64))] {
             let network = MemoryNetwork::new(1);
-            let mut sender = network.endpoint(SENDER, &[RECEIVER]);
-            let mut receiver = network.endpoint(RECEIVER, &[SENDER]);
+            let (mut sender, mut receiver) = connect(&network);
             network.set_landing(RECEIVER, Landing { tear_bytes, ..Landing::default() });
-            open(&mut receiver, SENDER).unwrap();
-            while !sender.status(RECEIVER).data_up {
-                sender.poll(&mut Vec::new());
-                receiver.poll(&mut Vec::new());
-            }
 
             let mut writer = ActivityWriter::default();
             let mut reader = ActivityReader::default();
@@ -198,5 +203,33 @@ mod tests {
             let next_epoch = ActivityReader::default().poll(&receiver, SENDER, Incarnation(8));
             assert!(next_epoch.is_none());
         }
+    }
+
+    #[test]
+    fn a_list_that_finds_the_send_queue_full_is_sent_later() {
+        let network = MemoryNetwork::new(1);
+        let (mut sender, mut receiver) = connect(&network);
+        network.stall(SENDER, RECEIVER);
+        let filler = [0; LIST_BYTES];
+        while sender.write_inline(RECEIVER, region(SENDER), 0, &filler, Signaling::Lazy).is_ok() {}
+
+        let mut writer = ActivityWriter::default();
+        writer.on_write(ShardId(5));
+        writer.send(&mut sender, RECEIVER, EPOCH);
+
+        // No further write of a shard prompts the next attempt.
+        network.heal(SENDER, RECEIVER);
+        let mut reader = ActivityReader::default();
+        let woken = (0..10_000).find_map(|_| {
+            sender.poll(&mut Vec::new());
+            writer.send(&mut sender, RECEIVER, EPOCH);
+            sender.flush();
+            receiver.poll(&mut Vec::new());
+            match reader.poll(&receiver, SENDER, EPOCH)? {
+                Written::These(shards) => Some(Vec::from_iter(shards)),
+                Written::Any => None,
+            }
+        });
+        assert_eq!(woken, Some(vec![ShardId(5)]));
     }
 }
