@@ -74,7 +74,9 @@ impl Commands {
     #[inline]
     pub(crate) fn single(command: &[u8]) -> Self {
         if command.len() >= <Payload>::INLINE_BYTES_MAX {
-            return Self::encode(command.len() + LENGTH_BYTES_MAX, |out| put_item(out, command));
+            // With spare capacity, freezing the buffer would allocate a second time.
+            let prefix_bytes = (command.len() | 1).ilog2() as usize / 7 + 1;
+            return Self::encode(prefix_bytes + command.len(), |out| put_item(out, command));
         }
         let buffer = Payload::inline_with(1 + command.len(), |item| {
             // A length below 128 is one byte.
