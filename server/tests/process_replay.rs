@@ -268,6 +268,7 @@ fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
     let mut cluster = Cluster::prepare("undo", "file", |config| {
         config.unstable.segment_bytes = 256 << 10;
         config.checkpoints.log_bytes = Some(128 << 10);
+        config.checkpoints.history = Some(std::time::Duration::from_hours(1));
     });
     cluster.start_all();
     let address = cluster.address(cluster.leader());
@@ -331,6 +332,32 @@ fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
 }
 
 #[test]
+fn a_command_that_a_later_leader_has_replaced_is_not_offered_for_a_restore() {
+    let mut cluster = Cluster::start("undo-replaced", "file");
+    let old = cluster.leader();
+    let others: Vec<u16> = (1..=3).filter(|node| *node != old).collect();
+    Client::new(&cluster.address(old)).insist("SET key value");
+    let directory = cluster.replica(old).config.replica.directory.to_string_lossy().into_owned();
+    let is_logged = || replayed(&["log", "inspect", &directory]).contains("FLUSHALL");
+
+    let mut connection = TcpStream::connect(cluster.address(old)).expect("it listens");
+    others.iter().for_each(|node| cluster.pause(*node));
+    connection.write_all(b"FLUSHALL\r\n").expect("it is open");
+    cluster.wait("the record at the old leader", || is_logged().then_some(()));
+    cluster.kill_all();
+
+    others.iter().for_each(|node| cluster.restart(*node));
+    let mut client = Client::new(&cluster.address(others[0]));
+    (0..5).for_each(|_| drop(client.insist("SET key later")));
+    cluster.restart(old);
+    cluster.converged();
+    client.insist("SET key last");
+    cluster.converged();
+    assert!(is_logged());
+    assert_eq!(find(&directory, "FLUSHALL"), []);
+}
+
+#[test]
 #[cfg(feature = "scripts")]
 fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     let mut cluster = Cluster::prepare_of(1, "undo-nested", "file", |config| {
@@ -364,7 +391,9 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
 
     let directory = cluster.replica(1).config.replica.directory.to_string_lossy().into_owned();
     let found = find(&directory, "flushdb,FLUSHALL");
-    let names = ["EXEC (SET, FLUSHALL)", "EVAL (FLUSHALL)", "EVAL (SET x40, FLUSHALL)", "FLUSHDB"];
+    let last = "FLUSHDB (not known to be committed: run `quorate status`, and look again)";
+    let names = ["EXEC (SET, FLUSHALL)", "EVAL (FLUSHALL)", "EVAL (SET x40, FLUSHALL)", last];
+    assert!(replayed(&["replay", &directory]).contains("warning: the newest writes are missing"));
     assert_eq!(found.iter().map(|(_, name)| name).collect::<Vec<_>>(), names);
     let only = |key: &str| format!("{{\"key\":\"{key}\",\"value\":\"1\"}}\n");
     for ((position, _), key) in found.iter().zip(["first", "second", "third"]) {

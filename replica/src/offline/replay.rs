@@ -436,6 +436,28 @@ impl<M: AnyStateMachine> Replay<M> {
         self.cut_short.take().map_or(Ok(()), Err)
     }
 
+    /// Replays through the slot of [`Target::Before`], and returns whether its command took effect
+    /// there. Call this on a fresh replay, and open another one for the state.
+    ///
+    /// A command can be in the log several times, because a replica resends it after a leader
+    /// change or when the state machine has postponed it. Only one copy is executed, and not always
+    /// the first, so stopping before another copy would drop acknowledged writes or include the
+    /// command. For any other target, this returns true.
+    ///
+    /// # Errors
+    /// As [`Replay::run`].
+    pub fn is_command_executed(mut self) -> Result<bool, ReplayError> {
+        let Target::Before { slot, number } = self.target else { return Ok(true) };
+        self.to = slot.previous();
+        self.run(&mut |_| {})?;
+
+        let mut entries = Vec::new();
+        self.log.read(slot, 0, &mut entries)?;
+        let entry = entries.first().filter(|entry| entry.slot == slot);
+        let entry = entry.ok_or(LogError::Damaged { slot, what: "it is not in the log" })?;
+        executes(&mut self.state, slot, number, &entry.value)
+    }
+
     /// The replicated time at which `value` would be applied.
     fn time_of(&self, value: &Value) -> u64 {
         let stamp = value.bytes.first_chunk().filter(|_| value.kind == ValueKind::Commands);
@@ -453,7 +475,7 @@ impl<M: AnyStateMachine> Replay<M> {
         let resolved = self.state.parts.on_value(value);
         let batch = resolved.as_deref().unwrap_or(&value.bytes[..]);
         let cut = cut_batch(batch, number).filter(|_| value.kind == ValueKind::Commands);
-        let (before, command) = cut.ok_or(ReplayError::NoSuchCommand { slot, number })?;
+        let Cut { before, command, .. } = cut.ok_or(ReplayError::NoSuchCommand { slot, number })?;
         self.next_command = Some(command.to_vec());
         Ok(Value::new(ValueKind::Commands, before.freeze()))
     }
@@ -551,9 +573,50 @@ impl<M: AnyStateMachine> Replay<M> {
     }
 }
 
-/// Splits a batch at its client command `number`, which starts at 1. Returns a batch with
-/// everything before that command, and the command.
-fn cut_batch(batch: &[u8], number: u32) -> Option<(BytesMut, &[u8])> {
+/// Applies `value`, and returns whether that executed its client command `number`.
+fn executes<M: AnyStateMachine>(
+    state: &mut ReplicatedState<M>,
+    slot: Slot,
+    number: u32,
+    value: &Value,
+) -> Result<bool, ReplayError> {
+    let resolved = state.parts.on_value(value);
+    let batch = resolved.as_deref().unwrap_or(&value.bytes[..]);
+    let cut = cut_batch(batch, number).filter(|_| value.kind == ValueKind::Commands);
+    let Cut { session, sequence, .. } = cut.ok_or(ReplayError::NoSuchCommand { slot, number })?;
+
+    let mut watch = Watch { session, sequence, is_executed: false };
+    let value = Value::new(ValueKind::Commands, BytesMut::from(batch).freeze());
+    let applied = state.apply(slot, &value, &mut watch);
+    applied.map_err(|source| ReplayError::StateMachine { slot, source })?;
+    Ok(watch.is_executed)
+}
+
+/// Watches for the execution of one command.
+struct Watch {
+    session: u64,
+    sequence: u64,
+    is_executed: bool,
+}
+
+impl Outcomes for Watch {
+    fn on_applied(&mut self, commands: &AppliedCommands<'_>) {
+        let sequences = commands.first..commands.first + u64::from(commands.count);
+        self.is_executed |= commands.session == self.session && sequences.contains(&self.sequence);
+    }
+}
+
+/// A batch that is split at one of its client commands.
+struct Cut<'a> {
+    /// A batch with everything before the command.
+    before: BytesMut,
+    command: &'a [u8],
+    session: u64,
+    sequence: u64,
+}
+
+/// Splits a batch at its client command `number`, which starts at 1.
+fn cut_batch(batch: &[u8], number: u32) -> Option<Cut<'_>> {
     let mut count = number.checked_sub(1)?;
     let mut rest = batch.get(BATCH_HEADER_BYTES..)?;
     loop {
@@ -577,14 +640,16 @@ fn cut_batch(batch: &[u8], number: u32) -> Option<(BytesMut, &[u8])> {
             GroupHeader { count, length: kept.len() as u32, ..header }.encode(&mut before);
             before.extend_from_slice(kept);
         }
-        return Some((before, take_item(&mut later)?));
+        let (session, sequence) = (header.session, header.first_sequence + u64::from(count));
+        return Some(Cut { before, command: take_item(&mut later)?, session, sequence });
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_consensus::batch::put_item;
+    use crate::state::state_machine::{Context, StateMachine};
+    use quorate_consensus::batch::{SessionCommand, put_item};
 
     /// A batch with these groups, each a session and its commands of one byte.
     fn batch(groups: &[(u64, &str)]) -> BytesMut {
@@ -599,6 +664,9 @@ mod tests {
 
     #[test]
     fn a_batch_is_cut_before_any_client_command() {
+        fn cut_batch(batch: &[u8], number: u32) -> Option<(BytesMut, &[u8])> {
+            super::cut_batch(batch, number).map(|cut| (cut.before, cut.command))
+        }
         let control = (CONTROL_SESSION, "x");
         let whole = batch(&[(5, "ab"), control, (6, "cde")]);
         assert_eq!(cut_batch(&whole, 1), Some((batch(&[]), &b"a"[..])));
@@ -606,5 +674,25 @@ mod tests {
         let before = batch(&[(5, "ab"), control, (6, "cd")]);
         assert_eq!(cut_batch(&whole, 5), Some((before, &b"e"[..])));
         assert_eq!([0, 6].map(|number| cut_batch(&whole, number)), [None, None]);
+    }
+
+    struct Silent;
+
+    impl StateMachine for Silent {
+        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn inner(&self) -> &dyn StateMachine {
+            self
+        }
+    }
+
+    #[test]
+    fn only_the_copy_of_a_command_that_takes_effect_counts_as_executed() {
+        let mut state = ReplicatedState::new(Box::new(Silent));
+        let value = Value::new(ValueKind::Commands, batch(&[(5, "ab")]).freeze());
+        assert!(!executes(&mut state, Slot(1), 2, &value).unwrap(), "its session is not open");
+        state.sessions.control(Slot(2), SessionCommand::Open { session: 5, owner: 0, idle_ms: 0 });
+        assert!(executes(&mut state, Slot(3), 2, &value).unwrap());
+        assert!(!executes(&mut state, Slot(4), 2, &value).unwrap(), "a duplicate");
     }
 }

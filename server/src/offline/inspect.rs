@@ -3,6 +3,9 @@
 //!
 //! It shows what was logged and executes nothing, so it needs no memory for the data and also works
 //! on a corrupt log. A retried command can therefore appear twice, and failed ones appear too.
+//!
+//! The listing shows every record, including values that a later leader has replaced. The search
+//! looks only at each slot's current value, because that is what a replay applies.
 
 use super::log_command::{kind, summary, verdict};
 use anyhow::{Context, Result, bail};
@@ -10,52 +13,30 @@ use quorate::Slot;
 use quorate::replay::HistoryStart;
 use quorate_cli::arguments::InspectArgs;
 use quorate_cli::point_in_time::format_time;
-use quorate_consensus::ValueKind;
 use quorate_consensus::batch::{CONTROL_SESSION, Part, ResetTime, take_group, take_item};
-use quorate_pmem_log::{LogReader, RecordSummary};
+use quorate_consensus::{Entry, ValueKind};
+use quorate_pmem_log::{LogReader, RecordSummary, Report};
 use quorate_store::{OPERATIONS, for_each_command_name};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
+
+/// Payload bytes per read of the log.
+const READ_BYTES: usize = 4 << 20;
+/// A log records that a slot has committed only with a later slot, such as this command's probe.
+const UNCONFIRMED: &str = "  (not known to be committed: run `quorate status`, and look again)";
 
 pub(super) fn run(args: &InspectArgs) -> Result<ExitCode> {
     let wanted = args.command.iter().map(|name| logged_name(name)).collect::<Result<Vec<_>>>()?;
     let log = LogReader::open_live(&args.directory)?;
     let start = HistoryStart::of(&log)?;
-    let mut decoder = Decoder::new(start.unwrap_or_default());
-    let mut out = BufWriter::new(io::stdout().lock());
-    let mut written = match wanted.is_empty() {
-        true => writeln!(
-            out,
-            "{:>8} {:>10} {:>6} {:>12} {:>8} {:>12} {:>9}  {:<24}  what",
-            "segment", "offset", "epoch", "slot", "ballot", "commit", "bytes", "time"
-        ),
-        false => writeln!(out, "{:<16} {:<24}  command", "position", "time"),
-    };
+    let mut out = Output { out: BufWriter::new(io::stdout().lock()), written: Ok(()) };
 
-    // A closed pipe (`| head`) ends the output. The exit code still covers the whole log.
-    let mut matches = 0;
-    let report = log.export(&mut |record, value| {
-        if written.is_err() {
-            return;
-        }
-        let batch = decoder.decode(record, value);
-        if wanted.is_empty() {
-            written = print_record(&mut out, record, &batch);
-            return;
-        }
-        for (number, command) in (1..).zip(&batch.commands) {
-            let mut is_wanted = false;
-            for_each_command_name(command, &mut |name| is_wanted |= wanted.contains(&name));
-            if is_wanted && written.is_ok() {
-                matches += 1;
-                let position = format!("{}.{number}", record.slot);
-                let is_reachable = start.is_some_and(|start| start.slot < record.slot);
-                let note = if is_reachable { "" } else { "  (too old to undo)" };
-                let names = command_names(command);
-                written = writeln!(out, "{position:<16} {:<24}  {names}{note}", batch.time());
-            }
-        }
-    })?;
+    let (report, matches) = if wanted.is_empty() {
+        (list(&log, start, &mut out)?, 0)
+    } else {
+        let matches = find(&log, start, &wanted, &mut out)?;
+        (log.export(&mut |_, _| {})?, matches)
+    };
 
     let mut text = format!("\n{}\n", history_line(start));
     // Records that are being written or trimmed look corrupt.
@@ -71,12 +52,82 @@ pub(super) fn run(args: &InspectArgs) -> Result<ExitCode> {
             _ => "to go back: quorate replay DIR --before POSITION --export FILE\n",
         };
     }
-    match written.and_then(|()| out.write_all(text.as_bytes())).and_then(|()| out.flush()) {
+    out.write(|out| out.write_all(text.as_bytes()).and_then(|()| out.flush()));
+    match out.written {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(error).context("cannot write the records")
         }
         _ => Ok(code),
     }
+}
+
+/// Standard output. A closed pipe (`| head`) ends it, but the exit code still covers the whole log.
+struct Output {
+    out: BufWriter<StdoutLock<'static>>,
+    written: io::Result<()>,
+}
+
+impl Output {
+    fn write(&mut self, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) {
+        if self.written.is_ok() {
+            self.written = write(&mut self.out);
+        }
+    }
+}
+
+/// Prints every record.
+fn list(log: &LogReader, start: Option<HistoryStart>, out: &mut Output) -> Result<Report> {
+    out.write(|out| {
+        writeln!(
+            out,
+            "{:>8} {:>10} {:>6} {:>12} {:>8} {:>12} {:>9}  {:<24}  what",
+            "segment", "offset", "epoch", "slot", "ballot", "commit", "bytes", "time"
+        )
+    });
+    let mut decoder = Decoder::new(start.unwrap_or_default());
+    Ok(log.export(&mut |record, value| {
+        out.write(|out| print_record(out, record, &decoder.decode(record.value_kind, value)));
+    })?)
+}
+
+/// Prints the positions of the `wanted` commands, and returns how many there are.
+fn find(
+    log: &LogReader,
+    start: Option<HistoryStart>,
+    wanted: &[&str],
+    out: &mut Output,
+) -> Result<u64> {
+    out.write(|out| writeln!(out, "{:<16} {:<24}  command", "position", "time"));
+    let recovered = log.recovered();
+    let replaced_below = log.checkpoints().context("cannot list the checkpoints")?.log_from();
+    let mut next = recovered.first_slot.max(recovered.valid_from).max(replaced_below);
+    let mut decoder = Decoder::new(start.unwrap_or_default());
+    let (mut entries, mut matches) = (Vec::new(), 0);
+    while next <= recovered.last_slot {
+        // The caller reports corruption, and the slots after it may still be of use.
+        let _ = log.read(next, READ_BYTES, &mut entries);
+        next = entries.last().map_or(next, |entry| entry.slot).next();
+        for Entry { slot, value, .. } in entries.drain(..) {
+            let batch = decoder.decode(Some(value.kind), &value.bytes);
+            for (number, command) in (1..).zip(&batch.commands) {
+                let mut is_wanted = false;
+                for_each_command_name(command, &mut |name| is_wanted |= wanted.contains(&name));
+                if !is_wanted {
+                    continue;
+                }
+                matches += 1;
+                let note = match start {
+                    _ if slot > recovered.commit_slot => UNCONFIRMED,
+                    Some(start) if start.slot < slot => "",
+                    _ => "  (too old to undo)",
+                };
+                let (position, time) = (format!("{slot}.{number}"), batch.time());
+                let names = command_names(command);
+                out.write(|out| writeln!(out, "{position:<16} {time:<24}  {names}{note}"));
+            }
+        }
+    }
+    Ok(matches)
 }
 
 /// The name under which a command appears in the log. A typo must not look like a clean log.
@@ -143,7 +194,7 @@ impl std::fmt::Display for Tally {
     }
 }
 
-fn print_record(out: &mut impl Write, record: &RecordSummary, batch: &Batch) -> io::Result<()> {
+fn print_record(out: &mut dyn Write, record: &RecordSummary, batch: &Batch) -> io::Result<()> {
     let mut names = Tally::default();
     for command in &batch.commands {
         for_each_command_name(command, &mut |name| names.add(name));
@@ -193,9 +244,9 @@ impl Decoder {
         Self { set_back_ms: start.set_back_ms, parts: Vec::new(), parts_total: None }
     }
 
-    fn decode<'a>(&'a mut self, record: &RecordSummary, value: &'a [u8]) -> Batch<'a> {
+    fn decode<'a>(&'a mut self, kind: Option<ValueKind>, value: &'a [u8]) -> Batch<'a> {
         let mut batch = Batch::default();
-        let Some(kind) = record.value_kind else { return batch };
+        let Some(kind) = kind else { return batch };
         let is_resolved = self.parts_total.take() == Some(self.parts.len());
         if kind != ValueKind::Commands {
             return batch;

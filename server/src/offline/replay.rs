@@ -4,7 +4,7 @@
 use crate::backup::{Destination, expiry_note};
 use crate::offline::inspect::{command_names, history_line};
 use crate::offline::log_command::value_kind_name;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate::Slot;
 use quorate::replay::{HistoryStart, Replay, ReplayError, Target};
 use quorate_cli::arguments::ReplayArgs;
@@ -30,6 +30,15 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     let export = export.transpose()?;
     let messages = export.as_ref().map(|(_, destination)| destination.messages());
     let mut out = BufWriter::new(messages.unwrap_or_else(|| Box::new(io::stdout())));
+
+    if let Target::Before { slot, number } = target {
+        let is_executed = open(&args.directory, target)?.is_command_executed();
+        ensure!(
+            is_executed.map_err(|error| explain(error, &args.directory))?,
+            "the command at {slot}.{number} was logged but not executed there, because it was \
+             postponed or is a retry. Use its other position from `quorate log inspect`"
+        );
+    }
 
     let mut replay = open(&args.directory, target)?;
     let mut written = Ok(());
@@ -123,7 +132,12 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
         store.len(),
         store.expiring_len(),
     );
-    if matches!(target, Target::Time(time_ms) if time_ms > replay.time_ms()) && applied == chosen {
+    let is_late = matches!(target, Target::Time(time_ms) if time_ms > replay.time_ms());
+    if (is_late || target == Target::End) && applied == chosen && accepted > chosen {
+        text += "warning: the newest writes are missing, because a log records that a write has \
+                 committed only with the next one. If the cluster is running, `quorate status` \
+                 commits a no-op write; then repeat this command\n";
+    } else if is_late && applied == chosen {
         text += "warning: this replica's committed log ends before the requested time. If it was \
                  stopped or behind by then, later writes are missing\n";
     }
