@@ -319,6 +319,11 @@ fn fetch_from_any<'a>(
             Err(error) if number < addresses.len() && output.reset() => {
                 tracing::warn!("{error:#}; trying the next replica");
             }
+            Err(error) if number > 1 => {
+                let advice = "no replica delivered a backup, and `quorate status` shows why. \
+                              Without a majority, use `quorate replay DIR --export FILE`";
+                return Err(error.context(advice));
+            }
             Err(error) => return Err(error),
         }
     }

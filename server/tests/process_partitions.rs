@@ -95,3 +95,21 @@ fn long_requests_that_have_waited_in_a_paused_process_take_no_effect() {
     assert_eq!(client.insist("GET key"), Reply::text("new"));
     assert_eq!(client.insist("LLEN jobs"), Reply::Integer(1));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn the_leader_is_not_safe_to_stop_while_its_followers_cannot_reach_each_other() {
+    let Some(mut cluster) = Cluster::prepare_on_network("followers", "memory") else { return };
+    cluster.start_all();
+    let leader = cluster.leader();
+    let says = |text: &str| {
+        let reply = Client::new(&cluster.address(leader)).insist("QUORATE HEALTH");
+        let Reply::Bulk(Some(json)) = reply else { panic!("{reply:?}") };
+        String::from_utf8_lossy(&json).contains(text).then_some(())
+    };
+    cluster.wait("a healthy cluster", || says("\"safe_to_stop\":true"));
+
+    let followers: Vec<u16> = (1..=3).filter(|node| *node != leader).collect();
+    cluster.network().separate(followers[0], followers[1]);
+    cluster.wait("the leader's warning", || says("is not connected to all other voters"));
+}

@@ -215,13 +215,23 @@ fn setup_refuses_what_would_split_the_cluster() {
     cluster.fail("setup --remove b", "is not in");
     cluster.fail("setup --dir elsewhere --renew", "no hosts");
     assert!(!cluster.root.path().join("elsewhere").exists());
-    for name in ["ca.key", "secret"] {
+    for name in ["ca.key", "secret", "members.toml"] {
         let away = cluster.root.path().join("away");
         fs::rename(cluster.shared(name), &away).unwrap();
         cluster.fail("setup b", &format!("{name} is missing"));
         fs::rename(away, cluster.shared(name)).unwrap();
     }
+    let secret = read(&cluster.shared("secret"));
+    replace(&cluster.shared("secret"), "");
+    cluster.fail("setup", "secret is empty");
+    replace(&cluster.shared("secret"), &secret);
+    let inside = cluster.command("setup b").current_dir(cluster.shared("")).output().unwrap();
+    assert!(text(&inside).contains("add `--dir .`"), "{}", text(&inside));
     assert_eq!(cluster.snapshot(), before);
+
+    assert!(!cluster.succeed("setup").contains("warning"));
+    replace(&cluster.shared("admin.password"), "another\n");
+    assert!(cluster.succeed("setup").contains("will fail to log in"));
 
     replace(&cluster.shared("ca.key"), &KeyPair::generate().unwrap().serialize_pem());
     cluster.fail("setup --renew", "cannot sign with ca.key");
@@ -275,6 +285,12 @@ fn config_check_rejects_what_a_peer_or_a_client_would() {
         cluster.issue(issuer, host, usages, &chain);
         cluster.fail("config check", reason);
     }
+
+    // The root counts even if the bundle also holds the intermediate.
+    let orphan = ca("orphan", 365, Some(&expired));
+    replace(&cluster.file(1, "ca.crt"), &(expired.pem() + &orphan.pem()));
+    cluster.issue(&orphan, &host, BOTH, "");
+    cluster.fail("config check", "ca.crt has expired");
 
     // Without TLS between replicas, only the needs of clients count.
     let config = cluster.file(1, "replica.toml");
@@ -403,9 +419,24 @@ fn a_replica_with_an_expired_ca_serves_but_reports_it() {
     cluster.fail("status", "replica.tls_ca has expired");
 
     let metrics = get(&cluster.http_address(), "/metrics").1;
+    assert!(metrics.contains("\nquorate_accepts_writes 0\n"), "clients cannot connect: {metrics}");
     let series = "quorate_certificate_expiry_time_seconds{key=\"replica.tls_certificate\"} ";
     let end = metrics.lines().find_map(|line| line.strip_prefix(series)).expect(&metrics);
     assert!(end.parse::<f64>().unwrap() < SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64());
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_users_file_that_no_longer_loads_is_a_warning() {
+    let mut cluster = Generated::new(1);
+    cluster.serve(1);
+    cluster.succeed("init");
+    let users = read(&cluster.file(1, "users"));
+    replace(&cluster.file(1, "users"), "nonsense\n");
+    cluster.wait_for_status(true, "this replica would fail to restart");
+    replace(&cluster.file(1, "users"), &users);
+    let has_no_warning = || cluster.run("status --require no-warnings").status.success();
+    wait("the end of the warning", PATIENCE, || has_no_warning().then_some(()));
 }
 
 #[test]

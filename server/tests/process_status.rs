@@ -6,7 +6,7 @@ use quorate::Slot;
 use quorate::status::{RoleName, Status};
 use quorate_cli::admin::{Poll, status};
 use quorate_cli::problem::{ServerProblem, ServerStatus};
-use quorate_server::node::health::SOUND;
+use quorate_server::node::health::{CONNECTED, SOUND};
 use quorate_server::node::verdict::unavailable_voter;
 use serde_json::Value;
 use std::process::Output;
@@ -250,7 +250,7 @@ fn vote_of_an_earlier_ballot_is_no_evidence_unless_the_voter_knows_the_commit() 
     let mut leader = cluster.wait("evidence at the leader", || {
         let mut report = cluster.report(cluster.leader())?;
         // The status hides the tags.
-        report.peers.iter_mut().for_each(|peer| peer.app_tag = SOUND);
+        report.peers.iter_mut().for_each(|peer| peer.app_tag = SOUND | CONNECTED);
         let has_evidence = unavailable_voter(&report, report.commit_slot).is_none();
         (has_evidence && report.commit_slot > Slot::ZERO).then_some(report)
     });

@@ -44,6 +44,7 @@ impl Hint for Problem {
             Self::VoteLost { node } | Self::RolledBack { node, .. } => {
                 &format!("Run `quorate member replace {node} {node}`")
             }
+            Self::CheckpointFailed { .. } => "`quorate checkpoint` with its address retries now",
             Self::TimeAhead { .. } => "Run `quorate reset-time`",
             _ => return None,
         };
@@ -87,6 +88,14 @@ fn rdma_hint(cause: &(dyn Error + 'static)) -> Option<String> {
 impl Hint for OpenError {
     fn hint(&self) -> Option<String> {
         let medium = match self {
+            Self::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
+                let hint = "The data directory and its files must belong to the user that runs \
+                            the replica. After a restore as root, run `chown -R` on it";
+                return Some(hint.into());
+            }
+            Self::NotALog { directory, .. } if directory.join("log/superblock").exists() => {
+                return Some(format!("Did you mean {}?", directory.join("log").display()));
+            }
             Self::WeakFileSystem { .. } => "emulated",
             Self::NotDax { .. } | Self::NoBoot { .. } => "file",
             _ => return None,

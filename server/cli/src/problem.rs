@@ -36,6 +36,13 @@ pub enum ServerProblem {
     )]
     VoterUnhealthy { node: NodeId },
     #[error(
+        "replica {node} is not connected to all other voters, so they may be unable to elect a \
+         leader: check the network between them. Do not stop a replica"
+    )]
+    VoterCutOff { node: NodeId },
+    #[error("this replica would fail to restart: {error}")]
+    RestartWouldFail { error: String },
+    #[error(
         "a certificate in {key} {}: renew it. The replica loads the new files automatically",
         match *.seconds_left {
             ..0 => "has expired, so new connections may fail".into(),
@@ -111,6 +118,7 @@ impl ServerProblem {
             Self::DirectoryGone { .. }
             | Self::VoterBehind { .. }
             | Self::VoterDisconnected { .. }
+            | Self::VoterCutOff { .. }
             | Self::VoterUnhealthy { .. } => false,
             Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => false,
             // It takes three voters to survive the loss of one.
@@ -120,6 +128,7 @@ impl ServerProblem {
             | Self::CeilingMet { .. }
             | Self::DiskLow { .. }
             | Self::DiskTooSmall { .. }
+            | Self::RestartWouldFail { .. }
             | Self::MaxmemoryTooHigh { .. }
             | Self::MaxmemoryDiffers { .. }
             | Self::UsersDiffer { .. } => true,

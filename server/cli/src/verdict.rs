@@ -15,14 +15,14 @@ pub const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Verdict {
-    /// A write from this replica has just committed, and the data is below its memory and disk
-    /// limits.
+    /// A write from this replica has just committed, the data is below its memory and disk limits,
+    /// and nothing keeps clients away, such as an expired certificate.
     pub accepts_writes: bool,
     /// This replica serves clients, votes, and has made a recent write durable.
     pub ready: bool,
-    /// This replica is ready, and every other voter is connected to it, has applied a recent write
-    /// and reports nothing worse than a warning. So all voters are available, and stopping one
-    /// leaves a majority if there are at least three.
+    /// This replica is ready, and every voter is connected to all others, has applied a recent
+    /// write and reports nothing worse than a warning. So stopping one voter leaves a majority if
+    /// there are at least three.
     pub safe_to_stop: bool,
     /// Why `ready` or `safe_to_stop` is false, and what to do. Empty if both are true.
     pub reason: String,

@@ -19,6 +19,8 @@ pub struct Drift {
     /// The members in the file that have not been voters since this process started. One that an
     /// operator removes later is not reported.
     awaited: Mutex<Vec<NodeId>>,
+    /// Why the users or the secret could not be loaded at the last attempt.
+    pub(super) file_error: Mutex<Option<String>>,
 }
 
 impl Drift {
@@ -27,12 +29,15 @@ impl Drift {
             memory_max: config.limits.memory_max,
             capacity: Some(memory::capacity(config)),
             awaited: Mutex::new(config.members.iter().map(|it| NodeId(it.node)).collect()),
+            file_error: Mutex::default(),
         }
     }
 
     /// The differences, the most important first. `maxmemory` is the cluster's current limit.
     pub(super) fn problems(&self, status: &Status, maxmemory: Option<u64>) -> Vec<ServerProblem> {
-        let mut problems = Vec::new();
+        let error = self.file_error.lock().clone();
+        let mut problems =
+            Vec::from_iter(error.map(|error| ServerProblem::RestartWouldFail { error }));
         // A replica that is still catching up would compare the file with an outdated state.
         let is_current = status.leader.is_some() && status.votes && !status.is_replaying();
         let Some(members) = status.configuration.as_ref().filter(|_| is_current) else {

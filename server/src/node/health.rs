@@ -4,7 +4,7 @@
 use super::certificates::CertificateHealth;
 use super::drift::Drift;
 use super::pause::Pauses;
-use super::verdict::Checks;
+use super::verdict::{Checks, connected_peer, other_voters};
 use parking_lot::Mutex;
 use quorate::options::MediumKind;
 use quorate::status::{Availability, Status};
@@ -26,9 +26,12 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a replica that is starting or has a problem looks whether that has ended.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The bit of the application tag that says that a server has no problem worse than a warning. The
-/// other bits are a digest of its users.
+/// The bit of the application tag that says that a server has no problem worse than a warning.
 pub const SOUND: u32 = 1;
+/// The bit of the application tag that says that a server is connected to every voter.
+pub const CONNECTED: u32 = 2;
+/// The other bits of the tag are a digest of the server's users.
+const FLAGS: u32 = SOUND | CONNECTED;
 
 /// What a server checks besides its replica. The default is nothing.
 #[derive(Debug, Default)]
@@ -109,7 +112,7 @@ impl Health {
         let mut problems = Vec::from_iter(status.problem.clone().map(ServerProblem::Replica));
         problems.extend(self.own_problems(&status));
 
-        let tag = self.users_tag() | if is_sound(&status, &problems) { SOUND } else { 0 };
+        let tag = self.users_tag() | flags(&status, &problems);
         // Setting it wakes the replica, which may be quiescent.
         if status.app_tag != tag {
             self.replica.set_app_tag(tag);
@@ -135,7 +138,7 @@ impl Health {
     }
 
     fn users_tag(&self) -> u32 {
-        self.checked.users.digest() & !SOUND
+        self.checked.users.digest() & !FLAGS
     }
 
     /// Returns a peer whose users differ from this replica's. That matters because the most
@@ -148,7 +151,7 @@ impl Health {
         let mut peers = status.peers.iter().filter(|it| leader == status.node || leader == it.node);
         // A tag of 0 means that the peer has not sent a digest yet.
         let same = [0, self.users_tag()];
-        Some(peers.find(|peer| !peer.outdated && !same.contains(&(peer.app_tag & !SOUND)))?.node)
+        Some(peers.find(|peer| !peer.outdated && !same.contains(&(peer.app_tag & !FLAGS)))?.node)
     }
 
     fn own_problems(&self, status: &Status) -> Vec<ServerProblem> {
@@ -206,12 +209,12 @@ impl Health {
             while !was_sound && Instant::now() + RECOVERY_INTERVAL < next {
                 sleep(RECOVERY_INTERVAL).await;
                 let (status, problems) = self.examine();
-                was_sound = is_sound(&status, &problems);
+                was_sound = flags(&status, &problems) == FLAGS;
             }
             sleep_until(next).await;
 
             let (status, mut problems) = self.examine();
-            was_sound = is_sound(&status, &problems);
+            was_sound = flags(&status, &problems) == FLAGS;
             // The replica logs its own problems, but not the server's commands for them.
             problems.retain(|it| !matches!(it, ServerProblem::Replica(_)) || it.hint().is_some());
             let kind = |problem: &ServerProblem| {
@@ -229,11 +232,13 @@ impl Health {
     }
 }
 
-/// Whether a server could take over from a replica that is stopped.
-fn is_sound(status: &Status, problems: &[ServerProblem]) -> bool {
-    status.leader.is_some()
+/// What a server tells its peers about whether it could take over from one that is stopped.
+fn flags(status: &Status, problems: &[ServerProblem]) -> u32 {
+    let is_sound = status.leader.is_some()
         && status.availability != Availability::Unavailable
-        && problems.iter().all(ServerProblem::is_warning)
+        && problems.iter().all(ServerProblem::is_warning);
+    let is_connected = other_voters(status).all(|node| connected_peer(status, node).is_some());
+    (if is_sound { SOUND } else { 0 }) | if is_connected { CONNECTED } else { 0 }
 }
 
 /// Device and inode of a directory, if it has the superblock and a segment of a log.

@@ -222,6 +222,7 @@ async fn start(
     let handle = replica.handle();
     tokio::spawn(checked.certificates.clone().test_reloads(handle.clone(), config.members.clone()));
     let health = Health::new(handle.clone(), keyspace, checked);
+    tokio::spawn(watch_credentials(config.clone(), Arc::clone(&health)));
     started.get_or_init(|| Monitored {
         health: Arc::clone(&health),
         statistics: Arc::clone(statistics),
@@ -337,15 +338,33 @@ fn start_replica(
 /// The first unusable file, and what to do.
 pub fn check_files(config: &Config) -> Result<()> {
     check_exposure(config)?;
-    users(config)?;
-    if let Some(file) = &config.replica.secret_file {
-        read_secret(file)?;
-    }
+    check_credentials(config)?;
     for files in replica_certificate_files(config).iter().chain(&client_certificate_files(config)) {
         files.check()?;
     }
     permissions::warn_about_open_credentials(config);
     permissions::check_keys_are_private(config)
+}
+
+fn check_credentials(config: &Config) -> Result<()> {
+    users(config)?;
+    config.replica.secret_file.as_deref().map(read_secret).transpose().map(drop)
+}
+
+/// Reports it if the users or the secret no longer load. Only a restart would show that otherwise.
+async fn watch_credentials(config: Config, health: Arc<Health>) {
+    const INTERVAL: Duration = Duration::from_secs(2);
+    let has_files = config.client.users.is_some() || config.replica.secret_file.is_some();
+    let config = Arc::new(config);
+    while has_files && !health.replica.is_stopped() {
+        tokio::time::sleep(INTERVAL).await;
+        let config = Arc::clone(&config);
+        let checked = tokio::task::spawn_blocking(move || check_credentials(&config).is_err());
+        // The error may quote a line of the users file, and problems are readable without a login.
+        let error = "its users or its secret cannot be loaded; run `quorate config check` there";
+        let has_failed = checked.await.unwrap_or(false);
+        *health.checked.drift.file_error.lock() = has_failed.then(|| error.into());
+    }
 }
 
 /// Whether strangers can reach a port with this address.

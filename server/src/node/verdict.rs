@@ -4,10 +4,10 @@
 //! therefore needs a recent write that has committed and is durable. If clients have sent none, it
 //! proposes a no-op write, called a probe.
 
-use super::health::{Health, SOUND};
+use super::health::{CONNECTED, Health, SOUND};
 use bytes::BytesMut;
-use quorate::Slot;
 use quorate::status::{Availability, PeerStatus, Problem, Status};
+use quorate::{NodeId, Slot};
 use quorate_cli::hint::Hint;
 use quorate_cli::problem::ServerProblem;
 use quorate_cli::verdict::{EVIDENCE_TIMEOUT, Verdict};
@@ -131,6 +131,10 @@ fn has_own_write(status: &Status, slot: Slot) -> bool {
         && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS)
 }
 
+fn is_expired(problem: &ServerProblem) -> bool {
+    matches!(problem, ServerProblem::CertificateExpires { seconds_left: ..0, .. })
+}
+
 /// The first problem that fails a check of this scope.
 fn first_obstacle(problems: &[ServerProblem], scope: Scope) -> Option<&ServerProblem> {
     problems.iter().find(|it| !it.is_warning() && (scope == Scope::Cluster || !it.is_latent()))
@@ -162,7 +166,11 @@ fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: boo
         problems.iter().filter(selected).map(Hint::with_hint).collect()
     };
     Verdict {
-        accepts_writes: has_write && !problems.iter().any(ServerProblem::rejects_writes),
+        // A load balancer sends no clients to a replica with an obstacle, and nobody can connect
+        // with an expired certificate, however well the replica's own write went.
+        accepts_writes: has_write
+            && first_obstacle(problems, Scope::Replica).is_none()
+            && !problems.iter().any(|it| it.rejects_writes() || is_expired(it)),
         ready,
         safe_to_stop: reason.is_none(),
         reason: reason.unwrap_or_default(),
@@ -182,15 +190,27 @@ pub fn unavailable_voter(status: &Status, slot: Slot) -> Option<ServerProblem> {
         // A peer that is still fetching a checkpoint may vote, but could not serve as leader.
         voted_slot >= slot && has_same_value && peer.applied_slot >= slot
     };
-    let voters = status.configuration.iter().flat_map(|members| &members.voters);
-    voters.map(|voter| voter.node).filter(|node| *node != status.node).find_map(|node| {
-        let is_connected = |it: &&PeerStatus| it.link.data_up && it.link.control_up && !it.outdated;
-        match status.peers.iter().find(|peer| peer.node == node).filter(is_connected) {
-            None => Some(ServerProblem::VoterDisconnected { from: status.node, node }),
-            Some(peer) if !peer.votes || peer.log_failed || peer.app_tag & SOUND == 0 => {
-                Some(ServerProblem::VoterUnhealthy { node })
-            }
-            Some(peer) => (!has_slot(peer)).then_some(ServerProblem::VoterBehind { node, slot }),
+    let unavailable = other_voters(status).find_map(|node| match connected_peer(status, node) {
+        None => Some(ServerProblem::VoterDisconnected { from: status.node, node }),
+        Some(peer) if !peer.votes || peer.log_failed || peer.app_tag & SOUND == 0 => {
+            Some(ServerProblem::VoterUnhealthy { node })
         }
-    })
+        Some(peer) => (!has_slot(peer)).then_some(ServerProblem::VoterBehind { node, slot }),
+    });
+    // Two followers that reach only the leader could not elect its successor. This comes last,
+    // because a voter that is down also makes all others report a missing connection.
+    let mut peers = other_voters(status).filter_map(|node| connected_peer(status, node));
+    let is_cut_off = |peer: &&PeerStatus| peer.app_tag & CONNECTED == 0;
+    unavailable.or_else(|| Some(ServerProblem::VoterCutOff { node: peers.find(is_cut_off)?.node }))
+}
+
+pub(super) fn other_voters(status: &Status) -> impl Iterator<Item = NodeId> {
+    let voters = status.configuration.iter().flat_map(|members| &members.voters);
+    voters.map(|voter| voter.node).filter(|node| *node != status.node)
+}
+
+/// The status of a peer, if both channels to it are up and it has reported over them.
+pub(super) fn connected_peer(status: &Status, node: NodeId) -> Option<&PeerStatus> {
+    let peer = status.peers.iter().find(|peer| peer.node == node)?;
+    (peer.link.data_up && peer.link.control_up && !peer.outdated).then_some(peer)
 }

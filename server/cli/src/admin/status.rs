@@ -1,9 +1,9 @@
 //! `quorate status`: the state of a cluster as a table, its problems, and what to do about them.
 
-use crate::admin::{self, Poll};
+use crate::admin::{self, AdminError, Poll};
 use crate::arguments::{Requirement, StatusArgs};
 use crate::problem::{ServerProblem, ServerStatus, explain};
-use anyhow::Result;
+use anyhow::{Result, bail};
 use bytesize::ByteSize;
 use quorate::NodeId;
 use quorate::options::Durability;
@@ -22,6 +22,10 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// When there are no addresses to ask.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
     let mut polls = admin::poll_members(&args.cluster.addresses()?);
+    // Nothing is known about the cluster then, so this must not look like an outage.
+    if let Some(Err(error @ AdminError::LoginFile { .. })) = polls.first().map(|it| &it.status) {
+        bail!("{error}");
+    }
     admin::add_verdicts(&mut polls);
     if args.json {
         println!("{}", json(&polls));

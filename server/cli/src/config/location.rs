@@ -12,7 +12,7 @@ pub const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";
 pub const PACKAGED_CONFIG: &str = "/etc/quorate/replica.toml";
 const PACKAGED_CONFIG_DIRECTORY: &str = "/etc/quorate";
 /// The only directory that the packaged service can write to.
-const PACKAGED_STATE_DIRECTORY: &str = "/var/lib/quorate";
+pub(super) const PACKAGED_STATE_DIRECTORY: &str = "/var/lib/quorate";
 
 /// The file in [`CONFIG_VARIABLE`], if that is set.
 #[must_use]

@@ -51,6 +51,7 @@ pub fn warn_about_open_credentials(config: &Config) {
 /// The unreadable files, and the commands that fix them.
 pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()> {
     let Config { replica, client, .. } = config;
+    check_data_owner(&replica.directory)?;
     let data = replica.directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)));
     let Some((data, owner)) = data.filter(|(_, it)| it.uid() != 0 && geteuid().is_root()) else {
         return Ok(());
@@ -74,6 +75,22 @@ pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()>
          chgrp {group} {directories} {files}\n  chmod g+rX {directories} {files}",
         data.display()
     )
+}
+
+/// Fails if root owns the data directory, but the service owns its parent. A restore by root leaves
+/// it like that.
+fn check_data_owner(directory: &Path) -> Result<()> {
+    let owner = |path: &Path| path.metadata().ok().map(|metadata| metadata.uid());
+    let is_packaged = directory.starts_with(super::location::PACKAGED_STATE_DIRECTORY);
+    let parent = directory.parent().filter(|parent| owner(parent).is_some_and(|user| user != 0));
+    match parent.filter(|_| is_packaged && owner(directory) == Some(0)) {
+        Some(parent) => bail!(
+            "root owns {0}, so the service cannot use it: run `chown -R --reference={1} {0}`",
+            quoted(directory),
+            quoted(parent)
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Changes the user of the calling thread for good. Returns `None` if that is not permitted.

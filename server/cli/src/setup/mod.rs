@@ -158,6 +158,12 @@ impl SetupArgs {
 pub fn run(args: &SetupArgs) -> Result<ExitCode> {
     // Invalid arguments should not leave a directory behind.
     if !args.dir.exists() {
+        ensure!(
+            args.dir.is_absolute()
+                || !(Path::new(ROSTER).exists() && Path::new(CA_CERTIFICATE).exists()),
+            "the current directory holds a generated cluster: add `--dir .` to change it, or run \
+             this command elsewhere to generate another one"
+        );
         Roster::default().update(args)?;
     }
     let _lock = lock(&args.dir)?;
@@ -167,6 +173,13 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
     let added = roster.update(args)?;
 
     if is_new {
+        // The roster is written before any host's directory, so it must have been lost.
+        let mut entries = fs::read_dir(&args.dir)?.flatten();
+        ensure!(
+            !entries.any(|entry| entry.path().join(ADMIN_LOGIN).exists()),
+            "{} is missing: put it back. Without it, new hosts would get IDs that are in use",
+            args.dir.join(ROSTER).display()
+        );
         create_shared_files(&args.dir)?;
     }
     // A new secret or CA would silently cut the new files off from the running cluster.
@@ -174,7 +187,10 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
     for name in SHARED.iter().chain(&[ADMIN_PASSWORD]).chain(signs.then_some(&CA_KEY)) {
         let path = args.dir.join(name);
         ensure!(path.exists(), "{} is missing: put it back, and try again", path.display());
+        let is_empty = read_existing(&path)?.trim().is_empty();
+        ensure!(!is_empty, "{} is empty: restore it from a host or a backup", path.display());
     }
+    warn_about_unknown_password(&args.dir)?;
     let renews_ca = signs && renew_ca_if_due(args)?;
     let header = "# Maintained by `quorate setup`. Do not edit.\n";
     write(&args.dir.join(ROSTER), &(header.to_owned() + &toml::to_string(&roster)?), PUBLIC)?;
@@ -234,6 +250,22 @@ fn create_shared_files(directory: &Path) -> Result<()> {
         ))
     })
     .map(drop)
+}
+
+/// Warns if the administrator's password was edited, but the users were not.
+fn warn_about_unknown_password(directory: &Path) -> Result<()> {
+    let password = read_existing(&directory.join(ADMIN_PASSWORD))?;
+    let password = password.trim_end();
+    let hash = format!("#{}", hex::encode(Sha256::digest(password)));
+    let is_password = |word: &str| word == hash || word.strip_prefix('>') == Some(password);
+    if !read_existing(&directory.join(USERS))?.split_whitespace().any(is_password) {
+        eprintln!(
+            "warning: no user in {} has the password in {ADMIN_PASSWORD}, so administrative \
+             commands will fail to log in. Add {hash} to the user `admin`",
+            directory.join(USERS).display()
+        );
+    }
+    Ok(())
 }
 
 /// Renews the CA's certificate if it would expire before the certificates that it is about to sign.

@@ -6,7 +6,9 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio_rustls::rustls::{AlertDescription, ClientConfig, ClientConnection, Error, StreamOwned};
+use tokio_rustls::rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, Error, StreamOwned,
+};
 
 /// Environment variable with the file of trusted CAs. Its presence enables TLS.
 pub const CA_VARIABLE: &str = "QUORATE_TLS_CA";
@@ -84,9 +86,15 @@ fn handshake_error(error: &io::Error, files: &ClientFiles) -> HandshakeError {
     if error.kind() != io::ErrorKind::InvalidData {
         // A replica without TLS can be silent, too: it waits for the rest of a request.
         return HandshakeError::NoReply(format!(
-            "no reply to the TLS handshake; if the replica has no client.tls_certificate, unset \
-             {CA_VARIABLE}"
+            "no reply to the TLS handshake: the replica is hung, or it does not use TLS and \
+             {CA_VARIABLE} or the configuration says that it does"
         ));
+    }
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    if let Some(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) = cause {
+        let advice = "the replica's certificate has expired: renew it, for example with `quorate \
+                      setup --renew`. The replica loads the new files without a restart";
+        return HandshakeError::Rejected(advice.into());
     }
     HandshakeError::Rejected(format!(
         "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate, \

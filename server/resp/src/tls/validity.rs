@@ -1,6 +1,8 @@
 //! The time for which certificates are valid.
 
 use super::{Pem, TlsError, provider};
+use std::cmp::max_by_key;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::slice;
 use std::time::Duration;
@@ -28,16 +30,25 @@ fn verify(chain: &[CertificateDer<'_>], roots: &RootCertStore, seconds: u64) -> 
     verify_server_cert_signed_by_trust_anchor(&certificate, roots, &chain[1..], at, algorithms)
 }
 
-/// The validity of the CA among `cas` that signed `chain`. A bundle may also hold unrelated CAs,
-/// whose expiry does not matter. If several CAs or none signed it, the last to expire counts.
+/// The validity of the first CA in `cas` to expire, among those that `chain` depends on.
+///
+/// A bundle may hold an intermediate next to its root, and clients based on OpenSSL need both. It
+/// may also hold unrelated CAs, and old certificates of a renewed CA, whose expiry does not matter.
+/// If no CA has signed the chain, the last to expire counts.
 pub(super) fn of_ca(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Option<Validity> {
     let valid_at = chain.iter().map(|der| Validity::of(der).not_before).max()?;
-    let has_signed = |ca: &CertificateDer<'_>| {
+    let candidates: Vec<_> = chain.iter().chain(cas).cloned().collect();
+    let mut by_subject = BTreeMap::<Vec<u8>, Validity>::new();
+    for ca in cas {
         let mut roots = RootCertStore::empty();
-        roots.add(ca.clone()).and_then(|()| verify(chain, &roots, valid_at)).is_ok()
-    };
-    let rated = cas.iter().map(|ca| (has_signed(ca), Validity::of(ca)));
-    Some(rated.max_by_key(|(has_signed, validity)| (*has_signed, validity.not_after))?.1)
+        if roots.add(ca.clone()).and_then(|()| verify(&candidates, &roots, valid_at)).is_ok() {
+            let validity = Validity::of(ca);
+            let newest = by_subject.entry(roots.roots[0].subject.to_vec()).or_insert(validity);
+            *newest = max_by_key(*newest, validity, |it| it.not_after);
+        }
+    }
+    let first = by_subject.into_values().min_by_key(|validity| validity.not_after);
+    first.or_else(|| cas.iter().map(Validity::of).max_by_key(|validity| validity.not_after))
 }
 
 impl Validity {
