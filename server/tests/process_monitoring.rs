@@ -250,7 +250,10 @@ fn a_replica_without_its_directory_is_not_ready_and_can_be_backed_up() {
     let (code, reason) = get(&endpoints[0], "/ready");
     assert!(code == 503 && reason.contains("were removed"), "{code}: {reason}");
     assert!(reason.contains("`quorate backup`"), "{reason}");
-    assert_eq!(cluster.status(false).status.code(), Some(1));
+    let output = cluster.status(false);
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{printed}");
+    assert!(printed.contains("The log of replica 2 can restore"), "{printed}");
 
     // Its peers come to the same verdict, although it still votes and applies.
     let (_, reason) = cluster

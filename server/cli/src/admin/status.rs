@@ -210,8 +210,6 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         out.push_str(durability(polls));
         out.push_str(&protocol(polls));
     }
-    // Whoever looks for it has just made a mistake, so it is also shown next to problems.
-    out.push_str(&history(polls).unwrap_or_default());
     for problem in &problems {
         let _ = writeln!(out, "! {problem}");
     }
@@ -221,6 +219,8 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
     for other in others(polls) {
         let _ = writeln!(out, "Not a member: {other}");
     }
+    // Whoever looks for it has just made a mistake, so it is also shown next to problems.
+    out.push_str(&history(polls).unwrap_or_default());
 
     if safe_to_stop {
         let safe = || "It is safe to stop one replica.\n".into();
@@ -237,7 +237,11 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
 /// How far back a point-in-time restore can go, at the replica whose log reaches furthest.
 fn history(polls: &[Poll]) -> Option<String> {
     let cluster = admin::newest(polls)?.cluster;
-    let replicas = polls.iter().filter_map(Poll::reachable).filter(|it| it.cluster == cluster);
+    let has_log = |it: &&ServerStatus| {
+        let is_gone = matches!(it.server_problem(), Some(ServerProblem::DirectoryGone { .. }));
+        it.cluster == cluster && !is_gone
+    };
+    let replicas = polls.iter().flat_map(|poll| &poll.status).filter(has_log);
     let (slot, node, time_ms) = replicas
         .filter_map(|it| {
             Some((it.checkpoints.history_slot?, it.node, it.checkpoints.history_time_ms))
