@@ -113,6 +113,9 @@ impl RowFlags {
     pub const STATE_MACHINE_FAILED: u64 = 1 << 29;
     /// The state machine of the sender is occupied by one long command (rule S17).
     pub const OCCUPIED: u64 = 1 << 30;
+    /// The sender wrote records into the receiver's ring some time ago, and they are still unread.
+    /// The replica uses this to detect lost records. The protocol ignores it.
+    pub const RECORDS_UNREAD: u64 = 1 << 31;
 
     pub(crate) const PRIORITY_SHIFT: u32 = 8;
     pub(crate) const PROTOCOL_SHIFT: u32 = 16;

@@ -161,6 +161,7 @@ fn flags_of_rows_have_the_recorded_format() {
         RowFlags::COUNTING_WRITES,
         RowFlags::STATE_MACHINE_FAILED,
         RowFlags::OCCUPIED,
+        RowFlags::RECORDS_UNREAD,
     ];
     assert_recorded("row-flags.hex", words.map(u64::to_le_bytes));
 }

@@ -7,11 +7,13 @@ use quorate_transport::row::{ROW_BYTES, RowReader, RowWriter};
 use quorate_transport::{OpNumber, RegionError, RegionId, Signaling, Transport};
 use std::collections::VecDeque;
 
-/// Minimum time for which a responsive peer reads no record, before the records count as lost.
-const STALL_TIMEOUT: Nanos = Nanos::from_millis(1_000);
-/// Minimum number of pings in the same time, each sent after the reply to the previous one. Between
-/// two of them the peer polled its ring at least once.
-const STALL_PINGS: u32 = 3;
+/// How long a peer may leave records unread before our rows tell it about them.
+const UNREAD_DELAY: Nanos = Nanos::from_millis(200);
+/// How long a peer must keep reporting records that we cannot find before we consider them lost.
+const LOST_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+/// How many such reports it takes. We poll the ring between any two of them, so a pause of this
+/// process does not look like a loss.
+const LOST_REPORTS: u32 = 3;
 
 /// Maximum number of writes whose completion is tracked. The newest one covers those left out.
 const SHIPPED_MAX: usize = 4096;
@@ -30,14 +32,14 @@ pub(super) enum RingGrant {
     Fenced,
 }
 
-/// Observation of a ring that makes no progress.
+/// The peer reports unread records, but our ring looks empty.
 #[derive(Debug)]
 struct Stall {
     since: Nanos,
-    /// The newest ping that was sent when the last counted reply arrived.
-    ping: u64,
-    /// Pings that were sent and answered one after the other since then.
-    answered: u32,
+    /// Our ring credit at that time. It changes when we read a record.
+    credit: u64,
+    /// The number of rows since then that reported unread records.
+    reports: u32,
 }
 
 /// State of the channels to one peer.
@@ -77,8 +79,8 @@ pub(super) struct Channels {
     pub(super) peer_ring_bytes: Option<u64>,
     /// Credit in the last row that was sent to the peer.
     credit_sent: u64,
-    /// The newest ping in a row to the peer.
-    ping_sent: u64,
+    /// Since when the peer has had records to read without reading any.
+    unread_since: Option<Nanos>,
     stall: Option<Stall>,
     /// Wall clock in the newest row of the peer, until this replica reads its own clock again.
     pub(super) clock_ms: Option<u64>,
@@ -148,7 +150,7 @@ impl Channels {
             row_reader: RowReader::new(peer),
             peer_ring_bytes: None,
             credit_sent: 0,
-            ping_sent: 0,
+            unread_since: None,
             stall: None,
             clock_ms: None,
             clock_offset: None,
@@ -167,6 +169,7 @@ impl Channels {
         self.row_reader.reset(incarnation);
         self.peer_ring_bytes = None;
         self.credit_sent = self.ring_reader.credit();
+        self.unread_since = None;
         self.stall = None;
         self.shipped.clear();
         self.ring_written = true;
@@ -210,41 +213,50 @@ impl Channels {
     }
 
     /// A row was sent, with this credit for the peer.
-    pub(super) fn on_row_sent(&mut self, row: &Row, credit: u64) {
+    pub(super) fn on_row_sent(&mut self, credit: u64) {
         self.credit_sent = credit;
-        self.ping_sent = row.ping;
     }
 
-    /// A row of the peer contains the position up to which its ring may be written. Returns whether
-    /// records were lost: the peer answered several pings that were sent after them and read
-    /// nothing.
-    ///
-    /// A channel delivers every write or fails, and writes of earlier epochs are invalid. But a
-    /// late write of an earlier epoch may overwrite a record before the peer reads it. The reader
-    /// takes the place for an empty one and would wait forever.
-    pub(super) fn on_credit(&mut self, now: Nanos, row: &Row, credit: u64) -> bool {
+    /// Takes the credit from a peer's row: the position up to which we may write to its ring.
+    pub(super) fn on_credit(&mut self, now: Nanos, row: &Row, credit: u64) {
         if self.peer_ring_bytes.is_none() && is_ring_length(credit as usize) {
             self.peer_ring_bytes = Some(credit);
             self.ring_writer.set_ring_length(credit as usize);
         }
-        let Some(ring_bytes) = self.peer_ring_bytes else { return false };
+        let Some(ring_bytes) = self.peer_ring_bytes else { return };
 
         let unread_before = self.ring_writer.in_flight();
         self.ring_writer.set_consumed(credit.saturating_sub(ring_bytes));
         let unread = self.ring_writer.in_flight();
-        let progressed = unread != unread_before;
-        if unread == 0 || progressed || row.flags.has(RowFlags::FULL) {
+        if unread == 0 || unread != unread_before || row.flags.has(RowFlags::FULL) {
+            self.unread_since = None;
+        } else {
+            self.unread_since.get_or_insert(now);
+        }
+    }
+
+    /// Whether our next row to the peer must have [`RowFlags::RECORDS_UNREAD`] set.
+    pub(super) fn has_unread_records(&self, now: Nanos) -> bool {
+        self.unread_since.is_some_and(|since| now.since(since) >= UNREAD_DELAY)
+    }
+
+    /// Checks a peer's row for evidence that records in our ring were lost. The caller has just
+    /// polled the ring.
+    ///
+    /// A channel either delivers every write or fails. However, a delayed write from an earlier
+    /// connection can overwrite a record before we read it. That spot then looks empty, and both
+    /// sides would wait forever. Only the reader can tell this apart from a slow link: a row
+    /// travels after the records that it reports, so those records must have arrived already.
+    pub(super) fn are_records_lost(&mut self, now: Nanos, row: &Row) -> bool {
+        if !row.flags.has(RowFlags::RECORDS_UNREAD) {
             self.stall = None;
             return false;
         }
-
-        let ping = self.ping_sent;
-        let stall = self.stall.get_or_insert(Stall { since: now, ping, answered: 0 });
-        if row.pong > stall.ping {
-            stall.answered += 1;
-            stall.ping = ping;
-        }
-        stall.answered >= STALL_PINGS && now.since(stall.since) >= STALL_TIMEOUT
+        let credit = self.ring_reader.credit();
+        self.stall.take_if(|stall| stall.credit != credit);
+        let stall = self.stall.get_or_insert(Stall { since: now, credit, reports: 0 });
+        stall.reports += 1;
+        stall.reports >= LOST_REPORTS && now.since(stall.since) >= LOST_TIMEOUT
     }
 
     /// Whether the peer needs a new ring position soon: a quarter of the ring is read and not
@@ -296,39 +308,34 @@ mod tests {
         (transport, channels, end)
     }
 
-    /// Sends `pings`, 100 ms apart, and receives a row after each. `pong` maps a ping to the newest
-    /// one that the peer has answered. Returns whether the record counts as lost.
-    fn is_lost(
-        channels: &mut Channels,
-        pings: u64,
-        pong: impl Fn(u64) -> u64,
-        flags: u64,
-        consumed: u64,
-    ) -> bool {
-        (1..=pings).any(|ping| {
-            channels.on_row_sent(&Row { ping, ..Row::default() }, 0);
-            let now = Nanos::from_millis(ping * 100);
-            let row = Row { pong: pong(ping), flags: RowFlags(flags), ..Row::default() };
-            channels.on_credit(now, &row, consumed + RING_BYTES)
-        })
-    }
-
-    #[test]
-    fn a_record_is_lost_if_a_responsive_peer_does_not_read_it_for_a_second() {
-        let (_network, mut channels, _) = with_unread_record();
-        assert!(!is_lost(&mut channels, 10, |ping| ping, 0, 0), "too early");
-        assert!(is_lost(&mut channels, 12, |ping| ping, 0, 0));
-
+    /// Receives `count` rows with `flags`, `gap_ms` apart. Returns whether records count as lost.
+    fn is_lost(channels: &mut Channels, count: u64, gap_ms: u64, flags: u64) -> bool {
+        let row = Row { flags: RowFlags(flags), ..Row::default() };
         channels.on_data_channel_up(Incarnation(9));
-        assert!(!is_lost(&mut channels, 100, |ping| ping, 0, 0), "the new epoch has no records");
+        (0..count).any(|at| channels.are_records_lost(Nanos::from_millis(at * gap_ms), &row))
     }
 
     #[test]
-    fn a_record_is_not_lost_if_the_peer_is_slow_full_or_has_read_it() {
-        let (_network, mut channels, end) = with_unread_record();
-        assert!(!is_lost(&mut channels, 100, |_| 0, 0, 0), "the peer does not respond");
-        assert!(!is_lost(&mut channels, 100, |ping| ping.min(3), 0, 0), "too few pings");
-        assert!(!is_lost(&mut channels, 100, |ping| ping, RowFlags::FULL, 0), "its log is full");
-        assert!(!is_lost(&mut channels, 100, |ping| ping, 0, end), "the record was read");
+    fn records_are_lost_if_the_peer_reports_them_for_a_second_and_the_ring_stays_empty() {
+        let (_network, mut channels, _) = with_unread_record();
+        assert!(is_lost(&mut channels, 11, 100, RowFlags::RECORDS_UNREAD));
+        assert!(!is_lost(&mut channels, 10, 100, RowFlags::RECORDS_UNREAD), "too early");
+        assert!(!is_lost(&mut channels, 2, 60_000, RowFlags::RECORDS_UNREAD), "we were paused");
+        assert!(!is_lost(&mut channels, 100, 100, 0), "the peer reports nothing");
+    }
+
+    #[test]
+    fn unread_records_are_reported_unless_the_peer_is_full_or_has_read_them() {
+        let is_reported = |after_ms, flags, is_read| {
+            let (_network, mut channels, end) = with_unread_record();
+            let row = Row { flags: RowFlags(flags), ..Row::default() };
+            channels.on_credit(Nanos(0), &Row::default(), RING_BYTES);
+            channels.on_credit(Nanos(0), &row, RING_BYTES + if is_read { end } else { 0 });
+            channels.has_unread_records(Nanos::from_millis(after_ms))
+        };
+        assert!(is_reported(200, 0, false));
+        assert!(!is_reported(199, 0, false), "too early");
+        assert!(!is_reported(200, RowFlags::FULL, false), "its log is full");
+        assert!(!is_reported(200, 0, true), "the record was read");
     }
 }

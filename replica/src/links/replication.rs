@@ -28,7 +28,7 @@ impl Links {
             if self.channels[at].data_up && self.channels[at].data_identified {
                 // Without room the ring fills up, and the leader stops.
                 busy |= self.receive_records(core, at, now, hints, room);
-                busy |= self.receive_row(core, at, now, hints, only_found);
+                busy |= self.receive_row(core, at, now, hints, only_found, room > 0);
             }
         }
         busy
@@ -82,6 +82,7 @@ impl Links {
         now: Nanos,
         hints: bool,
         is_found: bool,
+        has_room: bool,
     ) -> bool {
         let channels = &mut self.channels[at];
         let is_due = channels.row_written || !hints || self.options.buggify.has(Point::ExtraLook);
@@ -95,13 +96,14 @@ impl Links {
         let row = if is_found { reader.read(transport) } else { reader.poll(transport) };
         let Some((row, credit)) = row else { return false };
         channels.clock_ms = Some(row.clock_ms).filter(|clock_ms| *clock_ms > 0);
-        let records_lost = channels.on_credit(now, &row, credit);
+        channels.on_credit(now, &row, credit);
+        let records_lost = has_room && channels.are_records_lost(now, &row);
         core.on_row(now, peer, row);
         self.serve_fences(core, now);
 
         if records_lost {
-            tracing::warn!(%peer, "the peer's ring makes no progress; resetting the data channel");
-            self.transport.reset(peer, "records were sent and never arrived");
+            tracing::warn!(%peer, "log entries from this peer were lost in transit; reconnecting");
+            self.transport.reset(peer, "log entries were sent but never arrived");
         }
         true
     }
@@ -221,9 +223,12 @@ impl Links {
         let credit = channels.ring_reader.credit();
         let mut row = Row { clock_ms: clock.wall_ms, ..core.row(peer) };
         row.flags.0 |= flags.0;
+        if channels.has_unread_records(clock.now) {
+            row.flags.0 |= RowFlags::RECORDS_UNREAD;
+        }
         let transport = self.transport.as_mut();
         if channels.row_writer.publish(transport, peer, &row, credit).is_ok() {
-            channels.on_row_sent(&row, credit);
+            channels.on_row_sent(credit);
             core.row_published(peer);
         }
     }
