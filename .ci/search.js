@@ -1,21 +1,21 @@
-// Searches the built book as its pages do: each term must lead to its page first.
+// Tests the built book's search index. For each term, the expected page must be the first result.
 // Usage: node .ci/search.js target/book
 const fs = require('fs');
 const path = require('path');
 
 const expected = {
-    'fsync': 'guarantees.html',
-    'bootstrap': 'deploy.html',
-    'failover': 'failures.html',
-    'membership': 'membership.html',
-    'backup': 'backup.html',
-    'upgrade': 'upgrade.html',
-    'disaster recovery': 'recovery.html',
-    'quorum loss': 'recovery.html',
-    'password': 'security.html',
-    'lock': 'locks.html',
-    'TLS': 'tls.html',
-    'latency': 'latency.html',
+    'fsync': 'reference/guarantees.html',
+    'bootstrap': 'operating/deploy.html',
+    'failover': 'operating/recovery.html',
+    'membership': 'operating/membership.html',
+    'backup': 'operating/backup.html',
+    'upgrade': 'operating/upgrade.html',
+    'disaster recovery': 'operating/recovery.html',
+    'quorum loss': 'operating/recovery.html',
+    'password': 'operating/security.html',
+    'lock': 'server/locks.html',
+    'TLS': 'operating/security.html',
+    'latency': 'library/latency.html',
 };
 
 const book = path.resolve(process.argv[2]);

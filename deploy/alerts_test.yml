@@ -16,10 +16,11 @@ tests:
         exp_alerts: &outage
           - exp_labels: {severity: critical, job: quorate}
             exp_annotations: &outage_text
-              summary: No replica shows that the cluster accepts writes.
+              summary: No replica reports that the cluster accepts writes.
               action: >-
-                Run `quorate status`. The usual causes are a majority that is down, and full memory
-                or disks. If it reports none, check that Prometheus can scrape the replicas.
+                Run `quorate status`. Usually a majority of replicas is down, or memory or disk
+                space has run out. If it finds no problem, check that Prometheus can scrape the
+                replicas.
 
   - name: all replicas are down, and never were up
     interval: 15s
@@ -60,7 +61,7 @@ tests:
           - exp_labels: {severity: warning, job: quorate}
             exp_annotations:
               summary: A voter is unavailable, so one more failure may stop the cluster.
-              action: Do not stop a replica. Run `quorate status`, which names the voter and what to do.
+              action: Do not stop any replica. Run `quorate status` to see which voter it is and what to do.
 
   - name: a disk with less than a tenth left for five minutes
     interval: 1m
@@ -76,8 +77,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: The disk of a has 5% left.
-              action: Free disk space. A full disk stops writes at this replica.
+              summary: The disk on a has only 5% free.
+              action: Free up disk space. If the disk fills up, this replica cannot write any more.
 
   - name: a store without a limit is never near it
     interval: 1m
@@ -92,7 +93,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: The data takes 95% of maxmemory.
+              summary: The data set uses 95% of maxmemory.
               action: Delete keys, or raise the limit with `CONFIG SET maxmemory`.
 
   - name: a certificate with less than 14 days left
@@ -106,7 +107,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, key: k}
             exp_annotations:
-              summary: The certificate in k of a expires within 14 days.
+              summary: The certificate in k on a expires within 14 days.
               action: Renew it. The replica loads the new files without a restart.
 
   - name: replicated time that stays ahead of the clocks
@@ -127,18 +128,18 @@ tests:
   - name: a link that stays on TCP, and not one that returns to RDMA
     interval: 1m
     input_series:
-      - {series: 'quorate_peer_carrier_fallback{instance="a", peer="2"}', values: 1x5}
-      - {series: 'quorate_peer_carrier_fallback{instance="a", peer="3"}', values: 1 1 0x3}
+      - {series: 'quorate_peer_transport_fallback{instance="a", peer="2"}', values: 1x5}
+      - {series: 'quorate_peer_transport_fallback{instance="a", peer="3"}', values: 1 1 0x3}
     alert_rule_test:
       - eval_time: 3m
-        alertname: QuorateCarrierFallback
+        alertname: QuorateTransportFallback
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, peer: "2"}
             exp_annotations:
               summary: a reaches replica 2 over TCP instead of RDMA.
-              action: Run `quorate status`, which shows the reason, and `quorate doctor` on both hosts.
+              action: Run `quorate status` to see why, then run `quorate doctor` on both hosts.
 
-  - name: a backup from any replica counts, also after a restart; a cluster without backups is quiet
+  - name: a backup from any replica counts even after a restart, and a cluster without backups does not alert
     interval: 1h
     input_series:
       - {series: 'quorate_backup_last_success_time_seconds{job="quorate", instance="a"}', values: 0 3600x30}

@@ -1,9 +1,10 @@
-//! The latency of a `Client` in another process: shared memory beside TCP, in turns.
+//! Compares the latency of a remote `Client` over shared memory and over TCP.
 //!
 //! `cargo run --release --bin client_latency`
 //!
-//! A child process runs the replicas, which replicate over shared memory. One command of 64 bytes
-//! is in flight. The last column is a `Handle` in that process: no client can be faster.
+//! A child process runs the replicas, which replicate over shared memory. The client keeps one
+//! 64-byte command in flight, and alternates between the transports in short rounds. The last
+//! column measures a `Handle` inside the child process, which is a lower bound for any client.
 
 use quorate::client::ClientNetwork;
 use quorate::options::MediumKind;
@@ -13,14 +14,14 @@ use std::io::{BufRead, BufReader, Write, stdin};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const TURNS: usize = 5;
-const TURN: Duration = Duration::from_millis(200);
+const ROUNDS: usize = 5;
+const ROUND: Duration = Duration::from_millis(200);
 
-/// A name, the number of replicas, and whether followers are passive.
+/// The clusters to measure, as (name, number of replicas, whether followers are passive).
 const CLUSTERS: [(&str, u16, bool); 3] =
     [("one replica", 1, false), ("three, passive", 3, true), ("three, active", 3, false)];
 
-/// Replies with the command.
+/// Echoes each command back as its reply.
 struct Echo;
 
 impl StateMachine for Echo {
@@ -40,10 +41,10 @@ fn median(mut latencies: Vec<Duration>) -> Duration {
     latencies[latencies.len() / 2]
 }
 
-/// The median latency of one turn.
+/// Runs one round and returns its median latency.
 fn measure(propose: impl Fn(&[u8]) -> Pending) -> Result<Duration, Box<dyn Error>> {
     let mut latencies = Vec::new();
-    let end = Instant::now() + TURN;
+    let end = Instant::now() + ROUND;
     while Instant::now() < end {
         let proposed_at = Instant::now();
         propose(&[7; 64]).wait()?;
@@ -52,10 +53,11 @@ fn measure(propose: impl Fn(&[u8]) -> Pending) -> Result<Duration, Box<dyn Error
     Ok(median(latencies))
 }
 
-/// Prints the leader's address for clients. Then measures a turn for each line of the parent.
+/// Runs the replicas in the child process. It prints the leader's client address, then measures
+/// one round each time the parent sends a line.
 fn serve(name: &str, file: &str) -> Result<(), Box<dyn Error>> {
     let cluster = CLUSTERS.into_iter().find(|cluster| cluster.0 == name);
-    let (_, count, is_passive) = cluster.ok_or("this program takes no arguments")?;
+    let (_, count, is_passive) = cluster.ok_or("this example takes no arguments")?;
     let members: Vec<_> = (0..count).map(|index| format!("127.0.0.1:{}", 7184 + index)).collect();
     let start = |number| {
         Replica::builder(number)
@@ -68,9 +70,9 @@ fn serve(name: &str, file: &str) -> Result<(), Box<dyn Error>> {
             .start(Echo)
     };
     let replicas = (1..=count).map(start).collect::<Result<Vec<_>, _>>()?;
-    // The cluster begins and ends with this process.
+    // The logs are in memory, so every run creates a new cluster.
     replicas[0].handle().init().wait()?;
-    println!("{}", replicas[0].clients_address().ok_or("no port for clients")?);
+    println!("{}", replicas[0].clients_address().ok_or("the replica has no client port")?);
 
     let leader = replicas[0].handle();
     for _ in stdin().lines() {
@@ -91,25 +93,25 @@ fn compare(name: &str, file: &str) -> Result<(), Box<dyn Error>> {
     let mut command = Command::new(std::env::current_exe()?);
     let mut child =
         command.args([name, file]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let mut to_child = child.stdin.take().ok_or("no input")?;
-    let mut from_child = BufReader::new(child.stdout.take().ok_or("no output")?).lines();
-    let address = from_child.next().ok_or("the replicas have not started")??;
+    let mut to_child = child.stdin.take().ok_or("no child stdin")?;
+    let mut from_child = BufReader::new(child.stdout.take().ok_or("no child stdout")?).lines();
+    let address = from_child.next().ok_or("the replicas failed to start")??;
     let over_tcp = connect(&address, ClientNetwork::Tcp)?;
     let over_memory = connect(&address, ClientNetwork::SharedMemory(file.into()))?;
 
-    let mut turns = [const { Vec::new() }; 3];
-    for _ in 0..TURNS {
-        turns[0].push(measure(|command| over_tcp.propose(command))?);
-        turns[1].push(measure(|command| over_memory.propose(command))?);
+    let mut rounds = [const { Vec::new() }; 3];
+    for _ in 0..ROUNDS {
+        rounds[0].push(measure(|command| over_tcp.propose(command))?);
+        rounds[1].push(measure(|command| over_memory.propose(command))?);
         writeln!(to_child)?;
-        let nanos = from_child.next().ok_or("the replicas have stopped")??;
-        turns[2].push(Duration::from_nanos(nanos.parse()?));
+        let nanos = from_child.next().ok_or("the replicas exited unexpectedly")??;
+        rounds[2].push(Duration::from_nanos(nanos.parse()?));
     }
 
-    let [tcp, memory, handle] = turns.map(median);
-    let carrier = over_memory.carrier().unwrap_or("disconnected");
+    let [tcp, memory, handle] = rounds.map(median);
+    let transport = over_memory.transport().unwrap_or("disconnected");
     println!(
-        "{name}: tcp {tcp:.1?}, {carrier} {memory:.1?} ({:.2} x), handle {handle:.1?} ({:.2} x)",
+        "{name}: tcp {tcp:.1?}, {transport} {memory:.1?} ({:.2} x), handle {handle:.1?} ({:.2} x)",
         memory.div_duration_f64(tcp),
         handle.div_duration_f64(tcp)
     );

@@ -1,7 +1,7 @@
-//! A counter whose log travels by one-sided writes, over shared memory or RDMA.
+//! A counter that is replicated with one-sided writes, over shared memory or RDMA.
 //!
-//! `cargo run --bin counter` starts three replicas on this machine. On hosts
-//! with RDMA devices, write `.rdma()` instead of `.shared_memory(…)`.
+//! `cargo run --bin counter` starts three replicas on this machine. If your hosts have RDMA
+//! devices, replace `.shared_memory(…)` with `.rdma()`.
 use quorate::options::MediumKind;
 use quorate::{Replica, Typed, TypedClient, TypedContext, TypedStateMachine};
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             .start(Typed::new(Counter::default()))?;
         replicas.push(replica);
     }
-    // The cluster begins and ends with this process.
+    // The logs are in memory, so every run creates a new cluster.
     replicas[0].handle().init().await?;
     for replica in &replicas {
         replica.ready().await?;
@@ -52,8 +52,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         sum = counter.execute(&1).await?;
         commands += 1;
     }
-    let carriers = replicas[0].status().peers.into_iter().map(|peer| peer.link.carrier);
-    println!("carried by {}", carriers.collect::<Vec<_>>().join(", "));
+    let transports = replicas[0].status().peers.into_iter().map(|peer| peer.link.transport);
+    println!("transports: {}", transports.collect::<Vec<_>>().join(", "));
     println!("counter at {sum}; one command took {:?}", begin.elapsed() / commands);
 
     for replica in replicas {

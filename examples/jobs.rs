@@ -1,7 +1,7 @@
 //! A job queue with leases: three processes, each with an HTTP API.
 //!
-//! Start `cargo run --bin jobs -- 1`, and the same with 2 and 3. To
-//! create the cluster, add the argument `init` to one of them, only this once. Then:
+//! Run `cargo run --bin jobs -- 1`, then do the same for replicas 2 and 3 in other terminals.
+//! The first time only, add the argument `init` to one of them to create the cluster. Then try:
 //!
 //! ```sh
 //! curl 127.0.0.1:8001/jobs -d 'send mail'              # add a job
@@ -16,21 +16,21 @@ use quorate::{Failure, Replica, Typed, TypedClient, TypedContext, TypedStateMach
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A worker that does not finish within this time loses its job to another one.
+/// If a worker doesn't finish its job within this time, another worker can take the job.
 const LEASE_MS: u64 = 30_000;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Jobs {
     last_id: u64,
-    /// Tasks by the end of their lease and their ID. The first one is the next to take.
+    /// Tasks, keyed by lease expiry and job ID. The first entry is the next to be handed out.
     queue: BTreeMap<(u64, u64), String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Job {
     id: u64,
-    /// End of the lease, in milliseconds since 1970. Since it grows, an external system can reject
-    /// the worker of an older lease.
+    /// When the lease expires, in Unix milliseconds. Each new lease on a job has a higher value, so
+    /// an external system can use it to reject a worker that holds an older lease.
     lease: u64,
     task: String,
 }
@@ -80,7 +80,7 @@ async fn execute(client: Client, command: Command) -> Result<Json<Job>, (StatusC
     match client.execute(&command).await {
         Ok(Some(job)) => Ok(Json(job)),
         Ok(None) => Err((StatusCode::NOT_FOUND, "no such job".into())),
-        // It had no effect: try again.
+        // A rejected command had no effect, so the caller can safely retry it.
         Err(Failure::Rejected(why)) => Err((StatusCode::SERVICE_UNAVAILABLE, why.to_string())),
         Err(Failure::Unknown(why)) => Err((StatusCode::GATEWAY_TIMEOUT, why.to_string())),
     }

@@ -1,4 +1,5 @@
-//! The lowest latency on one machine: three replicas over shared memory, on dedicated cores.
+//! Shows how to get the lowest commit latency, with three replicas that run on dedicated cores and
+//! replicate over shared memory.
 //!
 //! `cargo run --release --bin low_latency`
 //!
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 /// Duration of each of the two measurements.
 const MEASUREMENT: Duration = Duration::from_millis(250);
 
-/// Replies with the command.
+/// Echoes each command back as its reply.
 struct Echo;
 
 impl StateMachine for Echo {
@@ -30,9 +31,9 @@ impl StateMachine for Echo {
     }
 }
 
-/// A service on the replica's thread. It proposes one command after the other, and times them.
+/// A service that runs on the replica's thread. It proposes one command at a time and times each.
 struct Service {
-    /// Starts the measurement, and carries the time of its end.
+    /// A message on this channel starts the measurement and says when to stop.
     start: Receiver<Instant>,
     end: Option<Instant>,
     proposed_at: Instant,
@@ -41,12 +42,12 @@ struct Service {
 }
 
 impl FrontEnd for Service {
-    /// A real service would check its request queue or its network card here.
+    /// A real service would check its request queue or its NIC here.
     fn poll(&mut self, _is_readable: bool) -> bool {
         self.end.is_none() && self.start.try_recv().map(|end| self.end = Some(end)).is_ok()
     }
 
-    /// Called after `poll` has found work, and when an outcome has arrived.
+    /// Called when `poll` has found work or a command has completed.
     fn run(&mut self, client: &mut LocalClient) {
         let now = Instant::now();
         while let Some((_id, outcome)) = client.next_outcome() {
@@ -77,7 +78,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let addresses = ["127.0.0.1:7194", "127.0.0.1:7195", "127.0.0.1:7196"];
     let file = format!("/dev/shm/quorate-low-latency-{}", std::process::id());
 
-    // A dedicated core is busy all the time, so one core is left for all other threads.
+    // A dedicated core is always 100% busy, so we leave one core free for all other threads.
     let allowed = sched_getaffinity(None)?;
     let core_count = std::thread::available_parallelism()?.get();
     let cores = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core));
@@ -89,7 +90,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proposed_at = Instant::now();
     let mut service = Some(Service { start, end: None, proposed_at, latencies: vec![], result });
 
-    // Replica 1 leads and runs the service: at a follower, a command takes one more round trip.
+    // Replica 1 runs the service, so we make it the leader. A follower would have to forward each
+    // command, which costs an extra round trip.
     let mut replicas = Vec::new();
     for number in 1..=3 {
         let mut builder = Replica::builder(number)
@@ -106,17 +108,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         replicas.push(builder.start(Echo)?);
     }
     let leader = replicas[0].handle();
-    // The cluster begins and ends with this process.
+    // The logs are in memory, so every run creates a new cluster.
     leader.init().wait()?;
     leader.propose(b"waits for the election").wait()?;
 
-    // Without a descriptor or a dedicated core, the service is polled only while the replica is
-    // awake. The read barrier wakes it.
+    // A service with no file descriptor and no dedicated core is only polled while the replica is
+    // awake, so we send a read barrier to wake the replica up.
     start_service.send(Instant::now() + MEASUREMENT)?;
     leader.barrier().wait()?;
     print_median("on the replica's thread", service_result.recv()?);
 
-    // A caller on another thread saves its wake-up by spinning, unless a replica needs its core.
+    // A caller on another thread can spin to avoid the cost of being woken up. We only spin if
+    // there is a spare core, because otherwise we would take CPU time away from a replica.
     let spin = if core_count > 3 { Duration::from_micros(100) } else { Duration::ZERO };
     let end = Instant::now() + MEASUREMENT;
     let mut latencies = Vec::new();

@@ -1,7 +1,7 @@
-//! A replicated configuration that clients watch: three processes, each with an HTTP API.
+//! Replicated settings that clients can watch for changes: three processes, each with an HTTP API.
 //!
-//! Start `cargo run --bin settings -- 1`, and the same with 2 and 3. To
-//! create the cluster, add the argument `init` to one of them, only this once. Then:
+//! Run `cargo run --bin settings -- 1`, then do the same for replicas 2 and 3 in other terminals.
+//! The first time only, add the argument `init` to one of them to create the cluster. Then try:
 //!
 //! ```sh
 //! curl 127.0.0.1:8001/settings/after/0           # waits for the first change
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Settings {
-    /// Number of changes.
+    /// Incremented on every change.
     version: u64,
     values: BTreeMap<String, String>,
 }
@@ -49,7 +49,7 @@ impl TypedStateMachine for Settings {
         self.clone()
     }
 
-    /// A copy, since settings are few.
+    /// Copies the whole state, which is cheap because there are only a few settings.
     fn view(&self) -> std::io::Result<AnyView> {
         Ok(Box::new(self.clone()))
     }
@@ -61,7 +61,7 @@ fn unavailable(failure: Failure) -> (StatusCode, String) {
     (StatusCode::SERVICE_UNAVAILABLE, failure.to_string())
 }
 
-/// Replies when the settings are newer than the version that the client has.
+/// Waits until the settings are newer than the client's version, then returns them.
 async fn wait_for_change(State(replica): State<Handle>, Path(version): Path<u64>) -> Response {
     loop {
         let view = replica.view::<Settings>(Consistency::Stale).await.map_err(unavailable)?;
@@ -101,7 +101,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let listener = tokio::net::TcpListener::bind((host, 8000 + node)).await?;
     tokio::select! {
         served = axum::serve(listener, service) => served?,
-        // Without waiting for the watchers.
+        // Don't shut down gracefully, because a watcher could keep us waiting forever.
         stopped = tokio::signal::ctrl_c() => stopped?,
     }
     replica.shutdown().await;

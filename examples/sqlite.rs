@@ -1,6 +1,7 @@
 //! A replicated SQLite: three processes, each with a database file and SQL over HTTP.
 //!
-//! Start `cargo run --bin sqlite -- 1`, and the same with 2 and 3. Then:
+//! Run `cargo run --bin sqlite -- 1`, then do the same for replicas 2 and 3 in other terminals.
+//! Once all three are up, try:
 //!
 //! ```sh
 //! curl 127.0.0.1:8001/init -X POST    # once
@@ -36,8 +37,9 @@ const FORBIDDEN_FUNCTIONS: &str = "random randomblob changes total_changes last_
     date time datetime julianday unixepoch strftime timediff current_date current_time \
     current_timestamp sqlite_version sqlite_source_id";
 
-/// Not in commands: `OR ROLLBACK` discards those of other clients, and `AUTOINCREMENT` can report a
-/// full disk. The tables differ between replicas, and the authorizer misses some reads of them.
+/// Words that a command must not contain. `OR ROLLBACK` would discard other clients' commands, and
+/// `AUTOINCREMENT` can fail with the same error as a full disk. The rest match internal tables that
+/// differ between replicas. We check the text because the authorizer misses some reads of them.
 const FORBIDDEN_WORDS: &str = "rollback autoincrement sqlite_ dbstat quorate_position";
 
 /// The first byte of a reply.
@@ -46,20 +48,21 @@ const REFUSAL: u8 = b'-';
 
 struct Database {
     file: PathBuf,
-    /// Always within a transaction, which `commit` ends.
+    /// Always has a transaction open. `commit` commits it and begins the next one.
     connection: Connection,
-    /// Whether the SQL that runs now is a client's.
+    /// True while we are running a client's SQL rather than our own.
     is_restricted: Arc<AtomicBool>,
-    /// Whether that SQL has used the highest row ID, after which SQLite draws them at random.
+    /// Set if a client uses the highest possible row ID, after which SQLite picks IDs at random.
     has_used_last_id: Arc<AtomicBool>,
-    /// Shared with each view, which releases it after its connection.
+    /// Tells running reads to stop. Every view holds a clone and drops it after its connection, so
+    /// the reference count shows whether any reader is still open.
     must_end_reads: Arc<AtomicBool>,
 }
 
 impl Database {
     fn open(file: PathBuf) -> rusqlite::Result<Self> {
-        // With `NORMAL` a commit is atomic, and `syncer` makes it durable. A deferred foreign key
-        // would fail the commit of other clients' commands.
+        // With `NORMAL`, a commit is atomic but only becomes durable when `syncer` runs. Foreign
+        // keys are off because a deferred violation would fail the commit that all clients share.
         let setup = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;
             PRAGMA journal_size_limit = 16777216; PRAGMA foreign_keys = OFF;
             CREATE TABLE IF NOT EXISTS quorate_position (id INTEGER PRIMARY KEY, position BLOB);
@@ -67,12 +70,12 @@ impl Database {
         Self::connect(file, setup)
     }
 
-    /// A connection that has run `setup`, and restricts the SQL of clients.
+    /// Opens a connection, runs `setup`, and installs the hooks that restrict clients' SQL.
     fn connect(file: PathBuf, setup: &str) -> rusqlite::Result<Self> {
         let connection = Connection::open(&file)?;
         connection.execute_batch(setup)?;
         for name in FORBIDDEN_FUNCTIONS.split(' ') {
-            let text = format!("{name}() is not deterministic: pass its value");
+            let text = format!("{name}() is not deterministic; use a literal value instead");
             let refuse = move |_: &rusqlite::functions::Context| Err::<u8, _>(refusal(&text));
             connection.create_scalar_function(name, -1, FunctionFlags::SQLITE_UTF8, refuse)?;
         }
@@ -97,7 +100,7 @@ impl Database {
         })
     }
 
-    /// Runs the statements of a client, all or none, and replies with their rows or their error.
+    /// Runs a client's statements atomically, and replies with their rows or their error.
     fn run(&self, sql: &[u8], may_write: bool, reply: &mut BytesMut) -> rusqlite::Result<()> {
         self.connection.prepare_cached("SAVEPOINT client")?.execute([])?;
         reply.extend_from_slice(&[SUCCESS]);
@@ -110,7 +113,7 @@ impl Database {
 
         match outcome {
             Ok(()) => {}
-            Err(error) if is_fault_of_this_replica(&error) => return Err(error),
+            Err(error) if is_local_failure(&error) => return Err(error),
             Err(error) => {
                 self.connection.execute_batch("ROLLBACK TO client")?;
                 reply.clear();
@@ -129,10 +132,10 @@ impl Database {
         let mut statements = Batch::new(&self.connection, sql);
         while let Some(mut statement) = statements.next()? {
             if !may_write && !statement.readonly() {
-                return Err(refusal("this statement writes: send it to /execute"));
+                return Err(refusal("/query is read-only; send this statement to /execute"));
             }
             if may_write && statement.is_explain() > 0 {
-                return Err(refusal("a plan differs between replicas: send EXPLAIN to /query"));
+                return Err(refusal("query plans vary by replica; send EXPLAIN to /query"));
             }
             let columns = statement.column_count();
             let mut rows = statement.raw_query();
@@ -160,12 +163,13 @@ fn is_allowed(request: &AuthContext<'_>) -> bool {
     }
 }
 
-/// Whether another replica may not have this error, so that it must not become a reply.
-fn is_fault_of_this_replica(error: &Error) -> bool {
+/// Whether the error may be specific to this replica, such as an I/O error. It must not become a
+/// reply, because the same command may succeed on the other replicas.
+fn is_local_failure(error: &Error) -> bool {
     use ErrorCode::*;
     error.sqlite_error_code().is_some_and(|code| {
-        let of_statements = [Unknown, ConstraintViolation, TypeMismatch, TooBig];
-        !of_statements.contains(&code) && code != AuthorizationForStatementDenied
+        let sql_errors = [Unknown, ConstraintViolation, TypeMismatch, TooBig];
+        !sql_errors.contains(&code) && code != AuthorizationForStatementDenied
     })
 }
 
@@ -203,17 +207,18 @@ impl DurableStateMachine for Database {
     }
 
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
-        // Commands wait for this method, and the replica asks again after an error.
+        // This method blocks commands, so give up quickly. The replica retries after an error.
         self.end_reads(Duration::from_millis(200))?;
 
-        // The write-ahead log moves into the file. A reader then keeps later commits out of it.
+        // Move the write-ahead log into the database file, then open a read transaction. While
+        // that is open, later commits stay in the write-ahead log and the file doesn't change.
         let freeze = || {
             self.connection.execute_batch("COMMIT")?;
             let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
             let is_busy = self.connection.query_row(checkpoint, [], |row| row.get(0));
             self.connection.execute_batch("BEGIN")?;
             if is_busy? {
-                return Err(refusal("another process reads the database"));
+                return Err(refusal("another process is reading the database"));
             }
             let reader = Connection::open(&self.file)?;
             reader.execute_batch("BEGIN")?;
@@ -230,7 +235,8 @@ impl DurableStateMachine for Database {
         io::copy(files, &mut file)?;
         file.sync_all()?;
 
-        // Closing removes the write-ahead log, which must never meet the new file.
+        // Close every connection so that SQLite deletes the old write-ahead log, which must never
+        // be applied to the new file.
         self.end_reads(Duration::MAX)?;
         let placeholder = Connection::open_in_memory().map_err(io::Error::other)?;
         let closed = std::mem::replace(&mut self.connection, placeholder).close();
@@ -247,7 +253,7 @@ impl DurableStateMachine for Database {
     }
 
     fn syncer(&self) -> Option<Syncer> {
-        // SQLite itself syncs what it moves from the write-ahead log into the database.
+        // We only need to sync the write-ahead log. SQLite syncs the database file itself.
         let wal = self.file.with_extension("db-wal");
         Some(Arc::new(move || File::open(&wal)?.sync_data()))
     }

@@ -1,4 +1,4 @@
-//! Reads of the database of `sqlite.rs` that run beside its commands.
+//! Concurrent reads for `sqlite.rs`. Each read has its own connection and doesn't block commands.
 
 use super::{Database, Response, respond};
 use axum::http::StatusCode;
@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 use tokio::sync::Semaphore;
 
-/// Number of reads at a time. Each has a thread and a connection.
+/// The maximum number of concurrent reads. Each uses a thread and a connection.
 const READS_MAX: u32 = 8;
 static PERMITS: Semaphore = Semaphore::const_new(READS_MAX as usize);
 const READ_TIME_MAX: Duration = Duration::from_secs(60);
-/// Size of the write-ahead log from which on reads run one at a time. SQLite empties it only at a
-/// commit without readers, and overlapping reads would never leave it one.
+/// Once the write-ahead log exceeds this size, reads run one at a time. SQLite can only reset the
+/// log on a commit with no open readers, so overlapping reads would let it grow forever.
 const WAL_BYTES_MAX: u64 = 64 << 20;
 
 impl Database {
-    /// Another connection, within a read transaction.
+    /// Opens another connection and starts a read transaction on it.
     pub(super) fn begin_read(&self) -> io::Result<Database> {
-        // A transaction sees the state of its first read, and not that of its `BEGIN`.
+        // SQLite pins a transaction's state at its first read, not at `BEGIN`, so read right away.
         let begin = "BEGIN; SELECT 1 FROM quorate_position WHERE id = 0";
         let mut view = Self::connect(self.file.clone(), begin).map_err(io::Error::other)?;
         view.must_end_reads = Arc::clone(&self.must_end_reads);
@@ -33,10 +33,10 @@ impl Database {
         Ok(view)
     }
 
-    /// Interrupts all reads, and waits until their connections are closed. They would keep the
-    /// write-ahead log, which neither a snapshot nor an installation can use.
+    /// Interrupts all reads, and waits until their connections are closed. Open readers pin the
+    /// write-ahead log, which prevents us from taking or installing a snapshot.
     ///
-    /// SQLite cannot interrupt a single long function, so this fails after `time_max`.
+    /// SQLite can't interrupt a single long-running function, so this gives up after `time_max`.
     pub(super) fn end_reads(&self, time_max: Duration) -> io::Result<()> {
         let has_reads = || Arc::strong_count(&self.must_end_reads) > 1;
         let began = Instant::now();
@@ -45,11 +45,11 @@ impl Database {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.must_end_reads.store(false, Ordering::Relaxed);
-        if has_reads() { Err(io::Error::other("a read does not end")) } else { Ok(()) }
+        if has_reads() { Err(io::Error::other("timed out waiting for reads")) } else { Ok(()) }
     }
 }
 
-/// Answers a linearizable query on a thread of its own. `wal` is the write-ahead log.
+/// Answers a linearizable query on its own thread. `wal` is the path of the write-ahead log.
 pub(super) async fn query(replica: Handle, wal: PathBuf, sql: Bytes) -> Response {
     let is_long = fs::metadata(wal).is_ok_and(|file| file.len() > WAL_BYTES_MAX);
     let permit = PERMITS.acquire_many(if is_long { READS_MAX } else { 1 }).await;
@@ -59,7 +59,7 @@ pub(super) async fn query(replica: Handle, wal: PathBuf, sql: Bytes) -> Response
     };
 
     let read = tokio::task::spawn_blocking(move || {
-        // A task of this kind continues when its client has left, so it holds the permit itself.
+        // A blocking task keeps running if the client disconnects, so it has to own the permit.
         let mut reply = BytesMut::new();
         let outcome = view.run(&sql, false, &mut reply);
         drop((view, permit));

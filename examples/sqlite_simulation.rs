@@ -1,10 +1,10 @@
-//! Crashes the database of `sqlite.rs` with `quorate-test`, under ordinary and hostile SQL.
+//! Tests `sqlite.rs` with `quorate-test`, which crashes replicas that run ordinary and hostile SQL.
 
 use super::Database;
 use quorate::BytesMut;
 use quorate_test::{Rng, Simulation};
 
-/// Statements of an ordinary client. `$n` stands for a small random number.
+/// Statements that an ordinary client would send. `$n` stands for a small random number.
 const ORDINARY: &[&str] = &[
     "CREATE TABLE IF NOT EXISTS notes (id INTEGER PRIMARY KEY, topic, text);
      INSERT INTO notes (topic, text) VALUES ($n, printf('%.*c', $n * 100, 'x')) RETURNING id",
@@ -18,9 +18,9 @@ const ORDINARY: &[&str] = &[
     "ALTER TABLE t$n RENAME TO t$n",
 ];
 
-/// Attempts to make replicas differ, to stop them, or to discard the commands of other clients.
+/// Statements that try to make replicas diverge, stop them, or discard other clients' commands.
 const HOSTILE: &[&str] = &[
-    // Values of one process.
+    // Values and state that are local to one process.
     "INSERT INTO notes (topic) VALUES (random() % 50)",
     "SELECT datetime('now'), unixepoch()",
     "CREATE TABLE IF NOT EXISTS log (at DEFAULT CURRENT_TIMESTAMP);
@@ -33,7 +33,7 @@ const HOSTILE: &[&str] = &[
     "CREATE VIEW temp.scratch AS SELECT 1",
     "PRAGMA case_sensitive_like = ON",
     "ATTACH ':memory:' AS other",
-    // After the highest row ID, SQLite draws one at random, or reports a full disk.
+    // After the highest row ID, SQLite picks IDs at random or reports a full disk.
     "CREATE TABLE IF NOT EXISTS high (a); REPLACE INTO high (rowid) VALUES (9223372036854775807);
      INSERT INTO high VALUES (1) RETURNING rowid",
     "CREATE TABLE IF NOT EXISTS moved (a); INSERT INTO moved VALUES (1);
@@ -42,7 +42,7 @@ const HOSTILE: &[&str] = &[
     "CREATE TABLE IF NOT EXISTS serial (id INTEGER PRIMARY KEY AUTOINCREMENT);
      INSERT INTO serial DEFAULT VALUES; UPDATE sqlite_sequence SET seq = 9223372036854775807;
      INSERT INTO serial DEFAULT VALUES",
-    // The layout of the file, which depends on the commits of a replica.
+    // Reading the file's layout, which depends on when each replica committed.
     "SELECT max(rootpage) FROM sqlite_schema",
     "SELECT count(*) FROM sqlite_schema JOIN (SELECT $n AS rootpage) USING (rootpage)",
     "CREATE TABLE IF NOT EXISTS pages (type TEXT, name TEXT, tbl_name TEXT, page INT, sql TEXT);
@@ -50,7 +50,7 @@ const HOSTILE: &[&str] = &[
     "EXPLAIN SELECT * FROM t$n",
     "SELECT count(*) FROM DBSTAT",
     "SELECT * FROM pragma_page_count",
-    // The position.
+    // Reading or changing the stored position.
     "SELECT count(*) FROM QUORATE_POSITION",
     "SELECT count(*) FROM quorate_position JOIN (SELECT 1 AS id) USING (id)",
     "CREATE TABLE IF NOT EXISTS copy (id INTEGER PRIMARY KEY, position BLOB); DELETE FROM copy;
@@ -60,7 +60,7 @@ const HOSTILE: &[&str] = &[
     "ALTER TABLE quorate_position RENAME TO other",
     "CREATE TRIGGER refuse BEFORE INSERT ON notes BEGIN SELECT RAISE(ROLLBACK, 'no'); END",
     "UPDATE sqlite_schema SET sql = 'nonsense'",
-    // The transaction.
+    // Interfering with the shared transaction.
     "COMMIT",
     "END; BEGIN",
     "RELEASE client",
@@ -68,7 +68,7 @@ const HOSTILE: &[&str] = &[
     "VACUUM",
     "INSERT OR ROLLBACK INTO notes (id) VALUES ($n)",
     "INSERT OR FAIL INTO notes (id) VALUES ($n), ($n), ($n)",
-    // Errors that are no faults of the storage.
+    // Errors that must not be mistaken for storage failures.
     "SELECT zeroblob(2000000000)",
     "SELECT abs(-9223372036854775808), ?",
     "INSERT INTO notes (id) VALUES ('text')",
@@ -114,7 +114,7 @@ fn long_the_database_survives_twenty_seeds() {
     simulation().history_commands_max(20_000).run(0..20);
 }
 
-/// Replicas that refuse every statement would agree too.
+/// The simulation would also pass if every statement were rejected, so check that they aren't.
 #[test]
 fn ordinary_statements_succeed() {
     let directory = tempfile::tempdir().unwrap();
@@ -136,7 +136,7 @@ fn ordinary_statements_succeed() {
 }
 
 #[test]
-fn a_view_is_frozen_and_an_endless_one_fails_a_snapshot_instead_of_stopping_commands() {
+fn views_are_frozen_and_an_open_view_fails_a_snapshot_instead_of_blocking_commands() {
     use quorate::durable::DurableStateMachine;
 
     let directory = tempfile::tempdir().unwrap();

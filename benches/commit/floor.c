@@ -1,8 +1,9 @@
-// The least work that one commit of Quorate needs, between two processes over shared memory.
+// Does the minimum work that a Quorate commit requires, between two processes over shared memory.
 //
-// The formats are those of the project: a ring record (header, table, batch, trailer: 192 bytes for
-// a command of 64), a log record with its own header, a row of two lines, a session check, a
-// digest. All checksums are computed and verified. There are no elections, timers or metrics.
+// It uses Quorate's formats: a ring record (header, table, batch and trailer, or 192 bytes for a
+// 64-byte command), a log record with its own header, a row of two cache lines, a session check
+// and a digest. All checksums are computed and verified. There are no elections, timers or
+// metrics.
 //
 //   cc -O2 -msse4.2 -mclwb -mprfchw -o floor floor.c
 //   ./floor CORE CORE [WORD...]   Print the median latency of a commit in nanoseconds

@@ -31,7 +31,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     } else if (syscall(SYS_clock_gettime, clock, time) != 0) {
         return -1;
     }
-    // The kernel's clock keeps running. Without this lead, every wait with an absolute timeout
+    // The kernel's clock keeps running, so without this offset every wait with an absolute timeout
     // would return immediately.
     if (clock == CLOCK_MONOTONIC) time->tv_sec += HOUR_SECONDS;
     return 0;

@@ -1,8 +1,9 @@
-// Jobs per second through one queue of BullMQ. Usage: node rate.js ROUNDS PORT ...
+// Measures jobs per second through one BullMQ queue.
+// Usage: node rate.js ROUNDS PORT ...
 //
-// The servers take turns. In each turn one worker runs empty jobs, while the backlog stays above
-// 100,000. Prints the rates of each round, and the median ratio of each server to the first one.
-// It leaves the keys `bull:rate:*` behind, and a later run continues with them.
+// Each round measures every server once. One worker runs empty jobs while the backlog stays above
+// 100,000. The script prints the rates for each round, and each server's median ratio to the first
+// server. It leaves the `bull:rate:*` keys behind, and a later run reuses them.
 
 const { Queue, Worker } = require("bullmq");
 

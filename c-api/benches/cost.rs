@@ -32,7 +32,11 @@ impl StateMachine for Counter {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let numbers: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
-    let [commands, window, bytes, port] = numbers[..] else { return Err("run compare.py".into()) };
+    let [commands, window, bytes, port] = numbers[..] else {
+        return Err(
+            "expected COMMANDS WINDOW BYTES PORT: run this benchmark through compare.py".into()
+        );
+    };
     let mut replicas = Vec::new();
     for id in 1..=3 {
         let members = (1..=3).map(|id| format!("127.0.0.1:{}", port + id));
@@ -41,7 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     replicas[0].handle().init().wait()?;
     replicas[0].ready().wait()?;
-    let leader = replicas[0].handle().leader().ok_or("no leader")?;
+    let leader = replicas[0].handle().leader().ok_or("the cluster has no leader")?;
     let handle = replicas[usize::from(leader.0) - 1].handle();
 
     let command = vec![0; bytes];

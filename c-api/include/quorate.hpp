@@ -1,6 +1,6 @@
 // A thin C++17 layer over quorate.h, which documents the behaviour. It owns the handles, throws
 // quorate::Error, and turns your callbacks' exceptions into errors. Each class converts to its C
-// handle, so any function works with it: `check(quorate_remove_member(queue, 3, 0))`.
+// handle, so you can pass it to any C function: `check(quorate_remove_member(queue, 3, 0))`.
 
 #ifndef QUORATE_HPP
 #define QUORATE_HPP
@@ -43,8 +43,8 @@ inline std::string read(quorate_reader *input, size_t size) {
     return bytes;
 }
 
-// What InMemory and OnDisk have in common: see quorate_machine. An exception fails the callback,
-// so `apply` must not throw because of an invalid command.
+// The base class of InMemory and OnDisk. See quorate_machine for what each method must do. An
+// exception fails the callback, so `apply` must not throw because of an invalid command.
 class StateMachine {
 public:
     virtual ~StateMachine() = default;

@@ -36,7 +36,7 @@ pub(crate) unsafe fn bytes<'a>(data: *const c_void, size: usize, name: &str) -> 
 }
 
 /// # Safety
-/// `start` is NULL, or points to room for `count` values that nothing else accesses for `'a`.
+/// `start` is NULL, or points to space for `count` values that nothing else accesses for `'a`.
 pub(crate) unsafe fn buffer<'a, T>(
     start: *mut T,
     count: usize,

@@ -1,4 +1,5 @@
-//! Error codes, and the two directions of the boundary: [`entry`] from C, and [`callback`] into C.
+//! Error codes, and the wrappers for crossing the language boundary: [`entry`] for calls from C,
+//! and [`callback`] for calls into C.
 
 use crate::arguments::c_string;
 use quorate::{Failure, Reason, StartError};
@@ -20,7 +21,7 @@ pub enum Code {
     QUORATE_OUTCOME_UNKNOWN = 1,
     /// An argument or an option is invalid, or the call is not allowed inside a callback.
     QUORATE_INVALID = 2,
-    /// A file, a socket, a device or a backup cannot be used.
+    /// A file, socket, device or backup could not be used.
     QUORATE_IO = 3,
     /// Too many requests are outstanding. Poll for completions, then retry.
     QUORATE_BUSY = 4,
@@ -28,13 +29,15 @@ pub enum Code {
     QUORATE_TOO_LARGE = 5,
     /// The replica could not serve the request in time, for example because there is no quorum.
     QUORATE_UNAVAILABLE = 6,
-    /// The replica has not joined a cluster yet: see quorate_init().
+    /// The replica has not joined a cluster yet. See quorate_init().
     QUORATE_NO_CLUSTER = 7,
-    /// The leadership that the request depends on has ended, or could not be transferred.
+    /// This replica is not the leader that the request needs, or leadership could not be
+    /// transferred.
     QUORATE_NOT_LEADER = 8,
     /// Your `query` callback failed. The replica is unaffected.
     QUORATE_QUERY_FAILED = 9,
-    /// This replica's log or state machine has failed. Use another replica, and see the status.
+    /// This replica's log or state machine has failed. Use another replica, and check
+    /// quorate_status() for the cause.
     QUORATE_REPLICA_FAILED = 10,
     /// The replica was stopped.
     QUORATE_STOPPED = 11,
@@ -101,10 +104,11 @@ impl From<Failure> for Error {
 impl From<StartError> for Error {
     fn from(error: StartError) -> Self {
         match error {
-            // The library's own message names Rust methods.
+            // The library's own message refers to Rust methods, which would not help a C
+            // programmer.
             StartError::Options(error) if error.option == "secret" => Self::invalid(
-                "a replica that listens beyond loopback needs the option `secret` (create one \
-                 with `openssl rand -hex 32`) or `trusted_network`",
+                "a replica that listens on a non-loopback address needs the option `secret` \
+                 (generate one with `openssl rand -hex 32`) or `trusted_network`",
             ),
             StartError::Options(error)
             | StartError::Node(quorate::errors::NodeError::Options(error)) => {
@@ -125,18 +129,23 @@ impl From<StartError> for Error {
     }
 }
 
-// Only `try_with` accesses the first two, because C may call us while they are being destroyed,
-// from `atexit` or from a static destructor.
+// Access the first two only through `try_with`, because C may call us from `atexit` or a static
+// destructor while they are being destroyed.
 thread_local! {
     static LAST_ERROR: RefCell<CString> = RefCell::default();
     static CALLBACK_ERROR: Cell<Option<String>> = const { Cell::new(None) };
     static IS_IN_CALLBACK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs the body of an exported function. No panic gets past it.
+/// Runs the body of an exported function, and catches any panic.
 #[inline]
 pub(crate) fn entry(body: impl FnOnce() -> Result<()>) -> Code {
-    let panicked = |_| Err(Error::new(Code::QUORATE_INTERNAL, "Quorate panicked: see stderr"));
+    let panicked = |_| {
+        Err(Error::new(
+            Code::QUORATE_INTERNAL,
+            "Quorate panicked, which is a bug: please report it with the message on stderr",
+        ))
+    };
     let Err(error) = catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(panicked) else {
         return Code::QUORATE_OK;
     };
@@ -151,7 +160,10 @@ pub(crate) fn free<T>(value: T) {
 
 pub(crate) fn reject_in_callback() -> Result<()> {
     if IS_IN_CALLBACK.get() {
-        return Err(Error::invalid("this function cannot be called from a callback"));
+        return Err(Error::invalid(
+            "this function cannot be called from a callback, because it could deadlock: call it \
+             from one of your own threads",
+        ));
     }
     Ok(())
 }
@@ -180,8 +192,9 @@ pub(crate) fn fallible(name: &str, call: impl FnOnce() -> c_int) -> io::Result<(
 /// cbindgen:ignore
 const FAILED: c_int = c_int::MIN;
 
-/// Explains the last failed call on this thread. The text is valid until the next call fails on
-/// this thread. It is never NULL. Its wording may change, so decide by the code instead.
+/// Returns the error message for the last failed call on this thread. The text is never NULL, and
+/// stays valid until another call fails on this thread. Its wording may change, so base your error
+/// handling on the code.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_last_error() -> *const c_char {
     LAST_ERROR.try_with(|last| last.borrow().as_ptr()).unwrap_or(c"".as_ptr())

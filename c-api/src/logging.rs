@@ -60,7 +60,10 @@ pub unsafe extern "C" fn quorate_set_logger(
         };
         let logger = Logger { log: required(log, "log")?, argument };
         let subscriber = tracing_subscriber::registry().with(logger).with(filter);
-        tracing::subscriber::set_global_default(subscriber)
-            .map_err(|_| Error::invalid("the logger is already set"))
+        tracing::subscriber::set_global_default(subscriber).map_err(|_| {
+            Error::invalid(
+                "the logger is already set: call quorate_set_logger() only once per process",
+            )
+        })
     })
 }

@@ -1,9 +1,10 @@
-//! A table of C callbacks as a [`StateMachine`] or a [`DurableStateMachine`].
+//! Adapts a table of C callbacks to [`StateMachine`] or [`DurableStateMachine`].
 //!
-//! Every `unsafe` call of a callback relies on *the table's contract*: `quorate_start`'s caller
-//! promises that the functions have the declared signatures, and accept `state` on any thread until
-//! `quorate_stop` returns. [`Callbacks`] makes that function wait for the last call, and all other
-//! arguments are borrowed from values that outlive the call.
+//! Every `unsafe` call to a callback relies on a promise from `quorate_start`'s caller, which the
+//! `SAFETY` comments refer to as the table's contract: the functions have the declared signatures,
+//! and they accept `state` on any thread until `quorate_stop` returns. [`Callbacks`] makes
+//! `quorate_stop` wait for the last call. All other arguments are borrowed from values that outlive
+//! the call.
 
 use crate::arguments::{required, string};
 use crate::error::{Error, Result, callback, fallible};
@@ -21,24 +22,26 @@ use std::sync::{Arc, mpsc};
 /// Where and when a command or query runs.
 #[repr(C)]
 pub struct Context {
-    /// The command's position in the log, which it may share with others. For a query, the newest
-    /// applied position.
+    /// The command's position in the log. Several commands can share a slot. For a query, this is
+    /// the last applied slot.
     pub slot: u64,
-    /// Milliseconds since 1970. A command gets the same value on every replica.
+    /// Milliseconds since the Unix epoch. A command sees the same value on every replica.
     pub time_ms: u64,
 }
 
 /// Your state machine. Zero the struct, set `size`, `state`, `apply` and `query`, and then fill in
-/// either the in-memory group or the on-disk group. quorate_start() rejects an incomplete group.
+/// either the fields marked "In memory" or those marked "On disk". quorate_start() fails if a
+/// required one is missing.
 ///
 /// The callbacks must be deterministic: no clocks, no randomness, no uninitialized padding in a
-/// reply. They run one at a time unless noted, but on changing threads, and concurrently with the
-/// rest of your program. So read the state with quorate_query(), not directly.
+/// reply. Unless noted otherwise they run one at a time, but not always on the same thread, and
+/// concurrently with the rest of your application. Always read the state through quorate_query()
+/// instead of accessing it directly.
 ///
 /// A callback returns 0, an errno value, or the result of quorate_fail(). If `query`, `save`,
 /// `freeze` or `snapshot` fails, only that request or checkpoint fails. Any other failure takes the
-/// replica out of service until it restarts. So `apply` must not fail because of an invalid
-/// command, which would stop every replica: write an error reply and return 0.
+/// replica out of service until it restarts. If `apply` gets an invalid command, write an error
+/// reply and return 0, because failing would stop every replica.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Machine {
@@ -57,7 +60,7 @@ pub struct Machine {
             reply: &mut Writer,
         ) -> c_int,
     >,
-    /// Answers a query without changing the state. Commands wait meanwhile.
+    /// Answers a query without changing the state. Commands are blocked while it runs.
     pub query: Option<
         unsafe extern "C" fn(
             state: *mut c_void,
@@ -68,16 +71,18 @@ pub struct Machine {
         ) -> c_int,
     >,
 
-    /// In memory: serializes the whole state for a checkpoint. Without `freeze`, commands wait
-    /// meanwhile, and the output is buffered in memory. Each start must begin with an empty state.
-    /// The replica also calls this or `freeze` at startup, and discards the result.
+    /// In memory: serializes the whole state for a checkpoint. Unless you provide `freeze`,
+    /// commands are blocked while it runs, and the output is buffered in memory. Your state must be
+    /// empty every time you start the replica. The replica also calls this or `freeze` at startup,
+    /// and discards the result.
     pub save: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
     /// In memory: replaces the whole state with what `save` wrote, here or on another replica.
     pub restore: Option<unsafe extern "C" fn(state: *mut c_void, input: &mut Reader) -> c_int>,
     /// In memory, optional: stores a cheap immutable copy of the state in `frozen`. `save` then
     /// gets that copy instead of `state`, and runs concurrently with the other callbacks.
     pub freeze: Option<unsafe extern "C" fn(state: *mut c_void, frozen: &mut *mut c_void) -> c_int>,
-    /// Required with `freeze`: frees the copy, saved or not, concurrently with the other callbacks.
+    /// Required with `freeze`: frees the copy, whether or not it was saved. It runs concurrently
+    /// with the other callbacks.
     pub release: Option<unsafe extern "C" fn(frozen: *mut c_void)>,
 
     /// On disk: a directory for temporary snapshots, which no other replica uses. It must be on
@@ -92,7 +97,8 @@ pub struct Machine {
     /// On disk: writes the last committed position, or nothing if the database is new.
     pub position: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
     /// On disk: creates `directory` with a copy of the last commit, including its position.
-    /// Commands wait meanwhile, so prefer hard links. The library deletes the directory later.
+    /// Commands are blocked while it runs, so prefer hard links. The library deletes the directory
+    /// later.
     pub snapshot:
         Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
     /// On disk: discards uncommitted changes, and replaces the database with the snapshot in
@@ -100,20 +106,22 @@ pub struct Machine {
     /// The library then deletes whatever is left at that path.
     pub install:
         Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
-    /// On disk, optional: makes all earlier commits durable, before the log is trimmed. It runs
-    /// concurrently with every other callback except `install`.
+    /// On disk, optional: makes all earlier commits durable. It is called before the log is
+    /// trimmed, and runs concurrently with every other callback except `install`.
     pub sync: Option<unsafe extern "C" fn(state: *mut c_void) -> c_int>,
 
-    /// Optional: the next time at which the state changes without a command, such as a lease's
-    /// expiry, in milliseconds since 1970. Return 0 if there is none.
+    /// Optional: returns the next time at which the state changes without a command, such as a
+    /// lease's expiry, in milliseconds since the Unix epoch. Return 0 if there is none.
     pub next_deadline_ms: Option<unsafe extern "C" fn(state: *mut c_void) -> u64>,
-    /// Required with `next_deadline_ms`: time has advanced. This runs at each deadline, and before
-    /// each batch of commands with a new timestamp.
+    /// Required with `next_deadline_ms`: tells you that replicated time has advanced. It is called
+    /// at each deadline, and before each batch of commands with a new timestamp.
     pub advance: Option<unsafe extern "C" fn(state: *mut c_void, time_ms: u64) -> c_int>,
-    /// Optional: quorate_reset_time() has set time back. Subtract `by_ms` from stored deadlines.
+    /// Optional: called when quorate_reset_time() has set the time back. Subtract `by_ms` from any
+    /// deadlines that you store.
     pub set_time_back: Option<unsafe extern "C" fn(state: *mut c_void, by_ms: u64) -> c_int>,
-    /// Optional: the state continues in a cluster that was restored from a backup. If you hand out
-    /// unique numbers, skip those that the old cluster may have used after the backup.
+    /// Optional: called when the state is carried over into a new cluster that was restored from a
+    /// backup. If you hand out unique numbers, skip any that the old cluster may have used after
+    /// the backup.
     pub enter_new_cluster: Option<unsafe extern "C" fn(state: *mut c_void, time_ms: u64) -> c_int>,
 }
 
@@ -128,8 +136,8 @@ impl Machine {
             || self.sync.is_some();
         if in_memory == on_disk {
             return Err(Error::invalid(
-                "set either `save` and `restore` for a state in memory, or `commit`, `position`, \
-                 `snapshot` and `install` for a state on disk, but not both groups",
+                "set either `save` and `restore` for in-memory state, or `commit`, `position`, \
+                 `snapshot` and `install` for on-disk state, but not both groups",
             ));
         }
         for (name, is_needed, is_set) in [
@@ -169,7 +177,8 @@ pub(crate) unsafe fn start(
     let size = required(unsafe { machine.cast::<usize>().as_ref() }, "machine")?;
     if *size != size_of::<Machine>() {
         return Err(Error::invalid(
-            "set `size` to sizeof(quorate_machine), using the header of this library version",
+            "the state machine's `size` field is wrong: set it to sizeof(quorate_machine), and \
+             compile with the header that matches this library version",
         ));
     }
     // SAFETY: the pointer is not NULL, and the table has our size.
@@ -186,7 +195,7 @@ pub(crate) unsafe fn start(
     Ok(builder.start(Durable::new(OnDisk { callbacks, scratch }))?)
 }
 
-/// A checked table. Everything that can call it holds a reference.
+/// A validated callback table. Everything that can call into it holds a reference.
 struct Callbacks {
     table: Machine,
     /// Keeps `sync` from running while `install` replaces the database.
@@ -264,8 +273,8 @@ struct InMemory {
     callbacks: Arc<Callbacks>,
 }
 
-/// Fails a method that has no `Result`. The replica's guard catches the error. The callback has
-/// already returned, so this crosses no C frame.
+/// Reports an error from a method that cannot return one, by unwinding to the replica's panic
+/// guard. The callback has already returned, so we don't unwind through any C frames.
 fn or_unwind<T>(outcome: io::Result<T>) -> T {
     outcome.unwrap_or_else(|error| std::panic::resume_unwind(Box::new(error)))
 }

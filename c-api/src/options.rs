@@ -1,4 +1,4 @@
-//! Options as strings, so that a new one does not change the ABI.
+//! Replica options. They are passed as strings, so that adding one doesn't change the ABI.
 
 use crate::arguments::{output, required, string};
 use crate::error::{Code, Error, Result, entry, free};
@@ -47,7 +47,12 @@ impl Options {
             "medium" => self.medium = Some(value.parse()?),
             "segment_bytes" => self.segment_bytes = Some(size()?),
             "listen" => self.listen = Some(value.into()),
-            "secret" if value.len() < 16 => return Err("it needs at least 16 bytes".into()),
+            "secret" if value.len() < 16 => {
+                return Err(
+                    "the secret needs at least 16 bytes; generate one with `openssl rand -hex 32`"
+                        .into(),
+                );
+            }
             "secret" => self.secret = Some(value.into()),
             "trusted_network" => self.trusted_network = value.parse()?,
             "transport" => {
@@ -55,7 +60,7 @@ impl Options {
                     ("tcp", _) => Transport::Tcp,
                     ("rdma", _) => Transport::Rdma,
                     (_, Some(file)) => Transport::SharedMemory(std::path::absolute(file)?),
-                    _ => return Err("use tcp, rdma or shm:FILE".into()),
+                    _ => return Err("expected tcp, rdma or shm:FILE".into()),
                 }
             }
             "rdma_device" => self.adapter.device = Some(value.into()),
@@ -75,7 +80,12 @@ impl Options {
             "log_tail_bytes" => node.log_tail_bytes = size()?,
             "spin" => node.spin = duration()?,
             "dedicated_core" => node.dedicated_core = Some(value.parse()?),
-            _ => return Err("there is no such option; quorate.h lists them".into()),
+            _ => {
+                return Err(
+                    "there is no such option; see quorate_options_set() in quorate.h for the list"
+                        .into(),
+                );
+            }
         }
         Ok(())
     }
@@ -124,7 +134,7 @@ pub extern "C" fn quorate_options_new(
 }
 
 /// Adds a member with its "host:port". List all initial members, including this replica. A replica
-/// that joins later needs itself and at least one current member.
+/// that joins later only has to list itself and at least one current member.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_options_add_member(
     options: Option<&mut Options>,
@@ -151,17 +161,17 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// trusted_network       false    "true" allows listening beyond loopback without a secret.
 /// listen                         The address to bind, if it differs from the member's address.
 /// rdma_device                    For example "mlx5_0". By default the member's address selects it.
-/// rdma_port                      From 1. By default any active port.
-/// rdma_traffic_class             The DSCP and the two ECN bits. By default the host's.
+/// rdma_port                      The device port, starting at 1. By default, any active port.
+/// rdma_traffic_class             The DSCP and the two ECN bits. By default, the host's setting.
 /// request_timeout       5s       See quorate_queue_set_timeout().
 /// heartbeat_interval    25ms     At most a third of the election timeout.
 /// election_timeout      200ms    An election starts after one to two times this much silence.
-/// lease                 0s       Lets the leader answer queries alone. At most election_timeout.
-/// priority              100      From 0 to 255. The replica with the highest one leads.
+/// lease                 0s       Lets the leader serve reads locally. At most election_timeout.
+/// priority              100      From 0 to 255. The replica with the highest priority leads.
 /// readmit                        "true" lets a replica that lost its log regain its vote
 ///                                automatically. That is the default only for the medium "memory".
-/// command_bytes_max     8.25MiB  The largest command in a new cluster. Below 32MiB.
-/// checkpoint_log_bytes  256MiB   The log's growth between checkpoints.
+/// command_bytes_max     8.25MiB  A new cluster's command size limit. Must be below 32MiB.
+/// checkpoint_log_bytes  256MiB   How much the log may grow between checkpoints.
 /// log_tail_bytes        64MiB    Additional log to keep for replicas that lag.
 /// segment_bytes         64MiB    The size of each log file.
 /// spin                  100us    How long the replica's thread polls before it sleeps.

@@ -1,8 +1,8 @@
 //! The completion queue: a minimal executor for the futures that [`Handle`] returns.
 //!
 //! The replica's thread only records which request has finished, and signals the descriptor if the
-//! queue was empty. Completion callbacks would instead run the application under the replica's
-//! lock.
+//! queue was empty. We don't offer completion callbacks, because they would run application code
+//! under the replica's lock.
 
 use crate::arguments::{buffer, output, required};
 use crate::error::{Code, Error, Result, entry, free, reject_in_callback};
@@ -30,12 +30,13 @@ const UNPOLLED_BYTES_MAX: usize = 256 << 20;
 /// cbindgen:ignore
 const COMMANDS: usize = usize::MAX;
 
-/// What quorate_next_event() reports. Ignore values that you do not know.
+/// What quorate_next_event() reports. New values may be added, so ignore any that you don't
+/// recognize.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 #[allow(non_camel_case_types, reason = "these are the names in C")]
 pub enum Event {
-    /// This is the completion of another kind of request.
+    /// The completion is not for quorate_next_event().
     #[default]
     QUORATE_EVENT_NONE = 0,
     /// `value` is the new leader's ID, or 0 if none is known.
@@ -63,7 +64,7 @@ pub struct Completion {
     /// The reply to a command or query. It is neither aligned nor NUL-terminated.
     pub reply: *const c_void,
     pub reply_size: usize,
-    /// A number, if the request's function describes one. Otherwise 0.
+    /// A numeric result, if the documentation of the request's function mentions one. Otherwise 0.
     pub value: u64,
 }
 
@@ -92,7 +93,7 @@ pub struct Queue {
     signal: Arc<Signal>,
     default_handle: Handle,
     pub(crate) events: Arc<tokio::sync::Mutex<Subscription>>,
-    /// Each backup takes a thread, so only one runs at a time.
+    /// Each backup needs its own thread, so we only allow one at a time.
     pub(crate) backups: Arc<Semaphore>,
 }
 
@@ -113,7 +114,7 @@ struct Requests {
     lent_errors: Vec<CString>,
 }
 
-/// A reusable place for a request and its `user_data`. A late wake-up only costs an extra poll.
+/// A reusable entry for a request and its `user_data`. A stale wake-up only costs an extra poll.
 struct Slot {
     waker: Waker,
     request: Option<(u64, Request)>,
@@ -138,7 +139,7 @@ struct Readiness {
     woken: Vec<usize>,
     /// Whether a poll may find something. The descriptor is readable exactly while this is set.
     is_raised: bool,
-    /// Created on demand, so that other users make no system calls for it.
+    /// Created on demand, so that callers who don't use it don't pay for its system calls.
     descriptor: Option<OwnedFd>,
 }
 
@@ -182,7 +183,7 @@ fn poll_reply(pending: &mut Pending, context: &mut task::Context<'_>) -> Poll<Re
 }
 
 impl Requests {
-    /// Polls a slot's request. Returns whether that has finished it.
+    /// Polls a slot's request. Returns `true` if it has finished.
     fn advance(&mut self, index: usize) -> bool {
         let slot = &mut self.slots[index];
         let Some((user_data, request)) = &mut slot.request else { return false };
@@ -273,7 +274,10 @@ impl Queue {
         if count + requests.commands.len() >= REQUESTS_MAX
             || requests.finished_bytes >= UNPOLLED_BYTES_MAX
         {
-            return Err(Error::new(Code::QUORATE_BUSY, "the queue is full; poll it, then retry"));
+            return Err(Error::new(
+                Code::QUORATE_BUSY,
+                "the queue is full: collect completions with quorate_poll(), then retry",
+            ));
         }
 
         match start(&requests.handle)? {
@@ -338,8 +342,8 @@ pub extern "C" fn quorate_queue_new(
     })
 }
 
-/// Sets the timeout of this queue's later requests. 0 restores the default: the option
-/// `request_timeout`, except for the functions that say that they wait longer.
+/// Sets the timeout for future requests on this queue. Pass 0 to restore the default, which is the
+/// `request_timeout` option unless a function's documentation says that it waits longer.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_queue_set_timeout(queue: Option<&Queue>, timeout_ms: u32) -> Code {
     entry(|| {
@@ -357,9 +361,9 @@ pub extern "C" fn quorate_queue_set_timeout(queue: Option<&Queue>, timeout_ms: u
     })
 }
 
-/// Stores a descriptor in `fd` that is readable while completions may be waiting, for epoll, poll
-/// or select. Do not read or close it: quorate_poll() clears it, and the queue owns it. With
-/// EPOLLET, call quorate_poll() until it returns no completion.
+/// Stores a file descriptor in `fd` for use with epoll, poll or select. It is readable whenever
+/// completions may be waiting. Do not read from it or close it, because the queue owns it and
+/// quorate_poll() resets it. With EPOLLET, call quorate_poll() until it returns no completions.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_queue_fd(
     queue: Option<&Queue>,
@@ -395,7 +399,7 @@ pub unsafe extern "C" fn quorate_poll(
         let count = output(count, "count")?;
         let queue = required(queue, "queue")?;
         reject_in_callback()?;
-        // SAFETY: the caller passes room for `capacity` completions, or NULL.
+        // SAFETY: the caller passes space for `capacity` completions, or NULL.
         let completions = unsafe { buffer(completions, capacity, "completions") }?;
         if completions.is_empty() {
             return Err(Error::invalid("`capacity` must be at least 1"));

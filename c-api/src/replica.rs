@@ -26,8 +26,9 @@ impl Drop for LastCallback {
     }
 }
 
-/// Starts a replica on its own threads. It copies `options` and `machine`, and does not wait for
-/// the cluster: see quorate_init() and quorate_ready(). If it fails, no further callback runs.
+/// Starts a replica on its own threads, and copies `options` and `machine`. It returns without
+/// waiting for the cluster (see quorate_init() and quorate_ready()). If it fails, no more callbacks
+/// are made.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_start(
     options: Option<&Options>,
@@ -47,8 +48,9 @@ pub unsafe extern "C" fn quorate_start(
     })
 }
 
-/// Stops and frees the replica. It waits for running callbacks, and none of the state machine's
-/// runs afterwards. Its queues stay valid, and their outstanding requests complete with an error.
+/// Stops and frees the replica. It waits for running callbacks, and the state machine is never
+/// called after it returns. The replica's queues stay valid, and their outstanding requests
+/// complete with an error.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_stop(replica: *mut Replica) -> Code {
     entry(|| {
@@ -61,9 +63,10 @@ pub unsafe extern "C" fn quorate_stop(replica: *mut Replica) -> Code {
     })
 }
 
-/// Writes the backup file `path` into the options' empty `directory`, and blocks until that is
-/// durable. Then start all replicas and call quorate_init(), which creates a new cluster with that
-/// state. The other replicas may be empty. Every on-disk state machine must start empty.
+/// Restores the backup file `path` into the `directory` set in `options`, which must be empty, and
+/// blocks until the result is durable. Afterwards, start all replicas and call quorate_init() to
+/// create a new cluster with that state. The other replicas may start empty. An on-disk state
+/// machine must start empty on every replica.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_restore(options: Option<&Options>, path: *const c_char) -> Code {
     entry(|| {
@@ -75,7 +78,8 @@ pub unsafe extern "C" fn quorate_restore(options: Option<&Options>, path: *const
     })
 }
 
-/// Stores the leader's ID in `id`, or 0 if none is known. Any replica accepts commands.
+/// Stores the leader's ID in `id`, or 0 if none is known. You don't need this to propose commands,
+/// because any replica accepts them.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_leader(
     replica: Option<&Replica>,

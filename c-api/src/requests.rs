@@ -31,11 +31,11 @@ fn with_value<T: 'static, E: Into<Error>>(
     })))
 }
 
-/// Creates a cluster of the members in the options, which must all be running. It waits up to 30 s
-/// for them. `value` is 1 if it created the cluster, and 0 if that already existed.
+/// Creates a cluster from the members listed in the options. All of them must be running, and this
+/// waits up to 30 s for them. `value` is 1 if the cluster was created, and 0 if it already existed.
 ///
-/// Call this once, on any one replica, when an operator asks for it. Never call it at every start:
-/// replicas that have lost their disks could then create a second cluster.
+/// Call this once, on any one replica, when an operator asks for it. Never call it on every start,
+/// because replicas that have lost their disks could then create a second cluster.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_init(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.init(), |it| it.is_new.into()))
@@ -48,9 +48,9 @@ pub extern "C" fn quorate_ready(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.ready(), |()| 0))
 }
 
-/// Proposes a command, on any replica. It completes with the reply of `apply` once a majority has
-/// logged it. Commands that one thread proposes are applied in that order. The library retries
-/// across leader changes, and never applies a command twice.
+/// Proposes a command on any replica. The request completes with the reply from `apply` once a
+/// majority has logged the command. Commands from one thread are applied in the order in which they
+/// were proposed. The library retries across leader changes, and never applies a command twice.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_propose(
     queue: Option<&Queue>,
@@ -118,8 +118,8 @@ pub extern "C" fn quorate_barrier(queue: Option<&Queue>, user_data: u64) -> Code
     submit(queue, user_data, |handle| Ok(Request::Reply(handle.barrier())))
 }
 
-/// Completes when this replica is the leader, without any timeout. `value` is a fencing token:
-/// every later leader of this cluster gets a larger one.
+/// Completes when this replica is the leader, and never times out. `value` is a fencing token,
+/// which is larger for every later leader of this cluster.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_await_leadership(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| {
@@ -128,8 +128,8 @@ pub extern "C" fn quorate_await_leadership(queue: Option<&Queue>, user_data: u64
     })
 }
 
-/// Like quorate_propose(), but the command takes effect before any command of a later leader, or
-/// never. `token` comes from quorate_await_leadership().
+/// Like quorate_propose(), but the command either takes effect before any command from a later
+/// leader or not at all. `token` comes from quorate_await_leadership().
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_propose_as_leader(
     queue: Option<&Queue>,
@@ -148,8 +148,8 @@ pub unsafe extern "C" fn quorate_propose_as_leader(
     })
 }
 
-/// On the leader, hands leadership to replica `id`, or to the best candidate if `id` is 0.
-/// `value` is the new leader.
+/// Transfers leadership to replica `id`, or to the best candidate if `id` is 0. Call this on the
+/// leader. `value` is the new leader's ID.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_transfer_leadership(
     queue: Option<&Queue>,
@@ -160,9 +160,9 @@ pub extern "C" fn quorate_transfer_leadership(
     submit(queue, user_data, |handle| with_value(handle.transfer(to), |it| it.0.into()))
 }
 
-/// Makes replica `id` a voter. It must be running at `address` with an empty directory. By default
-/// this waits as long as that replica is catching up. If it fails, the replica may remain a
-/// learner: call this again, or remove it.
+/// Adds replica `id` as a voter. It must be running at `address` with an empty directory. By
+/// default, this waits for as long as the new replica is catching up. If the request fails, the
+/// replica may be left as a learner, so either call this again or remove it.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_add_member(
     queue: Option<&Queue>,
@@ -177,8 +177,8 @@ pub unsafe extern "C" fn quorate_add_member(
     })
 }
 
-/// Like quorate_add_member(), and removes `old_id` in the same step. With equal IDs, it gives a
-/// replica that has lost its disk its vote back.
+/// Like quorate_add_member(), but also removes `old_id` in the same step. Pass the same ID twice to
+/// re-add a replica that has lost its disk, so that it can vote again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_replace_member(
     queue: Option<&Queue>,
@@ -200,24 +200,26 @@ pub extern "C" fn quorate_remove_member(queue: Option<&Queue>, id: u16, user_dat
     submit(queue, user_data, |handle| with_value(handle.remove_member(check_id(id)?), |_| 0))
 }
 
-/// Succeeds once a quorum of the other voters has shown that it can commit a write. Otherwise it
-/// fails at the timeout with QUORATE_QUORUM_AT_RISK. Ask before each step of a rolling restart.
-/// It reserves nothing, so stop one replica at a time. It always fails with one or two voters.
+/// Checks whether this replica can be stopped without losing the quorum. It succeeds once a quorum
+/// of the other voters has shown that it can commit a write, and otherwise fails with
+/// QUORATE_QUORUM_AT_RISK at the timeout. Call it before each step of a rolling restart. It doesn't
+/// lock anything, so stop only one replica at a time. It always fails with one or two voters.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_safe_to_stop(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.safe_to_stop(), |()| 0))
 }
 
-/// On the leader, sets replicated time back to the replicas' clocks. Use it only if the status
-/// reports that time is ahead, and after correcting the clocks.
+/// Sets replicated time back to the replicas' clocks. Call this on the leader, only if the status
+/// reports that time is ahead, and only after correcting the clocks.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_reset_time(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.reset_time(), |()| 0))
 }
 
-/// Writes a backup with every command that completed before this call, while commands continue.
-/// It replaces `path` atomically and durably, with mode 0600. By default it waits as long as that
-/// takes. `value` is the backup's last slot. A queue runs one backup at a time.
+/// Writes a backup that includes every command that completed before this call. Commands keep
+/// running in the meantime. The file `path` is replaced atomically and durably, with mode 0600. By
+/// default there is no timeout. `value` is the backup's last slot. Each queue can run one backup at
+/// a time.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_backup(
     queue: Option<&Queue>,
@@ -229,13 +231,17 @@ pub unsafe extern "C" fn quorate_backup(
         let path = unsafe { string(path, "path") }?.to_owned();
         let permit =
             Arc::clone(&required(queue, "queue")?.backups).try_acquire_owned().map_err(|_| {
-                Error::new(Code::QUORATE_BUSY, "this queue is already writing a backup")
+                Error::new(
+                    Code::QUORATE_BUSY,
+                    "this queue is already writing a backup: wait for it to complete, then retry",
+                )
             })?;
         let (sender, outcome) = tokio::sync::oneshot::channel();
         let handle = handle.clone();
         quorate_ffi::thread::spawn("quorate-backup", move || {
             let outcome = write_backup(&handle, &path).map_err(|error| match error {
-                // The file is unchanged, even if the replica still finishes its checkpoint.
+                // The outcome is never unknown. The file is unchanged even if the replica finishes
+                // its checkpoint.
                 BackupError::Replica(Failure::Rejected(why) | Failure::Unknown(why)) => {
                     Failure::Rejected(why).into()
                 }
@@ -244,7 +250,13 @@ pub unsafe extern "C" fn quorate_backup(
             drop(permit);
             let _ = sender.send(outcome);
         })?;
-        let panicked = |_| Error::new(Code::QUORATE_INTERNAL, "the backup panicked: see stderr");
+        let panicked = |_| {
+            Error::new(
+                Code::QUORATE_INTERNAL,
+                "the backup thread panicked, which is a bug: please report it with the message on \
+             stderr",
+            )
+        };
         with_value(async move { outcome.await.map_err(panicked)? }, |slot| slot)
     })
 }
@@ -253,7 +265,10 @@ fn write_backup(handle: &Handle, path: &str) -> std::result::Result<u64, BackupE
     let path = std::path::absolute(path)?;
     // The rename would replace a device or a pipe instead of writing to it.
     if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
-        return Err(std::io::Error::other("it is not a regular file").into());
+        return Err(std::io::Error::other(
+            "the backup path exists, but is not a regular file: choose another path",
+        )
+        .into());
     }
     let partial = path.with_added_extension(format!("{:x}.partial", quorate::random()));
     let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
@@ -266,8 +281,8 @@ fn write_backup(handle: &Handle, path: &str) -> std::result::Result<u64, BackupE
     outcome.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
-/// Completes with the next quorate_event since the queue was created, without any timeout. Call it
-/// again after each completion.
+/// Completes with the next quorate_event, and never times out. Events are collected from the moment
+/// the queue is created. Call this again after each completion.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_next_event(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| {

@@ -1,4 +1,4 @@
-//! Snapshots as directories, which is the form that RocksDB and most other C libraries use.
+//! Represents snapshots as directories, as RocksDB and most other C libraries do.
 
 use quorate::durable::{ReceivedFiles, Snapshot, SnapshotFile};
 use std::ffi::CString;
@@ -29,9 +29,12 @@ impl Directory {
         fs::create_dir(&self.0)?;
         let mut directories = vec![self.0.clone()];
         while let Some(name) = files.next_file()? {
-            // A backup can come from anywhere.
+            // A backup may come from an untrusted source, so guard against path traversal.
             if !Path::new(&name).components().all(|part| matches!(part, Component::Normal(_))) {
-                return Err(io::Error::other(format!("the snapshot has the unsafe path {name:?}")));
+                return Err(io::Error::other(format!(
+                    "the snapshot contains the unsafe path {name:?}, which could escape its \
+                     directory; the backup or the peer that sent it cannot be trusted"
+                )));
             }
             let path = self.0.join(&name);
             if name.ends_with('/') {
@@ -62,7 +65,8 @@ impl Directory {
                     files.push(SnapshotFile::new(format!("{prefix}{name}"), file));
                 }
                 _ => {
-                    let problem = "is not a regular file or a directory with a UTF-8 name";
+                    let problem = "cannot be part of a snapshot, which may only contain regular files and \
+                         directories with UTF-8 names";
                     return Err(io::Error::other(format!("{} {problem}", path.display())));
                 }
             }
@@ -74,7 +78,9 @@ impl Directory {
 impl Snapshot for Directory {
     fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
         if !self.0.is_dir() {
-            return Err(io::Error::other("the `snapshot` callback did not create its directory"));
+            return Err(io::Error::other(
+                "the `snapshot` callback reported success, but did not create its directory",
+            ));
         }
         let mut files = Vec::new();
         self.list("", &mut files).map(|()| files)
@@ -88,8 +94,8 @@ impl Drop for Directory {
     }
 }
 
-/// A file that is open only during a read. A database can have more files than the process has
-/// descriptors.
+/// A file that is only open during each read, because a database can have more files than the
+/// process may have open at once.
 struct ClosedFile {
     path: PathBuf,
     size: u64,

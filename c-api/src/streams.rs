@@ -1,4 +1,4 @@
-//! The writer and the reader that callbacks get.
+//! The writer and reader that we pass to callbacks.
 //!
 //! Both remember their first error, which fails the callback even if it returns 0. Otherwise one
 //! unchecked return value could turn a truncated checkpoint into a valid one.

@@ -188,7 +188,7 @@ static void members_and_leadership(Node *first) {
     Node second, third;
     start(&second, shm_options(2)), start(&third, shm_options(3));
     OK(AWAIT(*first, quorate_add_member, 2, "127.0.0.1:7322", 0).code);
-    await_status(first, "\"carrier\":\"shm\"");
+    await_status(first, "\"transport\":\"shm\"");
     OK(AWAIT(*first, quorate_replace_member, 2, 3, "127.0.0.1:7323", 0).code);
     OK(AWAIT(third, quorate_ready, 0).code);
     REQUIRE(AWAIT(*first, quorate_transfer_leadership, 3, 0).value == 3);

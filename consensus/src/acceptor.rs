@@ -1,9 +1,9 @@
-//! The acceptor: promises, accepted values, and how far both are durable.
+//! The Paxos acceptor. It tracks promises and accepted values, and how much of each is durable.
 //!
-//! Rules (Lamport, "Paxos Made Simple", section 2.2, in the multi-slot form of `docs/spec`): an
-//! acceptor promises only higher ballots, accepts nothing below its promise, and accepts the slots
-//! of a ballot in order. The last rule reduces its vote to one number: `accepted_slot` under
-//! `accepted_ballot`.
+//! It follows three rules (Lamport, "Paxos Made Simple", section 2.2, in the multi-slot form of
+//! `docs/internals/spec`): it only promises higher ballots, it accepts nothing below its promise,
+//! and it accepts a ballot's slots in order. Thanks to the last rule, its whole vote fits into one
+//! number: `accepted_slot` under `accepted_ballot`.
 
 use crate::fence::Cleared;
 use crate::trace::{Trace, Word, trace};
@@ -11,7 +11,8 @@ use crate::window::Window;
 use crate::{Ballot, Entry, Slot, Value, ensures, old, requires};
 use alloc::collections::VecDeque;
 
-/// A record for the log. Records become durable in the order in which they are polled.
+/// A record that the caller must write to the log. Records must become durable in the order in
+/// which they are polled.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Persist {
     /// A promise of this ballot.
@@ -20,11 +21,11 @@ pub enum Persist {
     Entry(Entry),
 }
 
-/// The number of a persist: 1 for the first, in the order in which they are polled.
+/// Numbers the [`Persist`] records in the order in which they are polled, starting at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct PersistNumber(pub u64);
 
-/// When persist `number` is durable, every slot up to `slot` is accepted durably under `ballot`.
+/// Once persist `number` is durable, every slot up to `slot` is durably accepted under `ballot`.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     number: PersistNumber,
@@ -39,7 +40,7 @@ pub(crate) struct Acceptor {
     promised_in: PersistNumber,
     accepted_ballot: Ballot,
     accepted_slot: Slot,
-    /// The durable part of `accepted_*`: the vote that peers may see.
+    /// The durable part of `accepted_*`. This is the vote that peers may see.
     durable: (Ballot, Slot),
     marks: VecDeque<Mark>,
     pub(crate) window: Window,
@@ -52,8 +53,8 @@ pub(crate) struct Acceptor {
 }
 
 impl Acceptor {
-    /// The state after a restart: everything in the log is durable. `window` starts behind the
-    /// commit slot that the log recorded, and `commit` may be higher.
+    /// Restores the acceptor after a restart, when everything in the log is durable. `window`
+    /// starts after the commit slot recorded in the log; `commit` may be higher than that.
     pub(crate) fn restore(promised: Ballot, commit: Slot, window: Window, trace: Trace) -> Self {
         Self {
             promised,
@@ -87,13 +88,15 @@ impl Acceptor {
         self.accepted_slot
     }
 
-    /// The durable vote: every slot up to it is known chosen, or accepted under the ballot.
+    /// The durable vote. Every slot up to it is either known to be chosen, or accepted under its
+    /// ballot.
     pub(crate) fn vote(&self) -> (Ballot, Slot) {
         self.durable
     }
 
-    /// Promises `ballot`. Returns the persist that must be durable before the promise is sent. The
-    /// proof shows that no unread write counts under the current promise (rule B2).
+    /// Promises `ballot`, and returns the persist that must be durable before the promise is sent.
+    /// The `Cleared` token proves that no unread write counts as a vote under the current promise
+    /// (rule B2).
     pub(crate) fn promise(&mut self, ballot: Ballot, _proof: Cleared) -> PersistNumber {
         requires!(always, A1, ballot > self.promised, "an acceptor promises only upwards");
         self.promised = ballot;
@@ -104,8 +107,8 @@ impl Acceptor {
         number
     }
 
-    /// Starts to accept under `ballot`, unless it is the current one. Slots accepted under an older
-    /// ballot do not count for this one, except those known chosen (rule A4).
+    /// Starts accepting under `ballot`, unless we already do. Slots accepted under an older ballot
+    /// do not count for the new one, unless they are known to be chosen (rule A4).
     pub(crate) fn begin(&mut self, ballot: Ballot, commit: Slot) {
         requires!(always, A2, ballot >= self.promised, "no acceptance below the promise");
         if ballot != self.accepted_ballot {
@@ -147,7 +150,8 @@ impl Acceptor {
         );
     }
 
-    /// Stores a value that is known to be chosen, or the copy of a lost entry. This is no vote.
+    /// Stores a value that is known to be chosen, or a copy of a lost entry. This does not count as
+    /// a vote.
     pub(crate) fn learn(&mut self, entry: Entry) {
         requires!(
             checked,
@@ -159,14 +163,15 @@ impl Acceptor {
         self.emit(Persist::Entry(entry));
     }
 
-    /// Every slot up to `commit` is known chosen: the vote under the current ballot includes them.
+    /// Records that every slot up to `commit` is known to be chosen, so the vote under the current
+    /// ballot includes those slots.
     pub(crate) fn chosen_through(&mut self, commit: Slot) {
         self.accepted_slot = self.accepted_slot.max(commit);
         ensures!(checked, L4, self.accepted_slot >= commit, "the vote includes chosen slots");
     }
 
-    /// The current vote becomes durable with everything emitted so far. Returns whether this is the
-    /// case already, and has moved the durable vote.
+    /// Arranges for the current vote to become durable together with everything emitted so far.
+    /// Returns `true` if all of that is already durable and the durable vote has therefore moved.
     pub(crate) fn mark(&mut self) -> bool {
         let mark =
             Mark { number: self.emitted, ballot: self.accepted_ballot, slot: self.accepted_slot };
@@ -182,7 +187,8 @@ impl Acceptor {
         false
     }
 
-    /// The persists up to `number` are durable. Returns whether the durable vote moved.
+    /// Records that the persists up to `number` are durable. Returns whether the durable vote
+    /// moved.
     pub(crate) fn persisted(&mut self, number: PersistNumber) -> bool {
         requires!(always, A5, number <= self.emitted, "only emitted persists become durable");
         trace!(self.trace, "durable {}", number.0);
@@ -214,7 +220,8 @@ impl Acceptor {
         self.persisted
     }
 
-    /// The next persist. If there is none, later log records may carry `commit_slot`.
+    /// Returns the next persist. Once there are none left, later log records may carry
+    /// `commit_slot`.
     #[inline(always)]
     pub(crate) fn poll_persist(&mut self, commit_slot: Slot) -> Option<Persist> {
         let persist = self.queue.pop_front();

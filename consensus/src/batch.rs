@@ -7,22 +7,22 @@
 //!           count u32, length u32, command*               (`count` times, `length` bytes in total)
 //! command = length varint (LEB128), bytes
 //! ```
-//! All integers are little endian. A group contains consecutive commands of one session. Its
-//! overhead is a header of 40 bytes, and one or two bytes per command. The highest bit of `count`
-//! is [`GroupHeader::is_one_request`]. A group without commands is a *probe*: it is rejected as a
-//! gap if a command before it was lost, and has no effect otherwise.
+//! All integers are little endian. A group contains consecutive commands from one session. Its
+//! overhead is a 40-byte header, plus one or two bytes per command. The highest bit of `count` is
+//! [`GroupHeader::is_one_request`]. A group without commands is called a probe. If an earlier
+//! command was lost, the probe is rejected as a gap; otherwise it has no effect.
 //!
 //! # Why a slot holds a batch
 //!
-//! Each slot costs a record, a vote and memory on every replica, whatever it contains, and small
-//! commands arrive by the thousand. The leader therefore puts everything that is waiting into one
-//! batch, up to `batch_bytes_max`. There is no delay timer: batches grow under load, and a single
-//! client does not wait. Sequence numbers are stored once per group, so exactly-once delivery costs
-//! 40 bytes per submission instead of 24 bytes per command.
+//! No matter how little it contains, each slot costs a log record, a vote and memory on every
+//! replica, and small commands arrive by the thousand. The leader therefore puts everything that is
+//! waiting into one batch, up to `batch_bytes_max`. There is no batching timer, so batches grow
+//! naturally under load and a lone client never waits. Sequence numbers are stored once per group,
+//! so exactly-once delivery costs 40 bytes per submission instead of 24 bytes per command.
 //!
-//! A single command of 64 bytes takes 184 bytes of log, 2.9 times its size. Sixteen of them in one
-//! group take 1152 bytes, 1.13 times their size. On the medium `file`, each sync is also rounded up
-//! to 4096 bytes.
+//! A single 64-byte command uses 184 bytes of log, 2.9 times its size. Sixteen of them in one group
+//! use 1152 bytes, 1.13 times their size. With the `file` storage backend, each sync is also
+//! rounded up to 4096 bytes.
 
 use crate::Nanos;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -31,36 +31,40 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 pub const BATCH_HEADER_BYTES: usize = 8;
 /// Length of a group header.
 pub const GROUP_HEADER_BYTES: usize = 40;
-/// The session of [`SessionCommand`]s, which the replicas themselves execute.
+/// The session for [`SessionCommand`]s, which the replicas execute themselves instead of passing
+/// them to the state machine.
 pub const CONTROL_SESSION: u64 = 0;
 
 /// The header of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupHeader {
-    /// The session of the commands.
+    /// The session that the commands belong to.
     pub session: u64,
     /// The sequence number of the first command. The others have consecutive numbers.
     pub first_sequence: u64,
-    /// The session waits for no command below this sequence number. Their replies can be dropped,
-    /// and those that are not applied yet never will be (rule S4).
+    /// The session is no longer waiting for any command below this sequence number. Replies to
+    /// those commands can be dropped, and any that have not been applied yet never will be (rule
+    /// S4).
     pub acknowledged_below: u64,
-    /// This copy of the commands has no effect once a time stamp is above this one (rule S15).
+    /// This copy of the commands expires, and has no effect, once a batch timestamp is above this
+    /// value (rule S15).
     pub deadline_ms: u64,
     /// Number of commands.
     pub count: u32,
     /// Total length of the commands in bytes.
     pub length: u32,
-    /// The commands come from one caller, and share a budget for their replies. Otherwise each of
-    /// them is a request of its own.
+    /// If set, all commands come from one caller and share one budget for their replies. Otherwise
+    /// each command is a separate request.
     pub is_one_request: bool,
 }
 
-/// The [`GroupHeader::deadline_ms`] of a copy that is sent at replicated time `stamp_ms`, for a
-/// caller that waits for `remaining` from then on (rule S15).
+/// Computes the [`GroupHeader::deadline_ms`] for a copy that is sent at replicated time `stamp_ms`,
+/// when the caller will wait for another `remaining` (rule S15).
 ///
-/// The copy gets four fifths of that. Replicated time may run a tenth slower than the clock of the
-/// caller (rule T4), and the rest covers the difference between the sender's and a leader's. If
-/// the caller's time is up, and its sender has not noticed that yet, the copy is void at once.
+/// The copy gets four fifths of the remaining time. Replicated time may run a tenth slower than the
+/// caller's clock (rule T4), and the rest of the margin covers the difference between the sender's
+/// clock and a leader's. If the caller has already timed out and the sender has not noticed yet,
+/// the copy expires immediately.
 #[inline]
 #[must_use]
 pub fn deadline_ms(stamp_ms: u64, remaining: Nanos) -> u64 {
@@ -71,8 +75,8 @@ pub fn deadline_ms(stamp_ms: u64, remaining: Nanos) -> u64 {
 const ONE_REQUEST: u32 = 1 << 31;
 
 impl GroupHeader {
-    /// The header of `count` single commands of `length` bytes in total, which acknowledges nothing
-    /// and has no deadline.
+    /// Creates a header for `count` independent commands with a total of `length` bytes. It
+    /// acknowledges nothing and has no deadline.
     #[must_use]
     pub const fn new(session: u64, first_sequence: u64, count: u32, length: u32) -> Self {
         Self {
@@ -121,7 +125,7 @@ pub struct Group<'a> {
     pub commands: &'a [u8],
 }
 
-/// Takes the next group off `bytes`. None at the end, or before invalid bytes.
+/// Takes the next group off `bytes`. Returns `None` at the end, or if the next bytes are invalid.
 #[inline]
 pub fn take_group<'a>(bytes: &mut &'a [u8]) -> Option<Group<'a>> {
     let (header, rest) = bytes.split_first_chunk()?;
@@ -134,8 +138,8 @@ pub fn take_group<'a>(bytes: &mut &'a [u8]) -> Option<Group<'a>> {
     Some(Group { header, commands })
 }
 
-/// Whether `bytes` consist of valid groups. A leader checks forwarded commands before it proposes
-/// them.
+/// Whether `bytes` consists of valid groups. A leader checks forwarded commands with this before
+/// proposing them.
 #[must_use]
 pub fn groups_are_whole(mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
@@ -207,15 +211,15 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// A change to the session table, as a command of [`CONTROL_SESSION`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionCommand {
-    /// Opens a session. No effect if it is open. Closes an earlier session of the same owner, which
-    /// was restarted since.
+    /// Opens a session, unless it is already open. Also closes any earlier session with the same
+    /// owner, because that owner must have restarted.
     Open {
         /// The random ID of the session, not 0.
         session: u64,
         /// The replica whose front end uses the session; 0 for none.
         owner: u16,
-        /// The session expires after this replicated time without a group, in milliseconds; 0 for
-        /// never.
+        /// The session expires after this many milliseconds of replicated time without a group. 0
+        /// means never.
         idle_ms: u64,
     },
     /// Closes a session, and drops its replies.
@@ -225,8 +229,8 @@ pub enum SessionCommand {
     },
 }
 
-/// The first command of a cluster that took over the state of another one, by a restore or a
-/// recovery (rule N9). A group of [`CONTROL_SESSION`] contains it.
+/// The first command in a cluster that took over another cluster's state through a restore or a
+/// recovery (rule N9). It is sent in a [`CONTROL_SESSION`] group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewCluster {
     /// The ID of the new cluster.
@@ -236,7 +240,7 @@ pub struct NewCluster {
 impl NewCluster {
     const TAG: u8 = 4;
 
-    /// A group with this command only.
+    /// Encodes a group that contains only this command.
     #[must_use]
     pub fn to_group(self) -> Bytes {
         let mut command = BytesMut::new();
@@ -245,7 +249,7 @@ impl NewCluster {
         control_group(&command)
     }
 
-    /// Decodes the content of an item. None for any other bytes.
+    /// Decodes an item's content. Returns `None` if it is not this command.
     #[must_use]
     pub fn decode(item: &[u8]) -> Option<Self> {
         let cluster = item.strip_prefix(&[Self::TAG])?.try_into().ok()?;
@@ -253,25 +257,25 @@ impl NewCluster {
     }
 }
 
-/// Sets replicated time back, on the request of an operator (rule T6). A group of
-/// [`CONTROL_SESSION`] contains it.
+/// Sets replicated time back at an operator's request (rule T6). It is sent in a
+/// [`CONTROL_SESSION`] group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ResetTime {
-    /// How far replicated time is behind the time stamps from now on. It includes all earlier
-    /// resets, so that a repeated request does not set time back twice.
+    /// How far replicated time lags behind the batch timestamps from now on. The value includes all
+    /// earlier resets, so that a retried request does not set time back twice.
     pub set_back_ms: u64,
 }
 
 impl ResetTime {
     const TAG: u8 = 5;
 
-    /// A group with this command only.
+    /// Encodes a group that contains only this command.
     #[must_use]
     pub fn to_group(self) -> Bytes {
         control_group(&[&[9, Self::TAG], &self.set_back_ms.to_le_bytes()[..]].concat())
     }
 
-    /// Decodes the content of an item. None for any other bytes.
+    /// Decodes an item's content. Returns `None` if it is not this command.
     #[must_use]
     pub fn decode(item: &[u8]) -> Option<Self> {
         let set_back_ms = item.strip_prefix(&[Self::TAG])?.try_into().ok()?;
@@ -279,33 +283,35 @@ impl ResetTime {
     }
 }
 
-/// The cluster's limit on the size of a submission, and the command that sets it (rule S14). A
-/// group of [`CONTROL_SESSION`] contains it.
+/// The cluster-wide limit on the size of a submission. This is also the command that sets the limit
+/// (rule S14), which is sent in a [`CONTROL_SESSION`] group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CommandLimit {
-    /// The command replaces a limit with a lower number only. 0 while the cluster has no limit.
+    /// The limit's version. The command only replaces a limit with a lower number. It is 0 while
+    /// the cluster has no limit.
     pub number: u64,
-    /// The limit.
+    /// The limit in bytes.
     pub bytes: u32,
 }
 
 impl CommandLimit {
     const TAG: u8 = 6;
 
-    /// The limit of a new cluster, from the options of its leader. It replaces no other one.
+    /// A new cluster's first limit, taken from its leader's options. It never replaces an existing
+    /// limit.
     #[must_use]
     pub const fn initial(bytes: u32) -> Self {
         Self { number: 1, bytes }
     }
 
-    /// The number of a change that follows this limit. It also replaces an initial limit that is
-    /// still on its way.
+    /// The number to use for the next change to this limit. It is high enough to also replace an
+    /// initial limit that is still in flight.
     #[must_use]
     pub fn next_number(self) -> u64 {
         self.number.max(1).saturating_add(1)
     }
 
-    /// A group with this command only.
+    /// Encodes a group that contains only this command.
     #[must_use]
     pub fn to_group(self) -> Bytes {
         let mut command = BytesMut::new();
@@ -315,7 +321,7 @@ impl CommandLimit {
         control_group(&command)
     }
 
-    /// Decodes the content of an item. None for any other bytes.
+    /// Decodes an item's content. Returns `None` if it is not this command.
     #[must_use]
     pub fn decode(item: &[u8]) -> Option<Self> {
         let mut fields = item.strip_prefix(&[Self::TAG]).filter(|fields| fields.len() == 12)?;
@@ -323,34 +329,34 @@ impl CommandLimit {
     }
 }
 
-/// The command after whose slot every replica computes the digest of its state (rule D4). It
-/// belongs to [`CONTROL_SESSION`], and changes nothing.
+/// Makes every replica compute a digest of its state after this command's slot (rule D4). It is
+/// sent in a [`CONTROL_SESSION`] group, and changes nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CompareStates;
 
 impl CompareStates {
     const TAG: u8 = 7;
 
-    /// A group with this command only.
+    /// Encodes a group that contains only this command.
     #[must_use]
     pub fn to_group(self) -> Bytes {
         control_group(&[1, Self::TAG])
     }
 
-    /// Decodes the content of an item. None for any other bytes.
+    /// Decodes an item's content. Returns `None` if it is not this command.
     #[must_use]
     pub fn decode(item: &[u8]) -> Option<Self> {
         (item == [Self::TAG]).then_some(Self)
     }
 }
 
-/// A piece of a resolved batch that is too long for one value (rule S13). It is the only command
-/// of its batch, in a group of [`CONTROL_SESSION`].
+/// One piece of a resolved batch that is too long for a single value (rule S13). It is sent in a
+/// [`CONTROL_SESSION`] group, as the only command in its batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part<'a> {
     /// The length of the whole resolved batch.
     pub total: u32,
-    /// Where `bytes` are in it.
+    /// The offset of `bytes` within the whole batch.
     pub offset: u32,
     /// The piece.
     pub bytes: &'a [u8],
@@ -361,8 +367,8 @@ impl<'a> Part<'a> {
     /// The tag and the two numbers.
     const HEADER_BYTES: usize = 9;
 
-    /// The batch of this part. Its time stamp is 0, so that it changes nothing in the state for
-    /// which the whole was resolved.
+    /// Wraps this part in a batch. The timestamp is 0, so that applying it does not change the
+    /// state against which the whole batch was resolved.
     #[must_use]
     pub fn to_batch(self) -> Bytes {
         let mut prefix = BytesMut::new();
@@ -393,7 +399,8 @@ impl<'a> Part<'a> {
     }
 }
 
-/// A group of more than `length` bytes without any effect: no control command begins with 0.
+/// Creates a group of more than `length` bytes that has no effect, because no control command
+/// begins with 0.
 #[must_use]
 pub fn padding(length: usize) -> Bytes {
     let mut item = BytesMut::new();
@@ -432,7 +439,7 @@ impl SessionCommand {
         }
     }
 
-    /// A group of [`CONTROL_SESSION`] with this command only.
+    /// Encodes a [`CONTROL_SESSION`] group that contains only this command.
     #[must_use]
     pub fn to_group(&self) -> Bytes {
         let mut command = BytesMut::with_capacity(24);
@@ -454,7 +461,7 @@ impl SessionCommand {
                 item.advance(1);
                 let session = item.get_u64_le();
                 let owner = item.get_u16_le();
-                // Permanent sessions have the shorter form only.
+                // Sessions that never expire always use the shorter encoding.
                 let idle_ms = Some(item.get_u64_le()).filter(|idle_ms| *idle_ms > 0)?;
                 Some(Self::Open { session, owner, idle_ms })
             }

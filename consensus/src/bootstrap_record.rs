@@ -1,27 +1,27 @@
-//! The bootstrap record: the first configuration of a cluster, which names each initial member with
-//! the incarnation of its storage. Every member stores it before it takes part.
+//! The bootstrap record holds a cluster's first configuration, which lists each initial member with
+//! its storage incarnation. Every member stores the record before it takes part in the protocol.
 
 use crate::{Ballot, Configuration, Configurations, Incarnation, Member, NodeId, Slot};
 use alloc::vec::Vec;
 use bytes::{Buf, BufMut, Bytes};
 
-/// The identity of a cluster and its first configuration.
+/// A cluster's identity and first configuration.
 ///
-/// It is written once, at the request of the operator, when all initial members are online and new.
-/// Every replica of the cluster stores the same one.
+/// It is written once, at the operator's request, when all initial members are online and new.
+/// Every replica in the cluster stores the same record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BootstrapRecord {
-    /// The random ID of the cluster. Links and data directories of other clusters are rejected.
+    /// The cluster's random ID. Connections and data directories from other clusters are rejected.
     pub cluster: u64,
     /// The first configuration, with ID 1 and voters only.
     pub configuration: Configuration,
     /// The cluster from which this one was recovered after a permanent quorum loss (rule N7).
     pub recovered_from: Option<LostCluster>,
-    /// The backup from which the cluster started (rule N8); none if it started empty.
+    /// The backup that the cluster was restored from (rule N8), or `None` if it started empty.
     pub origin: Option<Origin>,
 }
 
-/// A cluster that lost its quorum, and what a recovery has kept of its log.
+/// A cluster that lost its quorum, and how much of its log the recovery kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LostCluster {
     /// Its ID.
@@ -30,24 +30,26 @@ pub struct LostCluster {
     pub certain: Slot,
     /// The last slot that was kept.
     pub last: Slot,
-    /// The lowest ballot of the slots in between; zero if one of them was empty, and the highest
-    /// ballot if the recovery cannot have lost a chosen value.
+    /// The lowest ballot among the slots between `certain` and `last`. It is zero if one of those
+    /// slots was empty, and the highest possible ballot if the recovery cannot have lost a chosen
+    /// value.
     pub ballot_min: Ballot,
 }
 
 impl LostCluster {
-    /// Whether the recovered log leads to the state of a replica that had applied `slot` of this
-    /// cluster, with the promise `promised`.
+    /// Whether replaying the recovered log leads to the same state as that of a replica which had
+    /// applied the lost cluster's log up to `slot`, and had promised `promised`.
     ///
-    /// These slots were chosen by ballots up to that promise (rule L7), so every entry of such a
-    /// ballot or a higher one has the chosen value. An older entry may have lost.
+    /// That replica's slots were chosen under ballots no higher than its promise (rule L7), so any
+    /// entry with that ballot or a higher one holds the chosen value. An entry with an older ballot
+    /// may hold a value that was not chosen.
     #[must_use]
     pub fn has_kept(&self, slot: Slot, promised: Ballot) -> bool {
         slot <= self.certain || slot <= self.last && promised <= self.ballot_min
     }
 }
 
-/// The state in a backup. A cluster that starts from it continues after its slot.
+/// Identifies the state in a backup. A cluster restored from the backup continues after its slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin {
     /// The last slot in the backup; not 0.
@@ -151,7 +153,7 @@ impl BootstrapRecord {
         self.recovered_from.map(|lost| lost.cluster)
     }
 
-    /// The slot after which the log of the cluster begins, and the configuration in force there.
+    /// The slot after which the cluster's log begins, and the configuration in force at that point.
     #[must_use]
     pub fn beginning(&self) -> (Slot, Configurations) {
         let mut first = self.configuration.clone();

@@ -1,23 +1,23 @@
-//! Fault injection points for the simulator, after FoundationDB's `BUGGIFY`.
+//! Fault injection points for the simulator, modeled on FoundationDB's `BUGGIFY`.
 //!
-//! At each [`Point`] the product can do something that its contracts allow but that is rare in
-//! practice, for example send one value per record. Only the simulator creates an active
-//! [`Buggify`]; in production the check is one predictable branch.
+//! At each [`Point`], production code can do something that is allowed but rare in practice, such
+//! as sending only one value per record. Only the simulator creates an active [`Buggify`]. In
+//! production, each check costs one predictable branch.
 
 use crate::prng;
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// A place in the product, with what happens there when the fault is injected.
+/// A fault injection point. Each variant describes what happens when its fault is injected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Point {
     /// A record to a follower carries one value, though more are pending.
     ShortShipment,
-    /// The leader proposes one batch per turn, though the window has room.
+    /// The leader proposes only one batch per event loop iteration, although the window has space.
     SmallWindow,
-    /// The election timeout is an eighth of the drawn value.
+    /// The election timeout is an eighth of the randomly chosen value.
     EarlyElection,
-    /// A new leader receives one of the values that it fetches.
+    /// A new leader receives only one of the values that it asked for.
     ShortValues,
     /// A catch-up response carries one slot.
     ShortCatchUp,
@@ -27,13 +27,13 @@ pub enum Point {
     ExtraRows,
     /// A batch holds one submission, or a resolved one spans entries.
     ShortBatch,
-    /// Appended records are not flushed in this turn.
+    /// Appended records are not flushed in this iteration.
     LateFlush,
-    /// Completed flushes are not processed in this turn.
+    /// Completed flushes are not processed in this iteration.
     LateDurable,
-    /// One slot is applied per turn.
+    /// Only one slot is applied per iteration.
     ShortApply,
-    /// A notification of a peer's write is left for the next turn.
+    /// The notification of a peer's write is left for the next iteration.
     LateLook,
     /// A ring and a row are polled without a notification.
     ExtraLook,
@@ -41,15 +41,15 @@ pub enum Point {
     EarlyResend,
     /// After a start, chosen slots are read back from the log one at a time.
     ShortReplay,
-    /// A record takes one value, though there is room for more.
+    /// A record holds only one value, although more would fit.
     ShortRecord,
-    /// The ring reports that it has no room.
+    /// The ring reports that it is full.
     NoCredit,
     /// The channel rejects a row.
     RefusedRow,
-    /// The log continues in a new segment, though the old one has room.
+    /// The log starts a new segment, although the old one is not full.
     EarlyRoll,
-    /// The log reports that it has no room for now.
+    /// The log reports that it is temporarily full.
     StagedFull,
 }
 
@@ -83,14 +83,14 @@ impl Point {
 #[derive(Clone, Debug, Default)]
 pub struct Buggify {
     injector: Option<Arc<Injector>>,
-    /// Replaces the budget of replies (rule S7), which simulated commands would never spend. It is
-    /// no [`Point`], since it must be the same at all replicas and at all times.
+    /// Overrides the reply budget (rule S7), which simulated commands would otherwise never
+    /// exhaust. This is not a [`Point`], because it must be the same on all replicas at all times.
     pub reply_budget: Option<usize>,
 }
 
 impl Buggify {
-    /// Injects the fault of each point once in `rates[point]` times on average, 0 for never. The
-    /// decisions depend on `seed` and the order of the calls only.
+    /// Injects each point's fault once every `rates[point]` times on average, or never if the rate
+    /// is 0. The decisions depend only on `seed` and the order of the calls.
     #[must_use]
     pub fn new(seed: u64, rates: [u64; Point::ALL.len()]) -> Self {
         let injector = Injector { state: AtomicU64::new(seed), rates, ..Injector::default() };

@@ -1,11 +1,13 @@
-//! The checksum of values, records, rows, messages, checkpoints and states: 64-bit XXH3.
+//! The checksum used for values, records, rows, messages, checkpoints and states: 64-bit XXH3.
 //!
-//! Segments and rings are reused without being zeroed, so a checksum decides whether all new bytes
-//! have arrived. A CRC cannot do that, because it is linear: if a value consists of blocks that end
-//! in their own CRC, every mix of old and new blocks has the same CRC, whatever the seed.
+//! Segments and rings are reused without being zeroed, so we rely on the checksum to tell whether
+//! all the new bytes have arrived. A CRC cannot do that, because it is linear. If a value consists
+//! of blocks that each end in their own CRC, every mix of old and new blocks has the same CRC,
+//! whatever the seed.
 //!
-//! XXH3 is not cryptographic. `docs/checksums.md` states what we assume of it. The algorithm is
-//! specified in `doc/xxhash_spec.md` of the xxHash project, and has been frozen since version 0.8.
+//! XXH3 is not cryptographic. `docs/internals/log-format.md` states what we assume about it. The
+//! algorithm is specified in the xxHash project's `doc/xxhash_spec.md`, and has been frozen since
+//! version 0.8.
 
 use core::fmt;
 use core::hash::Hasher;

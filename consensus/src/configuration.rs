@@ -1,7 +1,7 @@
 //! Cluster configurations and their quorums.
 //!
-//! A [`Configuration`] is a set of members. [`Configurations`] determines which of them decides a
-//! slot.
+//! A [`Configuration`] is a set of members. Membership can change, so [`Configurations`] tracks
+//! which configuration decides each slot.
 
 mod codec;
 
@@ -17,25 +17,26 @@ use core::cmp::Ordering;
 pub struct Member {
     /// The ID of the replica.
     pub node: NodeId,
-    /// The storage incarnation of the replica. A replica with another disk has lost its promises,
-    /// and is another member. 0 for a learner, which never counts in a quorum.
+    /// The replica's storage incarnation. A replica with a new disk has lost its promises, so it
+    /// counts as a different member. This is 0 for a learner, which never counts toward a quorum.
     pub incarnation: Incarnation,
 }
 
-/// The addresses of a member. The core only stores them.
+/// A member's addresses. The core stores them but does not use them.
 #[derive(Clone, PartialEq, Eq, Debug, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Address {
     /// The member.
     pub node: NodeId,
-    /// The address for its peers: `HOST:PORT`, or the form that a custom network uses.
+    /// The address that its peers connect to: `HOST:PORT`, or whatever form a custom network uses.
     pub peer: String,
-    /// Data of the application, usually its address for clients: any text of at most
-    /// [`Configuration::ADDRESS_BYTES_MAX`]. Empty if there is none.
+    /// Application-defined text, usually the member's address for clients. It can be up to
+    /// [`Configuration::ADDRESS_BYTES_MAX`] bytes long, and is empty if there is none.
     pub client: String,
 }
 
-/// The members of the cluster, in force from the slot after its own.
+/// The cluster's members. A configuration is itself a log entry, and is in force from the next slot
+/// on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Configuration {
@@ -44,7 +45,8 @@ pub struct Configuration {
     /// Whether the change to this configuration is known to be chosen, so that removed members can
     /// be shut down.
     pub finalized: bool,
-    /// The slot of the change that this entry proves to be chosen (rule C7); 0 for none.
+    /// The slot of the membership change that this entry proves to be chosen (rule C7), or 0 if
+    /// there is none.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub change_slot: Slot,
     /// Members that vote, sorted by node.
@@ -53,14 +55,15 @@ pub struct Configuration {
     pub learners: Vec<Member>,
     /// The active protocol version (rule V2). All members supported it when it was proposed.
     pub protocol: u16,
-    /// Addresses, sorted by node. Missing ones are in the settings of each replica.
+    /// The members' addresses, sorted by node. Any that are missing here come from each replica's
+    /// settings.
     pub addresses: Vec<Address>,
 }
 
 /// Why a configuration is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigurationError {
-    /// There is no voter.
+    /// There are no voters.
     NoVoters,
     /// A node is listed twice or is 0, or a list is not sorted.
     Members,
@@ -90,8 +93,8 @@ impl Configuration {
         }
     }
 
-    /// Number of voters that form a quorum: a majority, so that any two quorums intersect (rule
-    /// C9). Elections, commits, reads, leases and recovery all use this one size.
+    /// The number of voters that form a quorum. This is a majority, so that any two quorums
+    /// intersect (rule C9). Elections, commits, reads, leases and recovery all use the same size.
     #[must_use]
     pub fn quorum(&self) -> usize {
         self.voters.len() / 2 + 1
@@ -108,7 +111,7 @@ impl Configuration {
         self.voters.iter().chain(&self.learners).copied()
     }
 
-    /// Whether `node` is a member in any role, with any disk.
+    /// Whether `node` is a member, regardless of its role and storage incarnation.
     #[must_use]
     pub fn names(&self, node: NodeId) -> bool {
         self.members().any(|member| member.node == node)
@@ -128,7 +131,8 @@ impl Configuration {
     /// The highest slot that a quorum has reached, or `at_least` if that is higher. `reached`
     /// returns the last slot of a member.
     pub fn quorum_slot(&self, at_least: Slot, mut reached: impl FnMut(Member) -> Slot) -> Slot {
-        // Usually the vote that has just arrived completes a quorum, or one is still missing.
+        // Fast path: usually the vote that just arrived either completes a quorum, or leaves it one
+        // short.
         let mut ahead = 0;
         let mut lowest = Slot(u64::MAX);
         for slot in self.voters.iter().copied().map(&mut reached).filter(|slot| *slot > at_least) {
@@ -156,7 +160,8 @@ impl Configuration {
         best
     }
 
-    /// Checks that there is a voter, that every node has one role, and the limits.
+    /// Checks that there is at least one voter, that every node has exactly one role, and that the
+    /// size limits are respected.
     ///
     /// # Errors
     /// [`ConfigurationError`].
@@ -197,17 +202,23 @@ impl Configuration {
 impl core::fmt::Display for ConfigurationError {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self {
-            Self::NoVoters => f.write_str("a configuration needs at least one voter"),
-            Self::Members => f.write_str("a member is listed twice, or has ID 0"),
-            Self::TooLarge => f.write_str("too many members, or an address is too long"),
+            Self::NoVoters => f.write_str("a cluster needs at least one voting member"),
+            Self::Members => f.write_str("each member needs a unique ID, and the ID must not be 0"),
+            Self::TooLarge => write!(
+                f,
+                "the membership is too large: a cluster can have at most {} members, and an \
+                 address at most {} bytes",
+                Configuration::MEMBERS_MAX,
+                Configuration::ADDRESS_BYTES_MAX
+            ),
         }
     }
 }
 
-/// All relevant configurations, by the slot from which each is in force.
+/// All configurations that are still relevant, keyed by the slot from which each is in force.
 ///
-/// The first one is in force at the commit slot, and certain. Later ones are as certain as the log
-/// entries that contain them (rule C1).
+/// The first one is in force at the commit slot, and is certain. Later ones are only as certain as
+/// the log entries that contain them (rule C1).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Configurations {
     /// Sorted by slot; never empty.
@@ -234,7 +245,7 @@ impl Configurations {
         &self.in_force_from[self.index(slot)].1
     }
 
-    /// The newest configuration, whether or not its first slot is reached.
+    /// The newest configuration, even if its first slot has not been reached yet.
     #[must_use]
     pub fn latest(&self) -> &Configuration {
         &self.in_force_from[self.in_force_from.len() - 1].1
@@ -273,8 +284,8 @@ impl Configurations {
         nodes
     }
 
-    /// `slot` now contains this configuration, or another kind of value (rule C1). Returns whether
-    /// anything changed.
+    /// Records that `slot` now contains `configuration`, or some other kind of value if that is
+    /// `None` (rule C1). Returns whether anything changed.
     pub fn note(&mut self, slot: Slot, configuration: Option<Configuration>) -> bool {
         invariant!(
             checked,
@@ -297,7 +308,7 @@ impl Configurations {
                 self.in_force_from.insert(index, (from, configuration));
                 true
             }
-            // The last one remains: every slot needs a configuration.
+            // Never remove the last one, because every slot needs a configuration.
             None if is_known && self.in_force_from.len() > 1 => {
                 self.in_force_from.remove(index);
                 true
@@ -306,7 +317,8 @@ impl Configurations {
         }
     }
 
-    /// The slots from `slot` on are empty again. Returns whether anything changed.
+    /// Forgets the configurations in `slot` and above, because those slots are empty again. Returns
+    /// whether anything changed.
     pub fn truncate(&mut self, slot: Slot) -> bool {
         let count = self.in_force_from.partition_point(|(from, _)| *from <= slot).max(1);
         let before = self.in_force_from.len();
@@ -337,8 +349,8 @@ impl Configurations {
         self.deciding(from).all(|configuration| configuration.is_quorum(&mut has))
     }
 
-    /// The highest slot above `commit` up to which every slot is accepted by a quorum of the
-    /// configuration that decides it (rule C2); `commit` if there is none.
+    /// Returns the highest slot above `commit` up to which every slot has been accepted by a quorum
+    /// of the configuration that decides it (rule C2), or `commit` if there is no such slot.
     pub fn chosen_through(&self, commit: Slot, mut reached: impl FnMut(Member) -> Slot) -> Slot {
         let mut chosen = commit;
         let first = self.index(commit.next());

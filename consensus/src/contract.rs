@@ -1,8 +1,9 @@
-//! Contracts: run-time checks of the protocol rules, next to the code that they concern.
+//! Contracts are assertions that check the protocol's rules at run time, right where each rule is
+//! implemented.
 //!
 //! [`requires!`](crate::requires) is a precondition, [`ensures!`](crate::ensures) a postcondition,
 //! and [`invariant!`](crate::invariant) holds between steps. Each has a tier, a rule in
-//! `docs/spec`, a condition and a unique text:
+//! `docs/internals/spec`, a condition and a unique text:
 //!
 //! ```text
 //! requires!(always, A1, ballot > self.promised, "an acceptor promises only upwards");
@@ -10,24 +11,28 @@
 //! let before = old!(self.commit_slot);              // evaluated only if contracts are
 //! ```
 //!
-//! * `always`: cheap conditions, also checked in production. A violation stops the replica.
-//! * `checked`: active with debug assertions, that is in the profile `dev`, which the tests and the
-//!   simulator use. Otherwise neither the condition nor [`old!`](crate::old) is evaluated.
+//! * The `always` tier is for cheap conditions, which are also checked in production. A violation
+//!   stops the replica.
+//! * The `checked` tier is only active with debug assertions, as in the `dev` profile that the
+//!   tests and the simulator use. In other builds, neither the condition nor [`old!`](crate::old)
+//!   is evaluated.
 //!
 //! `cargo xtask rules` verifies that each rule exists, and that tests reach each contract.
 
 use core::sync::atomic::{AtomicU64, Ordering};
 
-/// Whether contracts of the tier `checked` are evaluated.
+/// Whether contracts in the `checked` tier are evaluated.
 pub const CHECKED: bool = cfg!(debug_assertions);
 
 /// Capacity for distinct contracts.
 const CONTRACTS_MAX: usize = 512;
 
-/// A hash table. Each entry contains the number of a contract and its evaluations, 32 bits each.
+/// A hash table of contracts. Each entry holds a contract's number and its evaluation count, 32
+/// bits each.
 static REACHED: [AtomicU64; CONTRACTS_MAX] = [const { AtomicU64::new(0) }; CONTRACTS_MAX];
 
-/// The number of the contract with this text: its FNV-1a hash, never 0.
+/// The number that identifies the contract with this text. It is the text's FNV-1a hash, and
+/// never 0.
 #[must_use]
 pub const fn number(text: &str) -> u32 {
     let bytes = text.as_bytes();
@@ -74,7 +79,7 @@ fn count(number: u32) {
     }
 }
 
-/// Evaluations of the contract with this text in this process.
+/// How often this process has evaluated the contract with this text.
 #[must_use]
 pub fn evaluations(text: &str) -> u64 {
     let number = u64::from(number(text));
@@ -89,7 +94,13 @@ macro_rules! requires {
         const NUMBER: u32 = $crate::contract::number($text);
         assert!(
             $crate::contract::evaluate(NUMBER, || $holds),
-            concat!($text, " (required by rule ", stringify!($rule), ")")
+            concat!(
+                "bug: internal check failed: ",
+                $text,
+                " (required by rule ",
+                stringify!($rule),
+                ")"
+            )
         );
     }};
     (checked, $rule:ident, $holds:expr, $text:literal) => {
@@ -97,7 +108,13 @@ macro_rules! requires {
             const NUMBER: u32 = $crate::contract::number($text);
             assert!(
                 $crate::contract::evaluate(NUMBER, || $holds),
-                concat!($text, " (required by rule ", stringify!($rule), ")")
+                concat!(
+                    "bug: internal check failed: ",
+                    $text,
+                    " (required by rule ",
+                    stringify!($rule),
+                    ")"
+                )
             );
         }
     };
@@ -110,7 +127,13 @@ macro_rules! ensures {
         const NUMBER: u32 = $crate::contract::number($text);
         assert!(
             $crate::contract::evaluate(NUMBER, || $holds),
-            concat!($text, " (ensured by rule ", stringify!($rule), ")")
+            concat!(
+                "bug: internal check failed: ",
+                $text,
+                " (ensured by rule ",
+                stringify!($rule),
+                ")"
+            )
         );
     }};
     (checked, $rule:ident, $holds:expr, $text:literal) => {
@@ -118,7 +141,13 @@ macro_rules! ensures {
             const NUMBER: u32 = $crate::contract::number($text);
             assert!(
                 $crate::contract::evaluate(NUMBER, || $holds),
-                concat!($text, " (ensured by rule ", stringify!($rule), ")")
+                concat!(
+                    "bug: internal check failed: ",
+                    $text,
+                    " (ensured by rule ",
+                    stringify!($rule),
+                    ")"
+                )
             );
         }
     };
@@ -132,13 +161,20 @@ macro_rules! invariant {
             const NUMBER: u32 = $crate::contract::number($text);
             assert!(
                 $crate::contract::evaluate(NUMBER, || $holds),
-                concat!($text, " (an invariant of rule ", stringify!($rule), ")")
+                concat!(
+                    "bug: internal check failed: ",
+                    $text,
+                    " (an invariant of rule ",
+                    stringify!($rule),
+                    ")"
+                )
             );
         }
     };
 }
 
-/// Captures a value before a step, for its postcondition. None if contracts are not checked.
+/// Captures a value before a step, for use in its postcondition. Yields `None` if contracts are not
+/// checked.
 #[macro_export]
 macro_rules! old {
     ($what:expr) => {

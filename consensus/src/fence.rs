@@ -1,9 +1,10 @@
-//! Write access of peers to the rings of this replica, and the fence before a higher promise.
+//! Tracks which peers can write to this replica's rings, and fences them before a higher promise.
 //!
 //! A passive follower lets its leader count completed writes as votes (rule B1). When a candidate
-//! asks for a higher promise, such a write may still be unread in the ring, and the promise would
-//! not report a vote that the leader has already counted. The promise therefore waits until the
-//! caller has revoked the leader's write access and has read the ring to its end (rule B2).
+//! asks for a higher promise, such a write may still be sitting unread in the ring. The promise
+//! would then fail to report a vote that the leader has already counted. To prevent this, the
+//! promise waits until the caller has revoked the leader's write access and read the ring to its
+//! end (rule B2).
 
 use crate::{Accept, Ballot, NodeId, Row, Slot, requires};
 use alloc::vec::Vec;
@@ -18,40 +19,40 @@ impl Cleared {
     pub(crate) const FOR_TESTS: Self = Self(());
 }
 
-/// An event that raises the promise, held until the ring is fenced.
+/// An event that would raise the promise, and is held back until the ring is fenced.
 #[derive(Clone, Debug)]
 pub(crate) enum HeldEvent {
-    /// A record of a new leader.
+    /// A record from a new leader.
     Accept { from: NodeId, accept: Accept },
-    /// A row of a new leader.
+    /// A row from a new leader.
     LeaderRow { from: NodeId, row: Row },
-    /// Phase 1 of another candidate.
+    /// Another candidate's phase 1.
     Prepare { from: NodeId, ballot: Ballot, first: Slot, released: Ballot },
     /// Chosen values, or a snapshot, that imply a promise of this ballot.
     Learned { ballot: Ballot },
-    /// Phase 1 of this replica.
+    /// This replica's own phase 1.
     Campaign { ballot: Ballot, released: Ballot },
 }
 
-/// The peers that can write into rings of this replica.
+/// The peers that can write to this replica's rings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fence {
     /// Peers whose write access ends with the current epoch of their channel.
     granted: Vec<NodeId>,
     /// The peer that counts completed writes as votes. It owns the current promise.
     counting: Option<NodeId>,
-    /// Waits until the ring of the counting peer is fenced and read.
+    /// The event that is waiting until the counting peer's ring has been fenced and read.
     held: Option<HeldEvent>,
 }
 
 impl Fence {
-    /// `peer` can write into its ring until its channel closes.
+    /// Records that `peer` can write to its ring until its channel closes.
     pub(crate) fn grant(&mut self, peer: NodeId) {
         requires!(checked, B3, !self.granted.contains(&peer), "a ring is granted once per epoch");
         self.granted.push(peer);
     }
 
-    /// `peer` cannot write any longer, and its ring was read to the end.
+    /// Records that `peer` can no longer write, and that its ring has been read to the end.
     pub(crate) fn close(&mut self, peer: NodeId) {
         self.granted.retain(|granted| *granted != peer);
         if self.counting == Some(peer) {
@@ -69,7 +70,7 @@ impl Fence {
         self.granted.contains(&peer) && self.held.is_none()
     }
 
-    /// A row allowed `peer` to count completed writes.
+    /// Records that one of our rows allowed `peer` to count completed writes.
     pub(crate) fn start_counting(&mut self, peer: NodeId) {
         requires!(
             checked,
@@ -105,8 +106,8 @@ impl Fence {
         None
     }
 
-    /// As [`Fence::clear`], for a record in the ring of `from`. All earlier writes of the same peer
-    /// precede it in that ring and were read.
+    /// Like [`Fence::clear`], but for a record from `from`'s ring. All of that peer's earlier
+    /// writes come before the record in the ring, so they have already been read.
     pub(crate) fn clear_for_record(
         &mut self,
         from: NodeId,

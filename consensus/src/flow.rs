@@ -1,35 +1,39 @@
-//! Flow control: how much work may wait for a slow part, and when to ask for it again.
+//! Flow control, which limits how much work may queue up for a slow component, and decides when to
+//! retry.
 //!
 //! Every queue in front of a disk, a link or a state machine has a [`FlowWindow`], and every
-//! request that is repeated has a [`RetryTimeout`]. `docs/overload.md` lists them, and explains why
-//! these two keep an overload from outlasting its cause.
+//! request that can be retried has a [`RetryTimeout`]. The "Overload" section of
+//! `docs/reference/limits.md` explains why the two together let the cluster recover once the load
+//! drops.
 
 use crate::Nanos;
 use core::ops::RangeInclusive;
 
-/// Limits the bytes in flight to what their receiver completes within a target delay.
+/// Limits the bytes in flight to what the receiver can complete within a target delay.
 ///
-/// A fixed limit is too small for a fast receiver, or holds seconds of work for a slow one. By
-/// Little's law, the delay of a queue is its length divided by its rate, so the limit is the
-/// measured rate times the target. Only time with work in flight counts: an idle receiver is not a
-/// slow one. Completed bytes raise the limit at once, which doubles it with each round trip, as in
-/// the slow start of TCP (RFC 5681, section 3.1).
+/// Any fixed limit would be too small for a fast receiver, or would queue up seconds of work for a
+/// slow one. By Little's law, a queue's delay is its length divided by its rate, so we set the
+/// limit to the measured rate times the target delay. Only time with work in flight counts, so that
+/// an idle receiver is not mistaken for a slow one. Completed bytes raise the limit immediately,
+/// which doubles it on every round trip, as in TCP slow start (RFC 5681, section 3.1).
 ///
-/// If several senders share a receiver, each waits for the work of the others, and then sees its
-/// own completed at the receiver's full rate. That rate is not its share. So bytes raise the limit
-/// as if they had taken as long as the previous period, which includes such a wait.
+/// If several senders share a receiver, each one waits for the others' work and then sees its own
+/// work complete at the receiver's full rate, which overstates its share. To correct for that,
+/// completed bytes raise the limit as if they had taken as long as the previous period, which
+/// includes such a wait.
 #[derive(Clone, Debug)]
 pub struct FlowWindow {
     limit: usize,
     range: RangeInclusive<usize>,
     target: Nanos,
-    /// Bytes completed in the current period, which lasts for `target` of work.
+    /// Bytes completed in the current period. A period lasts for `target` of busy time.
     completed: usize,
     /// Time with work in flight in this period.
     busy: Nanos,
-    /// The length of the previous period. It is at least `target`: only a completion ends one.
+    /// The length of the previous period. It is at least `target`, and can be longer because a
+    /// period only ends on a completion.
     period: Nanos,
-    /// The last completion, or the end of the last idle time.
+    /// The time of the last completion, or the end of the last idle stretch.
     progressed_at: Nanos,
 }
 
@@ -49,19 +53,19 @@ impl FlowWindow {
         }
     }
 
-    /// More work is admitted while fewer bytes than this are in flight. An item of any size
-    /// therefore passes.
+    /// The current limit. More work is admitted as long as fewer bytes than this are in flight, so
+    /// an item of any size can get through.
     #[must_use]
     pub fn limit(&self) -> usize {
         self.limit
     }
 
-    /// Work begins, and none was in flight.
+    /// Call this when work starts while nothing else is in flight.
     pub fn begin(&mut self, now: Nanos) {
         self.progressed_at = now;
     }
 
-    /// The receiver completed `bytes`.
+    /// Call this when the receiver has completed `bytes`.
     pub fn on_completed(&mut self, bytes: usize, now: Nanos) {
         self.completed = self.completed.saturating_add(bytes);
         self.busy = self.busy + now.since(self.progressed_at);
@@ -83,7 +87,8 @@ impl FlowWindow {
         limit.clamp(*self.range.start(), *self.range.end())
     }
 
-    /// The work in flight is given up. It may be too much to ever arrive, so the limit is halved.
+    /// Call this when the work in flight has timed out. It may have been too much to ever arrive,
+    /// so the limit is halved.
     pub fn on_timeout(&mut self) {
         self.limit = (self.limit / 2).max(*self.range.start());
         self.completed = 0;
@@ -97,12 +102,12 @@ impl FlowWindow {
     }
 }
 
-/// A timeout grows to at most this multiple of its minimum. Without a limit, a long outage would
-/// delay the first repetition after its end by as long again.
+/// A timeout grows to at most this multiple of its minimum. Without a cap, the first retry after a
+/// long outage could be delayed by as long as the outage itself.
 const BACK_OFF_MAX: u64 = 32;
 
-/// The time after which a request is repeated. It follows the measured time of a reply, and doubles
-/// whenever it expires, like the retransmission timeout of TCP (RFC 6298, section 5).
+/// How long to wait before retrying a request. Like TCP's retransmission timeout (RFC 6298, section
+/// 5), it tracks the measured reply time and doubles whenever it expires.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RetryTimeout {
     min: Nanos,
@@ -122,13 +127,13 @@ impl RetryTimeout {
         self.current
     }
 
-    /// The timeout expired.
+    /// Call this when the timeout has expired.
     pub fn back_off(&mut self) {
         self.set(self.current.0.saturating_mul(2));
     }
 
-    /// A reply took this long. The timeout becomes four times that, since the next reply may wait
-    /// behind more work, and a repetition that comes too early adds to that work.
+    /// Records how long a reply took. The timeout becomes four times that, because the next reply
+    /// may be queued behind more work, and a premature retry would only add to that work.
     pub fn on_reply(&mut self, delay: Nanos) {
         self.set(delay.0.saturating_mul(4));
     }

@@ -1,23 +1,23 @@
-//! Multi-Paxos as a deterministic state machine without I/O.
+//! Multi-Paxos as a deterministic state machine that does no I/O.
 //!
-//! [`Paxos`] is one replica of the protocol. The replicas agree on one value for each [`Slot`] of a
-//! log, and tolerate the failure of any minority. The core reads no clock and takes its randomness
-//! from a seed: the same events in the same order yield the same effects. Tests therefore run the
-//! production code.
+//! [`Paxos`] implements the protocol for one replica. Together, the replicas agree on one value for
+//! each [`Slot`] in a log, and they keep working if any minority of them fails. The core never
+//! reads a clock and takes its randomness from a seed, so the same events in the same order always
+//! produce the same effects. This is what lets the tests run the production code.
 //!
 //! # Model
-//! Replicas crash and restart, but do not send false data. Links preserve order, or fail visibly.
-//! Disks keep what a successful sync covered. Clocks determine when an election starts, never what
-//! is chosen; only leases assume a bound on clock rates.
+//! Replicas may crash and restart, but they never send false data. Links either preserve order or
+//! fail visibly. Disks keep whatever a successful sync covered. Clocks decide when an election
+//! starts, but never which value is chosen. Only leases assume a bound on clock rates.
 //!
-//! Each replica is acceptor, proposer and learner. It accepts the slots of a [`Ballot`] in order,
-//! so that one number describes its whole vote. It publishes this vote in a [`Row`] per peer, which
-//! overwrites the previous row. Leaders send [`Accept`] records, and everything else is a
-//! [`Message`]. The numbered rules in `docs/spec` give the reasons.
+//! Each replica acts as acceptor, proposer and learner. It accepts a [`Ballot`]'s slots in order,
+//! so a single number describes its whole vote. It publishes that vote to each peer in a [`Row`],
+//! which overwrites the previous row. Leaders send values in [`Accept`] records, and everything
+//! else is a [`Message`]. The numbered rules in `docs/internals/spec` explain why this is safe.
 //!
 //! # Run loop
-//! Events enter through the `on_…` methods, [`Paxos::propose`] and [`Paxos::read_index`]. After
-//! each event the caller handles the effects:
+//! You feed events in through the `on_…` methods, [`Paxos::propose`] and [`Paxos::read_index`].
+//! After each event, you carry out its effects:
 //!
 //! ```text
 //! poll_persist                   -> append to the log, in this order; later: on_persisted(number)
@@ -31,30 +31,30 @@
 //! poll_timeout                   -> call on_time at this time, or earlier
 //! ```
 //!
-//! Records and rows are created from the newest state when their link has capacity. They are not
-//! queued, so a broken link leaves nothing to undo. Without capacity they remain due.
+//! Records and rows are not queued. They are built from the latest state whenever their link has
+//! capacity, and simply stay due until then. A broken link therefore leaves nothing to undo.
 //!
-//! # Obligations of the caller
-//! * *Drain rule*: after each event, call [`Paxos::poll_persist`] and [`Paxos::poll_message`] until
-//!   they return nothing, before the thread blocks. This bounds both queues.
-//! * *Durability rule*: make persists durable in the order in which they are polled, and call
-//!   [`Paxos::on_persisted`] only then. Report a failed log with [`Paxos::on_log_failure`].
-//! * Report every link failure with [`Paxos::on_link_down`] and [`Paxos::on_link_up`], and the
-//!   loss of both channels with [`Paxos::on_disconnected`]. Reset the link when
-//!   [`Paxos::on_accept`] returns a [`Gap`].
-//! * Verify checksums of received data.
+//! # What the caller must do
+//! * **Drain rule:** after each event, and before the thread blocks, call [`Paxos::poll_persist`]
+//!   and [`Paxos::poll_message`] until they return nothing. This keeps both queues bounded.
+//! * **Durability rule:** make persists durable in the order in which they are polled, and only
+//!   then call [`Paxos::on_persisted`]. If the log fails, report it with [`Paxos::on_log_failure`].
+//! * Report every link failure with [`Paxos::on_link_down`] and [`Paxos::on_link_up`], and the loss
+//!   of both channels with [`Paxos::on_disconnected`]. Reset the link when [`Paxos::on_accept`]
+//!   returns a [`Gap`].
+//! * Verify the checksums of received data.
 //!
 //! # Modules
-//! [`batch`] is the format of client commands in the log. [`session`] is the replicated table that
-//! applies each command exactly once. Both are for the state machine: [`Paxos`] does not read
-//! commands.
+//! [`batch`] defines how client commands are stored in the log. [`session`] is the replicated table
+//! that makes sure each command is applied exactly once. Both are meant for the state machine,
+//! since [`Paxos`] itself never looks inside commands.
 //!
 //! # Why the caller polls
-//! The usual interface of a core without I/O is an outbox: a list of messages after each step.
-//! Records and rows are most of the traffic. In an outbox they would wait while a link is full, and
-//! would have to be removed when it breaks. Here the reset of a link only changes one position per
-//! peer. Only one-time events use a queue: control messages, log writes, notices and released
-//! reads. The price is the drain rule above.
+//! A sans-I/O core usually returns an outbox, a list of messages to send after each step. But most
+//! of our traffic is records and rows. In an outbox they would pile up while a link is full, and
+//! would have to be removed when it breaks. With polling, resetting a link only changes one
+//! position per peer. Only one-off events go through a queue: control messages, log writes, notices
+//! and released reads. The price is the drain rule above.
 //!
 //! The crate is `no_std` with `alloc`, and `cargo xtask no-io` proves that it cannot reach any I/O.
 #![no_std]

@@ -1,7 +1,7 @@
-//! Messages between replicas.
+//! The messages that replicas exchange.
 //!
 //! There are two channels to each peer (see the transport contract). The *data* channel carries
-//! [`Accept`] records and [`Row`]s by one-sided writes. The *control* channel carries [`Message`]s
+//! [`Accept`] records and [`Row`]s as one-sided writes. The *control* channel carries [`Message`]s,
 //! in order.
 
 use crate::protocol_version::PROTOCOL_FIRST;
@@ -12,8 +12,8 @@ use bytes::Bytes;
 
 /// Phase 2a: values for consecutive slots, to be accepted under one ballot.
 ///
-/// Durability: none is needed before sending. The leader sends records while it persists its own
-/// copy.
+/// Nothing has to be durable before this is sent. The leader sends records while it is still
+/// persisting its own copy.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Accept {
     /// The leader's ballot.
@@ -34,29 +34,31 @@ impl Accept {
     }
 }
 
-/// The state that a replica publishes to one peer: phase 2b, commit slot, heartbeat and read-index
-/// ping. It has a fixed size, and each row overwrites the previous one.
+/// The state that a replica publishes to one peer. It serves as the phase 2b vote, the commit
+/// notification, the heartbeat and the read-index ping. A row has a fixed size, and each one
+/// overwrites the previous one.
 ///
-/// Durability: `accepted_slot` counts only durable entries. Within one connection epoch all fields
-/// grow monotonically, except `flags`, `incarnation`, the clock and the lease fields. A late row
-/// therefore shows less than the truth, and never more.
+/// `accepted_slot` only counts durable entries. Within one connection epoch, all fields grow
+/// monotonically, except for `flags`, `incarnation`, the clock and the lease fields. A delayed row
+/// can therefore understate the sender's progress, but never overstate it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Row {
-    /// The highest promised ballot. It need not be durable: it can only make peers more careful.
+    /// The highest promised ballot. It does not have to be durable, because it can only make peers
+    /// more cautious.
     pub promised: Ballot,
     /// The ballot of `accepted_slot`.
     pub accepted_ballot: Ballot,
-    /// The highest slot up to which every slot is durable, and either known chosen or accepted
-    /// under `accepted_ballot`.
+    /// The highest slot up to which every slot is durable, and either known to be chosen or
+    /// accepted under `accepted_ballot`.
     pub accepted_slot: Slot,
-    /// The highest slot up to which every slot is known chosen.
+    /// The highest slot up to which every slot is known to be chosen.
     pub commit_slot: Slot,
     /// The last slot that the state machine has applied.
     pub applied_slot: Slot,
-    /// The number of heartbeats. Only the replica's own thread sends them, so a blocked thread is
-    /// detected.
+    /// A heartbeat counter. Only the replica's own thread sends heartbeats, so peers notice if that
+    /// thread is blocked.
     pub heartbeat: u64,
-    /// The newest read-index ping of the sender as a leader.
+    /// The newest read-index ping that the sender issued as leader.
     pub ping: u64,
     /// The newest ping that the sender received from this peer.
     pub pong: u64,
@@ -64,54 +66,53 @@ pub struct Row {
     pub lease_asked: u32,
     /// The lease that the sender grants with `pong`, in microseconds; 0 for none.
     pub lease_granted: u32,
-    /// Wall clock of the sender, in milliseconds since 1970; 0 if unknown. Set and read by the
-    /// replica around the core.
+    /// The sender's wall clock in milliseconds since 1970, or 0 if unknown. The core ignores this
+    /// field; the surrounding replica sets and reads it.
     pub clock_ms: u64,
     /// See [`RowFlags`].
     pub flags: RowFlags,
-    /// The storage incarnation of the sender, to which its vote belongs (rule C6). 0 before the
-    /// first row.
+    /// The sender's storage incarnation, which its vote belongs to (rule C6). It is 0 until the
+    /// first row arrives.
     pub incarnation: Incarnation,
 }
 
 /// The flags of a [`Row`].
 ///
 /// Bits 0 to 7 and 24 to 31 are the constants below. Bits 8 to 15 contain the priority, bits 16 to
-/// 23 the newest supported protocol version (0 means 1), and bits 32 to 63 the tag of the
-/// application.
+/// 23 the newest supported protocol version (0 means 1), and bits 32 to 63 the application's tag.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct RowFlags(pub u64);
 
 impl RowFlags {
-    /// The sender leads under the ballot in `promised`.
+    /// The sender is the leader for the ballot in `promised`.
     pub const LEADING: u64 = 1;
     /// The sender is in contact with a quorum, itself included.
     pub const QUORUM_CONNECTED: u64 = 2;
-    /// The sender lost promises or votes. Its rows count in no quorum.
+    /// The sender has lost promises or votes. Its rows do not count toward any quorum.
     pub const STATE_LOST: u64 = 4;
-    /// The log of the sender failed. Its rows count in no quorum.
+    /// The sender's log has failed. Its rows do not count toward any quorum.
     pub const LOG_FAILED: u64 = 8;
-    /// The sender may not lead.
+    /// The sender is not allowed to become leader.
     pub const NOT_ELIGIBLE: u64 = 16;
-    /// The sender is quiescent: its heartbeat stops until the next event.
+    /// The sender is quiescent, so it sends no heartbeats until the next event.
     pub const QUIESCENT: u64 = 32;
     /// The sender is an active follower of a quiescent leader, and needs a new heartbeat.
     pub const PROBE_REQUESTED: u64 = 64;
-    /// The log of the sender is full. It reads no records for now.
+    /// The sender's log is full, so it is not reading records for now.
     pub const FULL: u64 = 128;
-    /// A completed write into the ring of the sender counts as its vote under the ballot in
-    /// `promised` (rule B1).
+    /// A completed write to the sender's ring counts as its vote under the ballot in `promised`
+    /// (rule B1).
     pub const PASSIVE: u64 = 1 << 25;
-    /// The sender is in contact with a leader other than itself, and passes requests on to it (rule
+    /// The sender is in contact with a leader other than itself, and forwards requests to it (rule
     /// R14).
     pub const FOLLOWING: u64 = 1 << 26;
     /// The sender is catching up from a log or a checkpoint, and has recently made progress.
     pub const CATCHING_UP: u64 = 1 << 27;
-    /// The sender leads, and counts its completed writes as votes of the receiver (rule B8).
+    /// The sender is the leader, and counts its completed writes as the receiver's votes (rule B8).
     pub const COUNTING_WRITES: u64 = 1 << 28;
-    /// The state machine of the sender failed. It applies nothing until its restart.
+    /// The sender's state machine has failed, and applies nothing until the sender restarts.
     pub const STATE_MACHINE_FAILED: u64 = 1 << 29;
-    /// The state machine of the sender is occupied by one long command (rule S17).
+    /// The sender's state machine is busy with one long-running command (rule S17).
     pub const OCCUPIED: u64 = 1 << 30;
     /// The sender wrote records into the receiver's ring some time ago, and they are still unread.
     /// The replica uses this to detect lost records. The protocol ignores it.
@@ -186,7 +187,7 @@ pub struct Run {
 /// A message on the control channel.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
-    /// Asks whether the receiver would promise a ballot. Changes nothing at the receiver.
+    /// Asks whether the receiver would promise a ballot, without changing anything there.
     PreVote {
         /// The ballot of the planned election.
         ballot: Ballot,
@@ -204,28 +205,28 @@ pub enum Message {
         /// The sender's storage incarnation (rule C6).
         incarnation: Incarnation,
     },
-    /// Phase 1a. Durability: the sender's own promise of `ballot` is durable before this is sent,
-    /// so that no ballot is used twice.
+    /// Phase 1a. This is only sent once the sender's own promise of `ballot` is durable, so that no
+    /// ballot is ever used twice.
     Prepare {
         /// The ballot to promise.
         ballot: Ballot,
         /// The first slot of phase 1: the sender's commit slot + 1.
         from: Slot,
-        /// The leader of this ballot asked the sender to campaign, and gave up all leases under
-        /// this ballot and lower ones. Zero if no leader did.
+        /// The ballot of the leader that asked the sender to campaign, or zero if no leader did.
+        /// That leader has given up all leases under this ballot and lower ones.
         released: Ballot,
     },
-    /// Asks the receiver to campaign at once (leadership transfer). The sender proposes nothing
-    /// more and holds no lease, and the receiver has all its proposals.
+    /// Asks the receiver to campaign immediately, as part of a leadership transfer. The sender has
+    /// stopped proposing and holds no lease, and the receiver has all of its proposals.
     Lead {
         /// The sender's ballot.
         ballot: Ballot,
-        /// The sender's newest proposal. If the receiver has a later one, the sender gave up the
-        /// transfer, and this message is late.
+        /// The sender's newest proposal. If the receiver has a later one, the sender has abandoned
+        /// the transfer and this message is stale.
         newest: Slot,
     },
-    /// Phase 1b. Durability: the promise of `ballot`, and all entries in `runs`, are durable before
-    /// this is sent.
+    /// Phase 1b. This is only sent once the promise of `ballot` and all entries in `runs` are
+    /// durable.
     Promise {
         /// The promised ballot.
         ballot: Ballot,
@@ -233,13 +234,14 @@ pub enum Message {
         from: Slot,
         /// The sender's commit slot.
         commit_slot: Slot,
-        /// The accepted slots above `commit_slot`, and from `from` on, in order and without
-        /// overlaps.
+        /// The accepted slots that are above `commit_slot` and not below `from`, in order and
+        /// without overlaps.
         runs: Vec<Run>,
         /// The sender's storage incarnation (rule C6).
         incarnation: Incarnation,
-        /// The lowest ballot of the receiver whose votes `runs` may lack, after a reset of the
-        /// sender's card (rule B9). [`Ballot::ZERO`] if `runs` is complete.
+        /// After a reset of the sender's NIC, `runs` may be missing votes for some of the
+        /// receiver's ballots. This is the lowest such ballot (rule B9), or [`Ballot::ZERO`] if
+        /// `runs` is complete.
         doubted: Ballot,
     },
     /// Rejects a ballot below the sender's promise.
@@ -262,11 +264,11 @@ pub enum Message {
     Values {
         /// The ballot in the request.
         ballot: Ballot,
-        /// The accepted entries, each with the ballot of its acceptance.
+        /// The accepted entries, each with the ballot under which it was accepted.
         entries: Vec<Entry>,
     },
-    /// The leader's memory no longer contains the slots that the receiver lacks. The receiver has
-    /// to read them from a log.
+    /// The slots that the receiver is missing are no longer in the leader's memory, so the receiver
+    /// has to fetch them from a log.
     Behind {
         /// The leader's ballot.
         ballot: Ballot,
@@ -275,11 +277,12 @@ pub enum Message {
         /// The leader's commit slot.
         commit_slot: Slot,
     },
-    /// Requests chosen values from the log of any replica.
+    /// Requests chosen values from a replica's log. Any replica can answer.
     CatchUpRequest {
         /// The first slot.
         first: Slot,
-        /// Maximum payload bytes of the answer, which contains at least one entry if there is one.
+        /// The maximum payload size of the reply, in bytes. The reply still contains at least one
+        /// entry if there is one.
         bytes_max: u32,
     },
     /// Chosen values, each with the ballot under which the sender accepted it.
@@ -293,17 +296,18 @@ pub enum Message {
         /// Consecutive entries from `first` on, up to `commit_slot` at most.
         entries: Vec<Entry>,
     },
-    /// Requests blocks of a snapshot: of the specified one, or else of the newest.
+    /// Requests blocks from the specified snapshot, or else from the newest one.
     SnapshotRequest {
         /// The minimum slot of the snapshot.
         at_least: Slot,
-        /// The snapshot of which the sender has some blocks; 0 for none.
+        /// The snapshot that the sender has already received in part, or 0 if there is none.
         slot: Slot,
         /// Its digest, a fingerprint of everything that was applied up to it.
         digest: u64,
-        /// The first block that the sender lacks.
+        /// The first block that the sender is missing.
         first: u64,
-        /// Maximum bytes of blocks in the answer, which contains at least one block.
+        /// The maximum size of the blocks in the reply, in bytes. The reply still contains at least
+        /// one block.
         bytes_max: u32,
     },
     /// Blocks of a snapshot.
@@ -321,18 +325,19 @@ pub enum Message {
         /// Consecutive whole blocks, each with its own checksums.
         bytes: Bytes,
     },
-    /// Requests an entry that the sender's log has lost, and that may not be known chosen.
+    /// Requests a copy of an entry that the sender's log has lost, and that may not be known to be
+    /// chosen.
     CopyRequest {
         /// Its slot.
         slot: Slot,
     },
     /// The answer to [`Message::CopyRequest`].
     Copies {
-        /// The entry, with the ballot of its acceptance.
+        /// The entry, with the ballot under which it was accepted.
         entries: Vec<Entry>,
     },
-    /// The highest durable vote that the sender has received from the receiver (rule A11). It
-    /// precedes the bootstrap record on each connection.
+    /// Tells the receiver the highest durable vote that the sender has ever seen from it (rule
+    /// A11). On each connection, this is sent before the bootstrap record.
     VoteSeen {
         /// The storage incarnation that voted.
         incarnation: Incarnation,
@@ -343,18 +348,20 @@ pub enum Message {
     },
     /// Asks the leader for the next step of a membership change.
     MembersRequest {
-        /// The ID of the sender's newest configuration. The request is void in any other.
+        /// The ID of the sender's newest configuration. The request is ignored in any other
+        /// configuration.
         configuration: u64,
-        /// What the steps are to reach. It is boxed, so that it does not enlarge other messages.
+        /// The end result that the steps should reach. It is boxed, so that it does not enlarge
+        /// other messages.
         change: Box<MemberChange>,
     },
-    /// The leader has not proposed that step.
+    /// The leader declined to propose the requested step.
     MembersRefusal {
-        /// As in the request.
+        /// The configuration ID from the request.
         configuration: u64,
-        /// Whether it only waits until the new voter has caught up.
+        /// Whether the leader is just waiting for the new voter to catch up.
         is_catching_up: bool,
-        /// Why, in UTF-8.
+        /// The reason, in UTF-8.
         reason: Bytes,
     },
     /// A fingerprint of everything that the sender has applied (rule D1).
@@ -381,16 +388,17 @@ pub enum Message {
     },
     /// Requests the slot of a linearizable read from the leader.
     ReadIndex {
-        /// The ID of the request. It grows.
+        /// The request's ID. IDs increase with each request.
         id: u64,
     },
     /// The answer to [`Message::ReadIndex`], sent after a quorum has confirmed the leader.
     ReadIndexReply {
-        /// The ID of the request. It also answers all smaller IDs of the same sender.
+        /// The request's ID. The reply also answers all earlier requests from the same replica.
         id: u64,
-        /// The slot to apply before the read; none if the sender does not lead.
+        /// The slot that must be applied before the read, or `None` if the sender is not the
+        /// leader.
         slot: Option<Slot>,
-        /// The newest slot that the leader has proposed, for the repair of a log (rule A8).
+        /// The newest slot that the leader has proposed. This is needed to repair a log (rule A8).
         newest: Slot,
     },
     /// Announces a replica that has no bootstrap record.
@@ -402,7 +410,7 @@ pub enum Message {
     },
     /// Asks the member with the lowest ID to create a cluster, on behalf of the operator.
     Init {
-        /// The ID that follows from the disks of all members, as the sender has seen them.
+        /// The cluster ID derived from all members' disks, as the sender has seen them.
         cluster: u64,
     },
     /// The bootstrap record of the cluster.
@@ -410,7 +418,8 @@ pub enum Message {
         /// The record as encoded by [`crate::BootstrapRecord::encode`].
         document: Bytes,
     },
-    /// Where remote clients reach the sender. It precedes the bootstrap record on a connection.
+    /// The address at which remote clients can reach the sender. On each connection, this is sent
+    /// before the bootstrap record.
     ClientAddress {
         /// `host:port`, in UTF-8.
         address: Bytes,

@@ -1,18 +1,19 @@
-//! [`Payload`]: bytes that are stored in place if they are few, and shared otherwise.
+//! [`Payload`], a byte string that is stored inline if it is short, and reference-counted
+//! otherwise.
 
 use bytes::Bytes;
 use core::cmp::Ordering;
 use core::fmt;
 use core::ops::Deref;
 
-/// Immutable bytes. Up to `INLINE` of them can be a part of the value itself.
+/// Immutable bytes, stored inline if there are at most `INLINE` of them.
 ///
-/// An inline payload lies in the queue that holds it, for example in the window of a replica. It
-/// needs no allocation and no reference count, and a clone is a copy. A longer one is a [`Bytes`],
-/// which clones share. Comparisons and hashes depend only on the content.
+/// An inline payload lives directly in whatever queue holds it, such as a replica's window. It
+/// needs no allocation or reference count, and cloning it makes a copy. A longer payload is a
+/// [`Bytes`], which its clones share. Comparisons and hashes depend only on the content.
 ///
-/// With the default, the type has two cache lines, and holds a batch with one command of up to 85
-/// bytes. `INLINE` must be below 256.
+/// With the default `INLINE`, the type fills two cache lines, and can hold a batch with one command
+/// of up to 85 bytes. `INLINE` must be below 256.
 #[derive(Clone)]
 pub struct Payload<const INLINE: usize = 126>(Storage<INLINE>);
 
@@ -22,14 +23,15 @@ enum Storage<const INLINE: usize> {
     Shared(Bytes),
 }
 
-/// Replies of the state machine. Most are a few bytes, and they are moved more often than values.
+/// A payload for state machine replies. Most replies are only a few bytes, and they are moved more
+/// often than values.
 pub type ReplyPayload = Payload<38>;
 
 impl<const INLINE: usize> Payload<INLINE> {
     /// The largest length of an inline payload.
     pub const INLINE_BYTES_MAX: usize = INLINE;
 
-    /// No bytes.
+    /// Creates an empty payload.
     #[must_use]
     pub const fn new() -> Self {
         Self(Storage::Inline { length: 0, bytes: [0; INLINE] })
@@ -47,7 +49,7 @@ impl<const INLINE: usize> Payload<INLINE> {
         Self(Storage::Inline { length: length as u8, bytes })
     }
 
-    /// A copy of `bytes`. Allocates only if they are too many to be inline.
+    /// Copies `bytes` into a payload. Only allocates if they do not fit inline.
     #[inline]
     #[must_use]
     pub fn copy_from_slice(bytes: &[u8]) -> Self {
@@ -70,7 +72,7 @@ impl<const INLINE: usize> Payload<INLINE> {
     /// A payload with the bytes of `part`, which is a slice of this one.
     ///
     /// # Panics
-    /// If `part` is too long to be inline, and lies elsewhere.
+    /// If `part` is too long to be inline, and is not a slice of this payload.
     #[inline]
     #[must_use]
     pub fn slice_ref(&self, part: &[u8]) -> Self {
@@ -93,7 +95,7 @@ impl<const INLINE: usize> Deref for Payload<INLINE> {
     #[inline]
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            // The minimum replaces a check of the bounds, and the code for its panic.
+            // Taking the minimum avoids a bounds check and its panic code.
             Storage::Inline { length, bytes } => &bytes[..usize::from(*length).min(INLINE)],
             Storage::Shared(bytes) => bytes,
         }

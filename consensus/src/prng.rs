@@ -1,10 +1,11 @@
-//! The pseudorandom generator of the workspace: SplitMix64 (Steele, Lea, Flood, "Fast splittable
-//! pseudorandom number generators", 2014). Repeatable from its seed, and not for secrets.
+//! The pseudorandom number generator used throughout the workspace, SplitMix64 (Steele, Lea, Flood,
+//! "Fast splittable pseudorandom number generators", 2014). Its output is reproducible from the
+//! seed. Don't use it for secrets.
 
 /// Added to the state before each number.
 pub const INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The finalizer of SplitMix64: a change of any bit changes about half of the result.
+/// SplitMix64's finalizer. Flipping any input bit flips about half of the output bits.
 #[must_use]
 pub const fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

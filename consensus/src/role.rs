@@ -23,12 +23,12 @@ pub(crate) enum Role {
     Leader(Leader),
 }
 
-/// Asks whether an election could succeed. Promises nothing.
+/// A replica that is asking whether an election could succeed. It has not promised anything yet.
 #[derive(Clone, Debug)]
 pub(crate) struct PreCandidate {
     /// The ballot of the planned election.
     pub(crate) ballot: Ballot,
-    /// Granted pre-votes, this replica's included, each with the promise of the voter at that time.
+    /// The pre-votes granted so far, including our own, each with the voter's promise at the time.
     pub(crate) granted: Vec<(Member, Ballot)>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct ReceivedPromise {
     pub(crate) runs: Vec<Run>,
 }
 
-/// Collects promises.
+/// A replica that is collecting promises.
 #[derive(Clone, Debug)]
 pub(crate) struct Candidate {
     pub(crate) ballot: Ballot,
@@ -50,7 +50,8 @@ pub(crate) struct Candidate {
     pub(crate) promises: Vec<ReceivedPromise>,
 }
 
-/// Has a quorum of promises and fetches the values that it must propose again.
+/// A candidate that has a quorum of promises, and is fetching the values that it must propose
+/// again.
 #[derive(Clone, Debug)]
 pub(crate) struct Adopting {
     pub(crate) ballot: Ballot,
@@ -66,7 +67,7 @@ pub(crate) struct Adopting {
     pub(crate) chosen_source: NodeId,
     /// The value to propose for each slot above `chosen_through`.
     pub(crate) plan: Vec<Adoption>,
-    /// When a missing value last arrived, or a part of a long message (rule E2).
+    /// When a missing value, or part of a long message, last arrived (rule E2).
     pub(crate) received_at: Option<Nanos>,
 }
 
@@ -77,11 +78,11 @@ pub(crate) enum Adoption {
     Hole,
     /// The value accepted under the highest ballot.
     Held { ballot: Ballot, value: Value },
-    /// As `Held`, but to be fetched from `holder`.
+    /// Like `Held`, but the value still has to be fetched from `holder`.
     Missing { ballot: Ballot, holder: NodeId },
 }
 
-/// Replication state of one follower at the leader.
+/// The leader's replication state for one follower.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     pub(crate) node: NodeId,
@@ -92,15 +93,16 @@ pub(crate) struct Progress {
     pub(crate) incarnation: Incarnation,
     /// The follower's durable vote under the leader's ballot.
     pub(crate) matched: Slot,
-    /// Whether the last commit did not need the vote of the follower.
+    /// Whether the last commit succeeded without this follower's vote.
     pub(crate) is_spare: bool,
     /// Whether completed writes to the follower count as its votes (rule B1).
     pub(crate) passive: bool,
     /// The newest read-index ping that the follower answered under the leader's ballot.
     pub(crate) pong: u64,
-    /// When the newest ping was sent that the follower answered with a lease.
+    /// The send time of the newest ping that the follower answered with a lease.
     pub(crate) leased_at: Option<Nanos>,
-    /// Whether the follower was notified that it needs slots that have left the leader's memory.
+    /// Whether we have told the follower that the slots it needs are no longer in the leader's
+    /// memory.
     pub(crate) behind_reported: bool,
 }
 
@@ -120,7 +122,8 @@ impl Progress {
         }
     }
 
-    /// The follower uses another disk. Votes of the previous disk do not count (rule C6).
+    /// Called when the follower has a new disk. Votes from its previous disk do not count (rule
+    /// C6).
     pub(crate) fn reset_votes(&mut self, incarnation: Incarnation) {
         self.incarnation = incarnation;
         self.matched = Slot::ZERO;
@@ -133,11 +136,11 @@ impl Progress {
 #[derive(Clone, Debug)]
 pub(crate) struct Leader {
     pub(crate) ballot: Ballot,
-    /// The no-op behind the adopted values. Reads wait until it is chosen.
+    /// The no-op after the adopted values. Reads wait until it is chosen.
     pub(crate) barrier: Slot,
     /// The next slot to propose.
     pub(crate) next_slot: Slot,
-    /// Payload bytes that are proposed but not known chosen.
+    /// Payload bytes that have been proposed, but are not known to be chosen yet.
     pub(crate) bytes_in_flight: usize,
     pub(crate) progress: Vec<Progress>,
     /// The newest read-index ping.
@@ -186,12 +189,12 @@ impl Leader {
         self.progress.iter().find(|progress| progress.node == node)
     }
 
-    /// The progress of `member`. None if the node has another disk (rule C6).
+    /// `member`'s progress, or `None` if that node now has a different disk (rule C6).
     pub(crate) fn progress_of(&self, member: Member) -> Option<&Progress> {
         self.progress(member.node).filter(|progress| progress.incarnation == member.incarnation)
     }
 
-    /// The durable vote of `node`, whatever its disk.
+    /// `node`'s durable vote, regardless of which disk it uses.
     pub(crate) fn matched(&self, node: NodeId) -> Slot {
         self.progress(node).map_or(Slot::ZERO, |progress| progress.matched)
     }

@@ -17,7 +17,9 @@ impl<'de> Deserialize<'de> for Ballot {
         let ballot = String::deserialize(from)?.split_once('.').and_then(|(round, node)| {
             Some(Self { round: round.parse().ok()?, node: NodeId(node.parse().ok()?) })
         });
-        ballot.ok_or_else(|| D::Error::custom("expected a ballot as ROUND.NODE"))
+        ballot.ok_or_else(|| {
+            D::Error::custom("expected a ballot in the form ROUND.NODE, such as 7.2")
+        })
     }
 }
 

@@ -1,30 +1,34 @@
-//! Client sessions: the replicated table that applies each command exactly once.
+//! The replicated table of client sessions, which makes sure that each command is applied exactly
+//! once.
 //!
-//! The commands of a session have consecutive sequence numbers, and are applied in this order. A
-//! retry of an applied command returns the first reply. A command behind a gap is rejected without
-//! effect. Only chosen batches change the table, so that it is the same on all replicas.
+//! A session's commands have consecutive sequence numbers, and are applied in that order. Retrying
+//! a command that was already applied returns the original reply. A command that arrives after a
+//! gap is rejected and has no effect. Only chosen batches change the table, so it is the same on
+//! all replicas.
 //!
-//! # Why the clients of a replica share one session
+//! # Why a replica's clients share one session
 //!
-//! The usual way to apply a retried command once is a table with the last request of each client.
-//! Here each replica opens one session when it starts, and numbers the commands of all its clients
-//! in it. The table then has one row per replica instead of one per client, and the check costs one
-//! comparison per group. A lost group is revealed by the next one, which starts behind a gap; the
-//! sender then repeats everything from its first unanswered command. The first outcome of a command
-//! is kept until the session acknowledges it. The same acknowledgement gives up a command that has
-//! timed out: the table skips its number, so that it leaves no gap, and no late copy takes effect.
+//! The usual way to deduplicate retries is a table with each client's last request. Instead, each
+//! replica opens one session when it starts, and numbers all of its clients' commands in that
+//! session. The table then has one row per replica rather than one per client, and the check costs
+//! one comparison per group.
 //!
-//! The cost is that a restarted replica closes its old session, so the commands that were in flight
-//! have an *unknown* outcome. Clients in other processes have sessions of their own
-//! (`quorate/src/remote`). `docs/limits.md` lists the bounds of the table.
+//! If a group is lost, the next group reveals it by starting after a gap. The sender then resends
+//! everything from its first unanswered command. A command's original outcome is kept until the
+//! session acknowledges it. The same acknowledgement is used to abandon a command that has timed
+//! out: the table skips its number, so it leaves no gap and no late copy can take effect.
+//!
+//! The cost is that a restarted replica closes its old session, so the outcome of commands that
+//! were in flight is unknown. Clients in other processes have their own sessions
+//! (`quorate/src/remote`). `docs/reference/limits.md` lists the table's size limits.
 //!
 //! # Why a session ID is used only once
 //!
-//! Replicas repeat the commands that they forward, so the command that opens a session may be
+//! Replicas retry the commands that they forward, so the command that opens a session may be
 //! applied again after the session was closed. If that reopened the session, an old group could
-//! take effect twice. The table therefore keeps the IDs of the last `CLOSED_MAX` closed sessions
-//! (rule S10). Deriving the ID from the slot that opens the session would avoid this list, but
-//! would delay the first command of each client.
+//! take effect twice. The table therefore remembers the IDs of the last `CLOSED_MAX` closed
+//! sessions (rule S10). Deriving the ID from the slot that opens the session would make this list
+//! unnecessary, but would delay each client's first command.
 
 mod image;
 
@@ -35,36 +39,39 @@ use bytes::{Bytes, BytesMut};
 
 /// Maximum number of open sessions. Opening another one closes the least recently used.
 pub const SESSIONS_MAX: usize = 4096;
-/// Maximum number of closed sessions in the table. They prevent a delayed copy of the opening
-/// command from opening the session again. The least recently used are dropped first.
+/// The maximum number of closed sessions that the table remembers, so that a delayed copy of the
+/// opening command cannot reopen them. The least recently used are dropped first.
 pub const CLOSED_MAX: usize = 16_384;
-/// Size of all replies in the table between two slots. Beyond it the session with the most loses
-/// them: its retries find that the commands were applied, but not their replies.
+/// The maximum total size of the replies that the table keeps between two slots. Above this, the
+/// session with the most reply bytes loses its replies. Its retries then learn that the commands
+/// were applied, but not what they returned.
 pub const TABLE_BYTES_MAX: usize = 64 << 20;
-/// The idle limit of the session of a leadership, which only the next barrier closes.
+/// The idle limit for a session that is tied to a leadership. Only the next leader's barrier closes
+/// such a session.
 pub const EPOCH_IDLE_MS: u64 = u64::MAX;
 /// The highest sequence number to which a session can skip.
 const SEQUENCE_MAX: u64 = 1 << 62;
-/// What the replies to a group count for besides their length.
+/// The overhead that we count for a group's replies, in addition to their length.
 const OUTCOMES_OVERHEAD_BYTES: usize = 128;
 
-/// The decision about a group of commands.
+/// What to do with a group of commands.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
-    /// Apply the commands behind the first `known`, which were applied before.
+    /// Apply the commands, but skip the first `known`, which were already applied.
     Apply {
         /// Number of applied commands at the start of the group.
         known: u32,
     },
     /// All commands were applied before.
     Duplicate,
-    /// Rejected: an earlier command is missing. No command of the group was ever applied.
+    /// The group is rejected because an earlier command is missing. None of its commands was ever
+    /// applied.
     Gap {
         /// The next sequence number of the session.
         expected: u64,
     },
-    /// Rejected: the session does not exist or was closed. An earlier attempt of the same commands
-    /// may have been applied.
+    /// The group is rejected because the session does not exist or was closed. An earlier attempt
+    /// of the same commands may have been applied.
     NoSession,
 }
 
@@ -90,12 +97,12 @@ struct Session {
     outcomes: VecDeque<Outcomes>,
     /// The sum of [`Outcomes::bytes`].
     bytes: usize,
-    /// The slot of its last group, and `bytes` at its first group in that slot. It has no meaning
-    /// in later slots, so a checkpoint does not contain it.
+    /// The slot of the session's last group, and the value of `bytes` at its first group in that
+    /// slot. This is meaningless in later slots, so checkpoints leave it out.
     backlog: (Slot, usize),
 }
 
-/// The sessions of the cluster.
+/// All of the cluster's sessions.
 #[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     /// Open sessions, and recently closed ones.
@@ -129,7 +136,7 @@ impl SessionTable {
         self.len() == 0
     }
 
-    /// A table that contains only those of these sessions that are open, as they are now.
+    /// Returns a copy of the table with only the given sessions, leaving out any that are not open.
     #[must_use]
     pub fn only(&self, numbers: impl IntoIterator<Item = u64>) -> Self {
         let mut table = Self::restored(self.times());
@@ -152,7 +159,7 @@ impl SessionTable {
         self.sessions.get_mut(&number).filter(|session| session.is_open())
     }
 
-    /// Closes a session permanently. Its replies are dropped, so that its ID must not be used again
+    /// Closes a session permanently. Its replies are dropped, so its ID must never be used again
     /// (rule S10).
     fn close(&mut self, number: u64) {
         let Some(session) = self.get_mut(number) else { return };
@@ -167,7 +174,7 @@ impl SessionTable {
         }
     }
 
-    /// Closes all open sessions selected by `ends`. Returns their number.
+    /// Closes all open sessions selected by `ends`, and returns how many there were.
     fn close_where(&mut self, ends: impl Fn(&Session) -> bool) -> usize {
         let open = self.sessions.iter().filter(|(_, session)| session.is_open());
         let ending = open.filter(|(_, session)| ends(session)).map(|(number, _)| *number);
@@ -176,8 +183,8 @@ impl SessionTable {
         ending.len()
     }
 
-    /// A no-op was chosen, which only a new leader proposes: closes the sessions of earlier
-    /// leaderships (rule S11).
+    /// Closes the sessions that were tied to earlier leaderships (rule S11). Call this when a no-op
+    /// is chosen, since only a new leader proposes one.
     pub fn end_epoch(&mut self) {
         self.close_where(|session| session.idle_ms == EPOCH_IDLE_MS);
     }
@@ -188,17 +195,17 @@ impl SessionTable {
         self.bytes
     }
 
-    /// The size of the replies that `session` had not acknowledged at its first group in the slot
-    /// that is being applied. The replies of that slot do not count, so that a leader knows before
-    /// it executes a batch which sessions are deferred (rules S7, S13).
+    /// The size of the replies that `session` had not yet acknowledged as of its first group in the
+    /// slot being applied. Replies from that slot do not count, so that a leader can tell which
+    /// sessions will be deferred before it executes a batch (rules S7, S13).
     #[inline]
     #[must_use]
     pub fn backlog(&self, session: u64) -> usize {
         self.get(session).map_or(0, |session| session.backlog.1)
     }
 
-    /// Drops replies until the table is within [`TABLE_BYTES_MAX`]. Called before each slot, so
-    /// that the replies of a batch remain until they are delivered.
+    /// Drops replies until the table is within [`TABLE_BYTES_MAX`]. This is called before each
+    /// slot, so that a batch's replies are kept until they are delivered.
     pub fn shrink(&mut self) {
         while self.bytes > TABLE_BYTES_MAX
             && let Some(largest) = self.sessions.values_mut().max_by_key(|session| session.bytes)
@@ -213,9 +220,9 @@ impl SessionTable {
         self.get(session).map(|session| session.next_sequence)
     }
 
-    /// Closes the sessions that expire up to the replicated time `now_ms`. Returns their number.
-    /// Called with the timestamp of each batch before its commands, so that all replicas close the
-    /// same sessions at the same slot.
+    /// Closes the sessions that have expired by the replicated time `now_ms`, and returns how many
+    /// there were. Call it with each batch's timestamp before applying the batch, so that all
+    /// replicas close the same sessions at the same slot.
     pub fn advance(&mut self, now_ms: u64) -> usize {
         let before = old!(self.now_ms);
         self.now_ms = self.now_ms.max(now_ms);
@@ -285,8 +292,8 @@ impl SessionTable {
         self.sessions.insert(number, session);
     }
 
-    /// Decides about a group. Drops the replies that its session has acknowledged, and skips the
-    /// commands that it has given up.
+    /// Decides whether to apply a group. Also drops the replies that its session has acknowledged,
+    /// and skips the commands that the session has abandoned.
     #[inline]
     pub fn admit(&mut self, slot: Slot, group: &GroupHeader) -> Admission {
         let now_ms = self.now_ms;
@@ -344,14 +351,14 @@ impl SessionTable {
             "the next sequence number follows the applied ones"
         );
 
-        // Replies of medium length share a large buffer. A replica soon acknowledges them, but
-        // another client could keep many such buffers alive.
+        // Medium-sized replies share a large buffer. A replica acknowledges them quickly, but a
+        // remote client could keep many such buffers alive.
         let is_shared = session.owner == 0 && replies.len() < Value::LARGE_BYTES;
         let replies = if is_shared { ReplyPayload::copy_from_slice(&replies) } else { replies };
         self.bytes += session.push(Outcomes { first, count, replies });
     }
 
-    /// The first reply to an applied command, unless it was dropped.
+    /// The original reply to an applied command, unless it has been dropped.
     #[must_use]
     pub fn outcome(&self, session: u64, sequence: u64) -> Option<Bytes> {
         let outcomes = &self.get(session)?.outcomes;
@@ -369,8 +376,8 @@ impl SessionTable {
         Some(outcome.replies.slice_ref(reply).into())
     }
 
-    /// The first replies to `count` commands from `first` on, as items. None if one of them was not
-    /// applied, or its reply was dropped.
+    /// The original replies to `count` commands starting at `first`, as length-prefixed items.
+    /// Returns `None` if any of them was not applied, or if its reply has been dropped.
     #[must_use]
     pub fn outcomes(&self, session: u64, first: u64, count: u32) -> Option<Bytes> {
         let kept = &self.get(session)?.outcomes;
@@ -464,7 +471,7 @@ mod tests {
 
     // Rule S1.
     #[test]
-    fn command_behind_a_gap_is_rejected() {
+    fn command_after_a_gap_is_rejected() {
         let mut table = table();
         assert_eq!(table.admit(Slot(2), &group(5, 2, 1)), Admission::Gap { expected: 1 });
         assert_eq!(table.admit(Slot(2), &group(6, 1, 1)), Admission::NoSession);

@@ -4,9 +4,9 @@ use crate::trace::Trace;
 use crate::{Buggify, Incarnation, Nanos, NodeId};
 use alloc::vec::Vec;
 
-/// Identity, timers and limits of one replica.
+/// One replica's identity, timers and limits.
 ///
-/// [`Settings::new`] is the only place that states the defaults.
+/// All defaults are defined in [`Settings::new`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Settings {
@@ -14,42 +14,48 @@ pub struct Settings {
     pub node: NodeId,
     /// Storage incarnation, from the log.
     pub incarnation: Incarnation,
-    /// The members named at the start of this replica, itself included: the peers until it follows
-    /// a leader that its configuration lists.
+    /// The members that this replica was started with, including itself. It uses them as peers
+    /// until it follows a leader that its configuration lists.
     pub contacts: Vec<NodeId>,
     /// Heartbeat interval. The election timeout must be at least three times this.
     pub heartbeat_interval: Nanos,
-    /// Maximum time until followers learn of a commit while the leader has no further record for
-    /// them. A follower that waits for it learns of it at once.
+    /// How long followers may have to wait to learn of a commit when the leader has no further
+    /// records for them. A follower that is waiting for the commit is told immediately.
     pub commit_notice_delay: Nanos,
-    /// Minimum election timeout. A leader steps down after the same time without contact to a
-    /// quorum.
+    /// Minimum election timeout. A leader steps down if it is out of contact with a quorum for this
+    /// long.
     pub election_timeout_min: Nanos,
-    /// Maximum election timeout. Each timeout is drawn at random between the two, which ends split
-    /// votes.
+    /// Maximum election timeout. Each timeout is chosen at random between the minimum and the
+    /// maximum, which resolves split votes.
     pub election_timeout_max: Nanos,
-    /// Maximum delay of an election after the link to the leader broke. Each delay is drawn at
-    /// random. With 0 the followers campaign at once, and the highest ID tends to win; a process
-    /// with many state machines needs a delay to spread their leaders.
+    /// The maximum random delay before starting an election when the link to the leader breaks.
+    /// With 0, the followers campaign immediately and the highest ID tends to win. A process with
+    /// many state machines needs a delay, so that their leaders are spread across replicas.
     pub campaign_delay_max: Nanos,
     /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one.
     pub priority: u8,
     /// Newest protocol version that this replica supports. A lower value keeps the cluster
-    /// compatible with older programs.
+    /// compatible with older releases.
     pub protocol: u16,
-    /// Leader lease duration: a follower that acknowledged a heartbeat promises no other ballot for
-    /// this long, so that the leader serves reads without a quorum round trip. 0 disables leases.
-    /// At least three heartbeat intervals, and at most the minimum election timeout. A follower
-    /// grants no longer lease than its own. A replica also waits this long after a restart: before
-    /// lowering the value, stop the whole cluster for the old duration.
+    /// The leader lease duration, or 0 to disable leases.
+    ///
+    /// After acknowledging a heartbeat, a follower promises no other ballot for this long, which
+    /// lets the leader serve reads without a round trip to a quorum. The value must be at least
+    /// three heartbeat intervals, and at most the minimum election timeout. A follower never grants
+    /// a lease longer than its own setting.
+    ///
+    /// A replica also waits this long after a restart. Before you lower the value, stop the whole
+    /// cluster for the old duration.
     pub lease: Nanos,
     /// Maximum rate error of any replica's clock, in parts per million. Only leases depend on it.
     pub clock_drift_ppm: u32,
-    /// Heartbeats without activity after which the leader and its followers quiesce; 0 disables it.
-    /// One replica with 0 keeps all awake. Meant for processes with many state machines: the crash
-    /// of a quiescent leader is detected only when its connection breaks or a request arrives.
+    /// The number of idle heartbeats after which the leader and its followers become quiescent, or
+    /// 0 to disable this. A single replica with 0 keeps all of them awake.
+    ///
+    /// This is meant for processes with many state machines. The drawback is that a quiescent
+    /// leader's crash is only detected when its connection breaks or a request arrives.
     pub quiesce_after_heartbeats: u32,
-    /// Maximum number of slots in flight: proposed, and not known to be chosen.
+    /// The maximum number of slots in flight, meaning proposed but not yet known to be chosen.
     pub window_slots_max: u64,
     /// Maximum number of payload bytes in flight.
     pub window_bytes_max: usize,
@@ -57,12 +63,12 @@ pub struct Settings {
     pub cache_bytes_max: usize,
     /// Maximum number of payload bytes per catch-up request. A slow link gets smaller ones.
     pub catch_up_bytes: u32,
-    /// Seed of the election timeouts, the only randomness in the core.
+    /// The seed for the election timeouts, which are the only randomness in the core.
     pub seed: u64,
     /// Fault injection; inactive outside the simulator.
     #[doc(hidden)]
     pub buggify: Buggify,
-    /// Where the steps of the core are recorded; inactive outside the tests.
+    /// Records the core's steps. Inactive outside the tests.
     #[doc(hidden)]
     pub trace: Trace,
 }

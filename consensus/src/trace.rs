@@ -1,7 +1,8 @@
-//! A record of the steps that the core takes, for the replay against the proved model.
+//! Records the steps that the core takes, so that they can be replayed against the formally proved
+//! model.
 //!
-//! `tests/proof/replay.py` reads these lines, and has a method for each kind. Builds without debug
-//! assertions contain none of this code.
+//! `tests/proof/replay.py` reads these lines, and has a method for each kind of line. This code is
+//! compiled out of builds without debug assertions.
 
 use crate::{Configuration, Entry, Member, Run, Value, ValueKind};
 use alloc::sync::Arc;
@@ -67,7 +68,7 @@ macro_rules! trace {
 }
 pub(crate) use trace;
 
-/// The form of a value in a line: without spaces.
+/// Formats a value for a trace line, without spaces.
 pub(crate) struct Word<'a, T: ?Sized>(pub(crate) &'a T);
 
 impl Display for Word<'_, Member> {

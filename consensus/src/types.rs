@@ -1,9 +1,9 @@
-//! Basic types of the protocol: [`NodeId`], [`Ballot`], [`Slot`], [`Value`], [`Entry`].
+//! The protocol's basic types: [`NodeId`], [`Ballot`], [`Slot`], [`Value`], [`Entry`].
 
 use crate::Payload;
 use core::fmt;
 
-/// The ID of a cluster member, 1..=65535. 0 is no replica.
+/// A cluster member's ID, in `1..=65535`. 0 means "no replica".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u16);
@@ -81,7 +81,7 @@ pub struct Incarnation(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum ValueKind {
-    /// No content: fills gaps, and is the first entry of a new leader.
+    /// An empty value. It fills gaps, and is a new leader's first entry.
     Noop = 0,
     /// A batch of client commands in the format of [`crate::batch`].
     Commands = 1,
@@ -104,8 +104,8 @@ impl ValueKind {
 
 /// A proposed value: opaque bytes and their checksum.
 ///
-/// The proposer computes the checksum once. Links, logs and replicas verify it, and never compute
-/// another one.
+/// The proposer computes the checksum once. Links, logs and replicas verify it, but never replace
+/// it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Value {
     /// The format of `bytes`.
@@ -117,8 +117,9 @@ pub struct Value {
 }
 
 impl Value {
-    /// Length from which a payload has a buffer of its own, of at most twice its size. A log in
-    /// memory and a state machine may keep such a payload instead of a copy (decision 40).
+    /// Payloads of at least this length have their own buffer, which is at most twice their size.
+    /// An in-memory log or a state machine may therefore hold on to such a payload instead of
+    /// copying it, without pinning much other memory.
     pub const LARGE_BYTES: usize = 256 << 10;
 
     /// Creates a value, and computes its checksum.
@@ -141,7 +142,7 @@ impl Value {
 pub struct Entry {
     /// The slot.
     pub slot: Slot,
-    /// The ballot of the acceptance.
+    /// The ballot under which the value was accepted.
     pub ballot: Ballot,
     /// The value.
     pub value: Value,

@@ -1,11 +1,11 @@
-//! The newest part of the log, in memory.
+//! The most recent part of the log, kept in memory.
 
 use crate::{Ballot, Entry, Run, Slot, Value, requires};
 use alloc::collections::{VecDeque, vec_deque};
 use alloc::vec::Vec;
 
-/// Consecutive entries. Contains everything above the commit slot, and below it as much as the
-/// cache limit allows, for followers that lag a little.
+/// A run of consecutive entries. It holds everything above the commit slot, plus as many earlier
+/// entries as the cache limit allows, for followers that are slightly behind.
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
     first: Slot,
@@ -19,12 +19,12 @@ impl Window {
         Self { first, entries: VecDeque::new(), bytes: 0 }
     }
 
-    /// The first slot; if empty, the slot of the next entry.
+    /// The first slot. If the window is empty, the slot of the next entry.
     pub(crate) fn first(&self) -> Slot {
         self.first
     }
 
-    /// The last slot; if empty, the one before `first`.
+    /// The last slot. If the window is empty, the slot before `first`.
     pub(crate) fn last(&self) -> Slot {
         Slot(self.first.0 + self.entries.len() as u64 - 1)
     }
@@ -123,8 +123,8 @@ impl Window {
         self.entries.range(start..end)
     }
 
-    /// Consecutive entries from `first` to at most `last`, with up to `bytes_max` bytes in total
-    /// but at least one entry, if the window contains it.
+    /// Returns consecutive entries from `first` up to at most `last`. They total at most
+    /// `bytes_max` bytes, except that the first entry is always included if the window has it.
     pub(crate) fn entries(&self, first: Slot, last: Slot, bytes_max: usize) -> Vec<Entry> {
         let mut entries = Vec::new();
         let mut bytes = 0;

@@ -1,9 +1,10 @@
-# Alert rules for Prometheus. They expect one job `quorate…` for each cluster: see docs/monitoring.md.
+# Prometheus alert rules. They expect one scrape job per cluster, with a name that starts with
+# `quorate`. See docs/operating/monitoring.md.
 groups:
   - name: quorate
     rules:
-      # This fires unless some replica shows that writes work, so it also covers replicas that are
-      # down, and targets that have disappeared from service discovery within the last day.
+      # This fires unless at least one replica reports that writes work, so it also covers replicas
+      # that are down, and targets that disappeared from service discovery within the last day.
       - alert: QuorateWritesUnavailable
         expr: |
           (
@@ -14,10 +15,10 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No replica shows that the cluster accepts writes.
+          summary: No replica reports that the cluster accepts writes.
           action: >-
-            Run `quorate status`. The usual causes are a majority that is down, and full memory or
-            disks. If it reports none, check that Prometheus can scrape the replicas.
+            Run `quorate status`. Usually a majority of replicas is down, or memory or disk space
+            has run out. If it finds no problem, check that Prometheus can scrape the replicas.
 
       - alert: QuorateNotSafeToStop
         expr: max by (job) (quorate_safe_to_stop) == 0
@@ -25,15 +26,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A voter is unavailable, so one more failure may stop the cluster.
-          action: Do not stop a replica. Run `quorate status`, which names the voter and what to do.
+          action: Do not stop any replica. Run `quorate status` to see which voter it is and what to do.
 
       - alert: QuorateReplicaDown
         expr: up{job=~"quorate.*"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer."
-          action: Start the replica with its data directory.
+          summary: "{{ $labels.instance }} is not responding."
+          action: Start the replica with its existing data directory.
 
       - alert: QuorateReplicaUnhealthy
         expr: quorate_healthy == 0
@@ -41,14 +42,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} reports a problem."
-          action: Run `quorate status`, which shows the problem and what to do.
+          action: Run `quorate status` to see the problem and what to do.
 
       - alert: QuorateLogFailed
         expr: quorate_log_blocked == 1
         labels: {severity: critical}
         annotations:
-          summary: "The log of {{ $labels.instance }} failed or cannot grow."
-          action: Run `quorate status`. Check the device and its free space.
+          summary: "The log on {{ $labels.instance }} has failed or cannot grow."
+          action: Run `quorate status`. Check the disk and its free space.
 
       - alert: QuorateReplicaLags
         expr: quorate_peer_lag_slots > 1000
@@ -56,7 +57,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replica {{ $labels.peer }} is {{ $value }} slots behind."
-          action: Do not stop another replica. Check the load and the disk of this one.
+          action: Do not stop another replica. Check the lagging replica's load and disk.
 
       - alert: QuoratePeerDisconnected
         expr: quorate_peer_up == 0
@@ -66,13 +67,13 @@ groups:
           summary: "{{ $labels.instance }} has no connection to replica {{ $labels.peer }}."
           action: Check the replica, its `peer` address and the network.
 
-      - alert: QuorateCarrierFallback
-        expr: quorate_peer_carrier_fallback == 1
+      - alert: QuorateTransportFallback
+        expr: quorate_peer_transport_fallback == 1
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} reaches replica {{ $labels.peer }} over TCP instead of RDMA."
-          action: Run `quorate status`, which shows the reason, and `quorate doctor` on both hosts.
+          action: Run `quorate status` to see why, then run `quorate doctor` on both hosts.
 
       - alert: QuorateFrequentElections
         expr: increase(quorate_leader_changes_total[10m]) > 5
@@ -86,15 +87,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left."
-          action: Free disk space. A full disk stops writes at this replica.
+          summary: "The disk on {{ $labels.instance }} has only {{ $value | humanizePercentage }} free."
+          action: Free up disk space. If the disk fills up, this replica cannot write any more.
 
       - alert: QuorateMemoryNearLimit
         expr: quorate_store_bytes / (quorate_store_max_bytes > 0) > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The data takes {{ $value | humanizePercentage }} of maxmemory."
+          summary: "The data set uses {{ $value | humanizePercentage }} of maxmemory."
           action: Delete keys, or raise the limit with `CONFIG SET maxmemory`.
 
       - alert: QuorateClockSkew
@@ -102,8 +103,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is off by {{ $value }} seconds."
-          action: Check the time synchronization of the machine.
+          summary: "The clock on {{ $labels.instance }} is off by {{ $value }} seconds."
+          action: Check time synchronization (NTP) on that host.
 
       - alert: QuorateTimeAhead
         expr: max by (job) (quorate_time_skew_seconds) > 5
@@ -117,14 +118,14 @@ groups:
         expr: increase(quorate_client_connections_rejected_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} rejects clients at its connection limit."
+          summary: "{{ $labels.instance }} has reached its connection limit and is rejecting clients."
           action: Find clients that leak connections, or raise `connections_max`.
 
       - alert: QuorateCertificateExpires
         expr: quorate_certificate_expiry_time_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate in {{ $labels.key }} of {{ $labels.instance }} expires within 14 days."
+          summary: "The certificate in {{ $labels.key }} on {{ $labels.instance }} expires within 14 days."
           action: Renew it. The replica loads the new files without a restart.
 
       - alert: QuorateUsersDiffer
@@ -132,11 +133,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The replicas have different users.
-          action: Give all the same file, and send each `ACL LOAD`.
+          summary: The replicas have different ACL users.
+          action: Copy the same users file to every replica, and run `ACL LOAD` on each.
 
-      # The metric restarts at 0 with its replica, so look back. A cluster without any backup in the
-      # last week is assumed not to have scheduled ones.
+      # The metric resets to 0 when a replica restarts, so we look back a week. If there was no
+      # backup at all in that time, we assume that the cluster has no scheduled backups.
       - alert: QuorateBackupStale
         expr: time() - max by (job) (max_over_time(quorate_backup_last_success_time_seconds[7d]) > 0) > 26 * 3600
         labels: {severity: warning}

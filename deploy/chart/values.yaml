@@ -1,11 +1,11 @@
-# docs/kubernetes.md explains how to change these values in a running cluster.
+# docs/operating/kubernetes.md explains how to change these values in a running cluster.
 
 # Number of voters, from 1 to 9. Change it here, never with `kubectl scale`.
 replicas: 3
 
 image:
   repository: quorate
-  # By default the version of the chart.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
@@ -14,25 +14,29 @@ image:
 # cluster exists, so that an upgrade after the loss of all volumes does not start an empty one.
 init: true
 
-# The pods run no replica, so that `quorate restore` or `quorate recover` can change their volumes.
+# Start the pods without running the replicas, so that you can use `quorate restore` or
+# `quorate recover` on their volumes.
 maintenance: false
 
-# Kubernetes does not let an upgrade change these.
+# Kubernetes does not allow changing these in an upgrade.
 storage:
   size: 20Gi
-  # By default that of the Kubernetes cluster. A replica refuses network file systems such as NFS.
+  # Defaults to the Kubernetes cluster's default storage class. A replica refuses to run on a
+  # network file system such as NFS.
   className: ""
 
-# The limit of memory determines how much data fits: 971 MiB with 4Gi (docs/memory.md). The cluster
-# keeps its `maxmemory` when this changes: lower that first, or raise it afterwards.
+# The memory limit determines how much data fits: 4Gi allows 971 MiB (docs/reference/limits.md).
+# Changing it does not change an existing cluster's `maxmemory`. Lower `maxmemory` before you reduce
+# the limit, or raise it after you increase the limit.
 resources:
   requests: {cpu: 500m, memory: 4Gi}
   limits: {memory: 4Gi}
 
-# The replicas' shared secret, and the users of the client port (docs/security.md). The chart logs
-# in as `ops`. Set the secret and every password, or leave them all empty and use `existingSecret`.
+# The replicas' shared secret, and the users that clients log in as (docs/operating/security.md).
+# The chart's own jobs log in as `ops`. Either set the secret and every password, or leave them all
+# empty and use `existingSecret`.
 secret: ""
-# During a rotation, the old secret stays valid here. A user has `previousPassword` for that.
+# During a rotation, put the old secret here to keep it valid. For users, set `previousPassword`.
 previousSecret: ""
 users:
   app:
@@ -48,40 +52,40 @@ existingSecret: ""
 backup:
   # A cron schedule, such as "0 3 * * *". Empty for no scheduled backups.
   schedule: ""
-  # An existing PersistentVolumeClaim, with room for `keep` + 1 backups.
+  # An existing PersistentVolumeClaim, with space for `keep` + 1 backups.
   claimName: ""
   keep: 7
   timeoutSeconds: 7200
 
 tls:
-  # A Secret with `tls.crt`, `tls.key` and `ca.crt`, as cert-manager writes it. It turns TLS on, for
-  # clients and between replicas. Decide this at the installation.
+  # A Secret with `tls.crt`, `tls.key` and `ca.crt`, such as one from cert-manager. Setting it enables
+  # TLS for clients and between replicas. Decide on this when you first install the chart.
   secretName: ""
 
 monitoring:
-  # Both need the Prometheus operator. The port 9101 has the metrics in any case.
+  # Both need the Prometheus operator. Metrics are always available on port 9101.
   podMonitor: false
   alerts: false
-  # The labels by which your Prometheus selects them.
+  # The labels that your Prometheus uses to select the PodMonitor and the PrometheusRule.
   labels: {}
 
 rdma:
   enabled: false
-  # The resource of the device plugin.
+  # The resource name that the RDMA device plugin advertises.
   resource: rdma/rdma_shared_device_a
   # The network attachment that gives the pod an IP address on that device.
   network: rdma-net
-  # Whole processors, in place of those in `resources`. The replica's thread polls on one of them.
+  # Number of whole CPUs, overriding `resources`. The replica's thread polls on one of them.
   cores: 4
 
-# Further keys of the configuration file, by section: {timers: {election_timeout: 500ms}}.
+# Extra configuration file keys, by section, such as {timers: {election_timeout: 500ms}}.
 config: {}
 
-# The wait between two pods of a rolling restart. A restarted pod has a new IP address, so this must
-# outlast the DNS caches of peers and clients. That of CoreDNS lasts for 30 seconds.
+# How long to wait between pods in a rolling restart. A restarted pod has a new IP address, so this
+# must outlast the DNS caches of peers and clients. CoreDNS caches for 30 seconds.
 minReadySeconds: 30
-# How long a deleted pod keeps running. Meanwhile the Service stops sending it new clients, and
-# after a lower `replicas` it is removed from the cluster while it can still vote.
+# How long a deleted pod keeps running. This gives the Service time to stop sending it new clients.
+# When you scale down, it also lets the replica be removed from the cluster while it can still vote.
 preStopSeconds: 10
 clusterDomain: cluster.local
 
@@ -112,5 +116,5 @@ podAnnotations: {}
 # The chart adds the label selector. Use DoNotSchedule to require different zones.
 topologySpreadConstraints:
   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
-# By default replicas prefer different machines, and with RDMA they require them.
+# By default, replicas prefer to run on different nodes. With RDMA, they are required to.
 affinity: {}

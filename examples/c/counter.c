@@ -1,4 +1,4 @@
-// A replicated counter in an epoll loop. docs/tutorials/c.md explains it.
+// A replicated counter in an epoll loop. docs/start/c.md explains it.
 
 #include <errno.h>
 #include <inttypes.h>

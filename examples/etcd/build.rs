@@ -1,4 +1,4 @@
-//! Generates the messages and services, without `protoc`.
+//! Generates the gRPC messages and services, without needing `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");

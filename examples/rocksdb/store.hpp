@@ -1,4 +1,4 @@
-// RocksDB as a replicated state machine. docs/tutorials/rocksdb.md explains it.
+// RocksDB as a replicated state machine. docs/library/rocksdb.md explains it.
 
 #pragma once
 
@@ -74,7 +74,7 @@ public:
     }
 
 private:
-    // A user's key never contains a space.
+    // This can't collide with a user's key, because those never contain a space.
     static constexpr char POSITION[] = " position";
 
     static void check(const rocksdb::Status &status) {
@@ -106,6 +106,6 @@ private:
 
     std::string home_, path_;
     std::unique_ptr<rocksdb::DB> db_;
-    // The changes since the last commit. RocksDB's lookup method is not const.
+    // The changes since the last commit. Mutable because RocksDB's lookup method isn't const.
     mutable rocksdb::WriteBatchWithIndex batch_{rocksdb::BytewiseComparator(), 0, true};
 };

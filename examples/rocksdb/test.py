@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""test.py KV [--rdma]: kills replicas under load, then lets RocksDB's `ldb` judge their databases.
+"""test.py KV [--rdma]: kills replicas under load, then checks their databases with RocksDB's `ldb`.
 
-Each write appends a unique token to a key, so both a lost and a repeated write show in the dump.
+Each write appends a unique token to a key, so lost and duplicated writes both show up in the dump.
 """
 
 import itertools
@@ -18,7 +18,7 @@ import time
 RDMA = "--rdma" in sys.argv
 HOST = os.environ["QUORATE_ADDRESSES"] if RDMA else f"127.76.{os.getpid() % 250}.1"
 MEMBERS = ",".join(f"{HOST}:{7100 + number}" for number in (1, 2, 3))
-# A short log makes a replica that has lost its disk fetch a snapshot.
+# Keep the log short, so that a replica that has lost its disk has to fetch a snapshot.
 OPTIONS = ["segment_bytes=1MiB", "checkpoint_log_bytes=256KiB", "log_tail_bytes=0"]
 if RDMA:
     OPTIONS += ["transport=rdma", "secret=only for this one test", "election_timeout=2s"]
@@ -34,7 +34,7 @@ class Replica:
         self.start()
 
     def start(self):
-        # Popen gives the child the default action for SIGPIPE.
+        # Popen resets SIGPIPE in the child, so a SIGPIPE raised by the library would kill it.
         command = [sys.argv[1], str(self.number), self.home, MEMBERS, *OPTIONS]
         with open(f"{self.home}.stderr", "a") as log:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
@@ -82,7 +82,7 @@ def settle(replicas):
     assert [it.ask("ready") for it in replicas] == ["ok"] * 3
     if RDMA:
         links = lambda: [peer["link"] for it in replicas for peer in it.status()["peers"]]
-        until("RDMA on every link", lambda: {it["carrier"] for it in links()} == {"rdma"})
+        until("RDMA on every link", lambda: {it["transport"] for it in links()} == {"rdma"})
     count = len(acknowledged)
     until("more writes", lambda: len(acknowledged) >= count + 50)
 

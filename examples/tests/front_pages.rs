@@ -1,7 +1,8 @@
-//! Runs the examples of the front pages as a reader does, without a change to their text.
+//! Runs the examples from the README and the crate documentation unmodified, as a reader would.
 //!
-//! Namespaces provide their addresses and their directory. Loopback addresses in their place would
-//! hide a fault: only beyond loopback does a replica need a secret.
+//! We use namespaces to give them the addresses and the directory that they expect. Substituting
+//! loopback addresses could hide a mistake, because a replica only needs a secret when it is not on
+//! loopback.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -9,11 +10,11 @@ use std::fs;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// Options of `unshare`. All processes end with it.
+/// Arguments for `unshare`. Killing it also kills every process that it started.
 const NAMESPACES: [&str; 5] = ["--map-root-user", "--net", "--pid", "--fork", "--kill-child"];
 
-/// Starts the program `$0` on three machines, each with a `/var/lib` of its own. The script ends
-/// when one of them does.
+/// Starts the binary `$0` on three simulated machines, each with its own `/var/lib`. The script
+/// exits as soon as one of them does.
 const MACHINES: &str = r#"
 set -e
 export SECRET=$(openssl rand -hex 32)

@@ -23,14 +23,15 @@ impl Drop for Processes {
 }
 
 impl Processes {
-    /// Starts three processes of an example. `number` distinguishes the clusters of this test run.
-    fn start(program: &str, number: u8) -> Self {
+    /// Starts three processes of an example. Each test passes a different `number`, so that its
+    /// cluster gets its own loopback address.
+    fn start(binary: &str, number: u8) -> Self {
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let [.., high, low] = std::process::id().to_be_bytes();
         let host = format!("127.{high}.{low}.{number}");
         let start = |node: u16| {
             let arguments = [&node.to_string(), &host, directory.path().to_str().unwrap()];
-            Command::new(program)
+            Command::new(binary)
                 .args(arguments)
                 .args((node == 3).then_some("init"))
                 .spawn()
@@ -39,7 +40,7 @@ impl Processes {
         Self { children: (1..=3).map(start).collect(), host, _directory: directory }
     }
 
-    /// Repeats a request until the process and its cluster are available. Returns the reply.
+    /// Retries a request until the process and its cluster are available, and returns the reply.
     fn request(&self, node: u16, request: &str, body: &str) -> String {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
@@ -63,7 +64,7 @@ impl Processes {
 }
 
 #[test]
-fn job_queue_continues_without_a_process() {
+fn job_queue_survives_a_killed_process() {
     let mut jobs = Processes::start(env!("CARGO_BIN_EXE_jobs"), 1);
     let added = jobs.request(1, "POST /jobs", "first task");
     assert!(added.contains("{\"id\":1,"), "{added}");
@@ -83,7 +84,7 @@ fn job_queue_continues_without_a_process() {
 }
 
 #[test]
-fn settings_are_watched_at_another_process() {
+fn settings_can_be_watched_from_another_process() {
     let settings = Processes::start(env!("CARGO_BIN_EXE_settings"), 2);
     std::thread::scope(|scope| {
         let watcher = scope.spawn(|| settings.request(1, "GET /settings/after/1", ""));
@@ -98,12 +99,12 @@ fn settings_are_watched_at_another_process() {
 fn counter_uses_shared_memory() {
     let output = Command::new(env!("CARGO_BIN_EXE_counter")).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success() && text.starts_with("carried by shm, shm\n"), "{text}");
+    assert!(output.status.success() && text.starts_with("transports: shm, shm\n"), "{text}");
 }
 
 #[test]
 fn tutorial_shows_the_job_queue() {
-    let tutorial = include_str!("../../docs/tutorials/library.md");
+    let tutorial = include_str!("../../docs/start/library.md");
     let mut rest = include_str!("../jobs.rs").to_owned();
     for block in tutorial.split("```rust\n").skip(1) {
         let block = block.split("```").next().unwrap();
@@ -119,11 +120,16 @@ fn tutorials_show_code_of_their_examples() {
     let sqlite = [include_str!("../sqlite.rs"), include_str!("../sqlite_reads.rs")].concat();
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/etcd/src")).unwrap();
     let etcd = files.flat_map(|file| std::fs::read_to_string(file.unwrap().path())).collect();
-    for (tutorial, source) in [
-        (include_str!("../../docs/tutorials/sqlite.md"), sqlite),
-        (include_str!("../../docs/tutorials/etcd.md"), etcd),
+    let counter = include_str!("../c/counter.c").to_owned();
+    let rocksdb = [include_str!("../rocksdb/store.hpp"), include_str!("../rocksdb/main.cpp")];
+    for (tutorial, fence, source) in [
+        (include_str!("../../docs/library/sqlite.md"), "```rust\n", sqlite),
+        (include_str!("../../docs/library/etcd.md"), "```rust\n", etcd),
+        (include_str!("../../docs/start/c.md"), "```c\n", counter),
+        (include_str!("../../docs/library/rocksdb.md"), "```cpp\n", rocksdb.concat()),
     ] {
-        for block in tutorial.split("```rust\n").skip(1) {
+        assert!(tutorial.contains(fence), "this tutorial has no code to compare:\n{tutorial}");
+        for block in tutorial.split(fence).skip(1) {
             let block = block.split("```").next().unwrap();
             assert!(source.contains(block), "not in the example:\n{block}");
         }

@@ -1,8 +1,9 @@
-//! The replicated SQLite as processes: kills, restarts, a new member, and its rate.
+//! Runs the SQLite example as real processes. The tests kill and restart replicas, add a member,
+//! and measure throughput.
 //!
-//! The variables `QUORATE_SQLITE_MIB` and `QUORATE_KILLS` set the size of the database and the
-//! number of kills. With `QUORATE_CGROUP`, a writable control group for memory, each process gets
-//! a group of its own with 512 MiB of memory.
+//! `QUORATE_SQLITE_MIB` sets the database size and `QUORATE_KILLS` sets the number of kills. If
+//! `QUORATE_CGROUP` points to a writable memory cgroup, each process runs in its own child cgroup,
+//! limited to 512 MiB.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -30,7 +31,7 @@ impl Http {
         Ok(Self(BufReader::new(stream)))
     }
 
-    /// The body of the reply. An error if the status is not 200.
+    /// Sends a request and returns the reply's body, or an error if the status is not 200.
     fn send(&mut self, request: &str, body: &str) -> io::Result<String> {
         let length = body.len();
         let text =
@@ -60,7 +61,7 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// `number` distinguishes the clusters of this test run.
+    /// Each test passes a different `number`, to keep its cluster apart from the others.
     fn start(number: u8) -> Self {
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let [.., high, low] = std::process::id().to_be_bytes();
@@ -94,7 +95,7 @@ impl Cluster {
         let _ = self.child(node).wait();
     }
 
-    /// Repeats a request until it succeeds.
+    /// Retries a request until it succeeds.
     fn until(&self, node: u16, request: &str, body: &str) -> String {
         let start = Instant::now();
         loop {
@@ -106,8 +107,8 @@ impl Cluster {
         }
     }
 
-    /// Kills a process and starts it again. Returns the time until it serves, and the bytes that it
-    /// has written by then.
+    /// Kills and restarts a process. Returns how long it took to start serving, and how many bytes
+    /// it wrote in that time.
     fn restart(&mut self, node: u16) -> (Duration, u64) {
         assert_eq!(self.child(node).try_wait().unwrap(), None, "process {node} has ended");
         self.kill(node);
@@ -120,7 +121,8 @@ impl Cluster {
         (start.elapsed(), written.map_or(0, |bytes| bytes.parse().unwrap()))
     }
 
-    /// Adds rows of 256 KiB through the log: a new member needs the file once that is trimmed.
+    /// Inserts rows of 256 KiB through the log. Once the log has been trimmed, a new member has to
+    /// fetch the database file.
     fn fill(&self, mib: u64) {
         self.until(1, "POST /execute", "CREATE TABLE IF NOT EXISTS ballast (number UNIQUE, text)");
         for number in 0..4 * mib {
@@ -131,7 +133,8 @@ impl Cluster {
     }
 }
 
-/// Inserts each number once, at changing processes. Returns those that were acknowledged.
+/// Inserts each number once, rotating between the processes. Returns the numbers that were
+/// acknowledged.
 fn insert_until(host: &str, numbers: &AtomicU64, has_ended: &AtomicBool) -> Vec<u64> {
     let mut acknowledged = Vec::new();
     while !has_ended.load(Ordering::Relaxed) {
@@ -149,7 +152,7 @@ fn insert_until(host: &str, numbers: &AtomicU64, has_ended: &AtomicBool) -> Vec<
     acknowledged
 }
 
-/// Ends the load, also when the test panics.
+/// Stops the load when dropped, even if the test panics.
 struct EndOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for EndOnDrop<'_> {
@@ -186,7 +189,7 @@ fn long_kills_under_load_lose_no_row_and_double_none() {
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
 
-    // All at once.
+    // Kill all replicas at once.
     (1..=4).for_each(|node| cluster.kill(node));
     cluster.children = (1..=4).map(|node| cluster.spawn(node)).collect();
     let rows = |node| cluster.until(node, "POST /query", "SELECT number FROM rows");
@@ -219,8 +222,9 @@ fn long_kills_under_load_lose_no_row_and_double_none() {
         times[times.len() - 1],
         written[times.len() - 1]
     );
-    // If restarts rewrote the database, each would write all of it. The counts also include the
-    // catch-up under load and the preparation of the log's segments, which grow on a slow machine.
+    // If a restart rewrote the database, it would write the database's full size. The bound is
+    // loose because the count also includes catching up under load and preparing log segments, both
+    // of which write more on a slow machine.
     assert!(written[0] < (database_mib / 2) << 20);
     assert!(written[middle] < 16 << 20);
 }

@@ -2,11 +2,11 @@ use quorate::streams::{ByteStream, Connector, Readiness, Target, UnixListener, U
 use std::os::unix::fs::FileTypeExt;
 use std::{fs, io};
 
-/// Connects replicas over Unix sockets. The address of a member is the path of its socket.
+/// Connects replicas over Unix sockets. A member's address is the path of its socket.
 pub(crate) struct UnixSockets(UnixListener);
 
 impl UnixSockets {
-    /// Listens at `path`. Replaces the socket of an earlier run, which refuses connections.
+    /// Listens at `path`, first removing any stale socket that an earlier run left behind.
     pub(crate) fn bind(path: &str) -> io::Result<Self> {
         let is_socket = fs::metadata(path).is_ok_and(|file| file.file_type().is_socket());
         let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;

@@ -1,4 +1,4 @@
-//! Three replicas over Unix sockets. The cluster continues without its leader.
+//! Runs three replicas over Unix sockets, then stops the leader to show a failover.
 pub(crate) mod connector;
 
 use connector::UnixSockets;
@@ -42,8 +42,9 @@ pub(crate) fn run(directory: &str) -> Result<(), Box<dyn Error>> {
             .start(Counter::default())?;
         replicas.push(replica);
     }
-    // All members are in this process, so the call cannot overlook an existing cluster. With
-    // several machines, call it only when an operator asks for a new cluster.
+    // Calling `init` on every run is safe here, because all members are in this process and it
+    // can't miss an existing cluster. With several machines, only call it when an operator asks
+    // for a new cluster.
     replicas[0].handle().init().wait()?;
 
     let count = replicas[0].handle().propose(b"count").wait()?;
@@ -52,6 +53,6 @@ pub(crate) fn run(directory: &str) -> Result<(), Box<dyn Error>> {
     let leader = replicas[0].handle().leader().ok_or("the cluster has lost its leader")?;
     replicas.remove(usize::from(leader.0) - 1).stop();
     let count = replicas[0].handle().propose(b"count").wait()?;
-    println!("without the leader, replica {leader}: {}", count.escape_ascii());
+    println!("after stopping the leader (replica {leader}): {}", count.escape_ascii());
     Ok(())
 }

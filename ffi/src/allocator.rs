@@ -22,21 +22,24 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Call this at the start of `main`, in a binary whose global allocator is mimalloc.
 ///
 /// # Errors
-/// If the process already has a second thread, `/proc` is not mounted, or a system call fails. The
-/// allocator then still works, but may stall.
+/// Fails if the process already has a second thread, `/proc` is not mounted, or a system call
+/// fails. The allocator still works in that case, but may stall.
 pub fn avoid_stalls() -> io::Result<()> {
     // Emulators and sandboxes may reject this, which is no reason to skip the rest.
     let huge_pages = rustix::thread::disable_transparent_huge_pages(true);
 
     if std::fs::read_dir("/proc/self/task")?.count() != 1 {
-        return Err(io::Error::other("the allocator must be configured before any thread starts"));
+        return Err(io::Error::other(
+            "cannot configure the allocator because other threads are already running. Call \
+             `avoid_stalls` at the start of `main`",
+        ));
     }
     // SAFETY: mimalloc's options are not synchronized, so no other thread may use it meanwhile.
     // There is none, and only this thread could have started one.
     unsafe { mi_option_set_default(PURGE_DELAY, NEVER_MS) };
 
     crate::thread::spawn("quorate-purge", || {
-        // `mi_collect` does nothing on a thread that has never allocated.
+        // `mi_collect` does nothing on a thread that has never allocated, so allocate once.
         drop(std::hint::black_box(Box::new(0)));
         loop {
             std::thread::sleep(PURGE_INTERVAL);
@@ -50,7 +53,7 @@ pub fn avoid_stalls() -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_option_number_is_that_of_the_purge_delay() {
+    fn the_purge_delay_option_number_is_correct() {
         // SAFETY: no thread sets an option, since `avoid_stalls` refuses to in a test process.
         let default_ms = unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY) };
         assert_eq!(default_ms as u128, super::PURGE_INTERVAL.as_millis());

@@ -1,21 +1,22 @@
-//! Stores to persistent memory: cache-line write-back, non-temporal stores and the store fence.
+//! The CPU instructions that make stores to persistent memory durable: cache line write-back,
+//! non-temporal stores and the store fence.
 //!
-//! On x86-64 a store to persistent memory is durable after its cache line was written back (`clwb`,
-//! `clflushopt` or `clflush`), or after it bypassed the cache (`movnti`, `movntdq`), and a store
-//! fence followed (Intel SDM volume 1, sections 12.9 and 10.4.6.2; with eADR the write-back is
-//! redundant but harmless). AArch64 has `dc cvap` (to the point of persistence, ARMv8.2) followed
-//! by `dsb`; older cores have only `dc cvac` (to the point of coherency), which guarantees less.
-//! Other architectures have no unprivileged instruction for it.
-//! [`Instruction::reaches_persistence`] separates the two groups.
+//! On x86-64, making a store durable takes two steps. First, either its cache line is written back
+//! (`clwb`, `clflushopt` or `clflush`) or the store bypasses the cache (`movnti`, `movntdq`). Then
+//! a store fence must follow (Intel SDM volume 1, sections 12.9 and 10.4.6.2). With eADR, the
+//! write-back is redundant but harmless. AArch64 has `dc cvap` (to the point of persistence,
+//! ARMv8.2) followed by `dsb`. Older cores have only `dc cvac` (to the point of coherency), which
+//! guarantees less. Other architectures have no unprivileged instruction for it.
+//! [`Instruction::reaches_persistence`] tells you which case applies.
 //!
-//! The functions are safe: they take the memory as a slice of atomics, so that it is mapped, and a
-//! write-back changes nothing that the program can observe.
+//! These functions are safe to call. They take a slice of atomics, which guarantees that the memory
+//! is mapped, and a write-back has no effect that the program can observe.
 //!
 //! # Why stores bypass the cache
 //!
-//! Both ways to durability need one store fence at the end, and non-temporal stores are faster. On
-//! x86-64, `store_through` therefore uses them, and a sync has nothing left to write. Write-back
-//! remains for data that another process may have left in the cache, and for AArch64.
+//! Both approaches need one store fence at the end, but non-temporal stores are faster.
+//! `store_through` therefore uses them on x86-64, which leaves nothing for a sync to write. We
+//! still use write-back for data that another process may have left in the cache, and for AArch64.
 //!
 //! The table shows nanoseconds per commit including the store fence, on two cores of an AMD EPYC
 //! with a memory-mapped tmpfs, as the best of nine interleaved rounds.
@@ -27,7 +28,7 @@
 //! | 4096 | 320 | 397 | 239 | 190 | 187 |
 //! | 65,536 | 4813 | 3168 | 2150 | 1677 | 1645 |
 //!
-//! Every x86-64 processor has `movntdq`, and AVX-512 is not faster, so there is one code path. The
+//! Every x86-64 CPU has `movntdq`, and AVX-512 is no faster, so we need only one code path. The
 //! cost is that a new record is not in the cache when it is read back. That is rare, because
 //! replicas apply entries from memory.
 
@@ -37,7 +38,7 @@ use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering};
 use std::sync::OnceLock;
 
-/// Size of a cache line on every supported processor, in bytes.
+/// Size of a cache line in bytes, on every supported CPU.
 pub const LINE_BYTES: usize = 64;
 
 /// Size of an [`AtomicU64`], in bytes.
@@ -62,7 +63,7 @@ pub enum Instruction {
 }
 
 impl Instruction {
-    /// Whether lines that were written back before a store fence are in the persistence domain, on
+    /// Whether a write-back followed by a store fence puts data in the persistence domain, on
     /// machines that have one.
     #[must_use]
     pub const fn reaches_persistence(self) -> bool {
@@ -83,7 +84,7 @@ impl fmt::Display for Instruction {
     }
 }
 
-/// Counters of the calling thread, for tests that assert the number of flushes.
+/// Per-thread counters, for tests that assert how many flushes happen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
     /// Calls of [`fence`].
@@ -110,27 +111,27 @@ fn count(change: impl FnOnce(&mut Counts)) {
     });
 }
 
-/// The counters of the calling thread.
+/// Returns the calling thread's counters.
 #[must_use]
 pub fn counts() -> Counts {
     COUNTS.with(Cell::get)
 }
 
-/// The best write-back instruction of this processor, detected once.
+/// Returns the best write-back instruction that this CPU supports. Detection runs only once.
 pub fn instruction() -> Instruction {
     static FOUND: OnceLock<Instruction> = OnceLock::new();
     *FOUND.get_or_init(machine::detect)
 }
 
-/// Stores `bytes` into the first words of `memory`, zero-padded to a whole word, and starts their
-/// write-back. They are durable after the next [`fence`].
+/// Stores `bytes` at the start of `memory`, zero-padded to a whole word, and starts writing them
+/// back. They are durable after the next [`fence`].
 ///
-/// On x86-64 these are non-temporal stores: they need no write-back and do not fetch the line that
-/// they replace. A release store would not order them, so they end with a store fence of their own.
-/// Elsewhere they are ordinary stores followed by a write-back.
+/// On x86-64 this uses non-temporal stores, which need no write-back and don't fetch the line they
+/// replace. A release store would not order them, so this function ends with its own store fence.
+/// On other architectures it uses ordinary stores followed by a write-back.
 ///
 /// # Panics
-/// If `memory` is shorter than `bytes`.
+/// Panics if `memory` is shorter than `bytes`.
 pub fn store_through(memory: &[AtomicU64], bytes: &[u8]) {
     let memory = &memory[..bytes.len().div_ceil(WORD_BYTES)];
     count(|counts| counts.bytes_stored_through += bytes.len() as u64);
@@ -184,7 +185,7 @@ fn write_back_with(instruction: Instruction, memory: &[AtomicU64]) {
     write_back_lines(instruction, bounds.start as usize..bounds.end as usize);
 }
 
-/// `addresses` is the range of a slice that the caller borrows.
+/// `addresses` must be the address range of a slice that the caller has borrowed.
 fn write_back_lines(instruction: Instruction, addresses: Range<usize>) {
     if addresses.is_empty() {
         return;
@@ -210,8 +211,8 @@ mod machine {
     /// Words in a cache line.
     const LINE_WORDS: usize = LINE_BYTES / WORD_BYTES;
 
-    /// Stores whole lines with four 16-byte stores, and the unaligned head and tail word by word. A
-    /// line that is replaced as a whole is not fetched.
+    /// Stores whole cache lines with four 16-byte stores each, and the unaligned head and tail word
+    /// by word. The CPU doesn't fetch a line that is replaced entirely.
     pub(super) fn store_through(memory: &[AtomicU64], bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks::<WORD_BYTES>();
         let misplaced = memory.as_ptr() as usize % LINE_BYTES / WORD_BYTES;
@@ -236,22 +237,22 @@ mod machine {
         if let (false, Some(at)) = (rest.is_empty(), memory.last()) {
             stream_word(at, padded(rest));
         }
-        // Nothing above can panic or call foreign code, so every path leads here.
+        // Nothing above can panic or call foreign code, so we always reach this fence.
         fence();
     }
 
     fn stream_word(at: &AtomicU64, word: u64) {
         let at = at.as_ptr();
         // SAFETY: `movnti` requires 8 writable bytes, which the borrowed atomic guarantees; the
-        // aligned store is atomic. It is part of SSE2, which every x86-64 processor has, and
-        // changes no register or flag. Later release stores do not order it, so `store_through`
-        // ends with a store fence.
+        // aligned store is atomic. It is part of SSE2, which every x86-64 CPU has, and changes no
+        // register or flag. Later release stores do not order it, so `store_through` ends with a
+        // store fence.
         unsafe {
             asm!("movnti [{}], {}", in(reg) at, in(reg) word, options(nostack, preserves_flags))
         }
     }
 
-    /// `at` starts at a cache line: `movntdq` requires 16-byte alignment.
+    /// `at` must start on a cache line boundary, because `movntdq` requires 16-byte alignment.
     fn stream_line(at: &[AtomicU64; LINE_WORDS], line: &[[u8; WORD_BYTES]; LINE_WORDS]) {
         debug_assert!((at.as_ptr() as usize).is_multiple_of(LINE_BYTES), "unaligned line");
         let to = at.as_ptr();
@@ -259,8 +260,8 @@ mod machine {
         // SAFETY: reads the 64 bytes of `line`, which need no alignment, and writes the 64 bytes of
         // `at`, which all callers align to a cache line. The borrowed atomics guarantee that they
         // are mapped and may change under a shared borrow. Each aligned word of a 16-byte store is
-        // written atomically on every processor with SSE2, so on all. For the ordering see
-        // `stream_word`.
+        // written atomically on every CPU with SSE2, which includes all x86-64 CPUs. For the
+        // ordering see `stream_word`.
         unsafe {
             asm!(
                 "movdqu {a}, [{from}]",
@@ -306,8 +307,8 @@ mod machine {
         match instruction {
             Instruction::Clwb => {
                 // SAFETY: the instruction requires a mapped address, which the borrowed slice
-                // guarantees (a page holds whole lines), and a processor that has it, which
-                // `detect` found. It changes no register, flag or byte of memory.
+                // guarantees (a page holds whole lines), and a CPU that supports it, which `detect`
+                // has checked. It changes no register, flag or byte of memory.
                 unsafe { asm!("clwb [{}]", in(reg) line, options(nostack, preserves_flags)) }
             }
             Instruction::ClflushOpt => {
@@ -315,7 +316,7 @@ mod machine {
                 unsafe { asm!("clflushopt [{}]", in(reg) line, options(nostack, preserves_flags)) }
             }
             _ => {
-                // SAFETY: as for `clwb` above; every x86-64 processor has `clflush`.
+                // SAFETY: as for `clwb` above; every x86-64 CPU has `clflush`.
                 unsafe { asm!("clflush [{}]", in(reg) line, options(nostack, preserves_flags)) }
             }
         }

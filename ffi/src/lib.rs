@@ -1,18 +1,22 @@
-//! The audited `unsafe` boundary of Quorate.
+//! Quorate's audited `unsafe` code, behind safe interfaces.
 //!
-//! * [`cache`]: stores that bypass the CPU cache, for persistent memory. The standard library has
-//!   no intrinsic for them.
-//! * [`thread`]: starts threads and processes with a defined stack, signal mask and CPU affinity.
-//! * `allocator` (feature `mimalloc`): keeps the allocator from stalling a replica's thread.
-//! * `memory` (feature `memory`): memory that others may write while this process reads it.
-//! * `pool` (the same feature): buffers from which a device sends without a copy.
-//! * `verbs` (feature `rdma`): safe objects over libibverbs and librdmacm, which are loaded at run
-//!   time.
-//! * `provider` (feature `provider`): the same functions in front of a device written in Rust.
-//! * `shm` (feature `shm`): such a device, between processes of one machine.
+//! * [`cache`] has stores that bypass the CPU cache, which persistent memory needs and the standard
+//!   library has no intrinsics for.
+//! * [`thread`] starts threads and processes with a well-defined stack size, signal mask and CPU
+//!   affinity.
+//! * `allocator` (feature `mimalloc`) keeps the allocator from stalling a replica's thread.
+//! * `memory` (feature `memory`) provides memory that others may write to while this process reads
+//!   it.
+//! * `pool` (feature `memory`) provides buffers that an RDMA device can send from without a copy.
+//! * `verbs` (feature `rdma`) has safe wrappers for libibverbs and librdmacm, which are loaded at
+//!   run time.
+//! * `provider` (feature `provider`) exposes a device written in Rust through the same C functions.
+//! * `shm` (feature `shm`) is one such device, which connects processes on the same host through
+//!   shared memory.
 //!
-//! This crate holds no policy. Each `unsafe` block states its obligation and why it holds.
-//! `AUDIT.md` lists the obligations, with the tests that would notice a breach.
+//! This crate provides mechanisms only, and leaves policy to its users. Every `unsafe` block states
+//! what it requires and why that holds. `AUDIT.md` lists these requirements along with the tests
+//! that would catch a violation.
 
 #[cfg(feature = "mimalloc")]
 pub mod allocator;

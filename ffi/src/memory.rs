@@ -1,8 +1,9 @@
-//! Shared memory that changes while this process reads it: peers write it through their network
-//! card, other threads and processes through their own handles.
+//! Shared memory that can change while this process reads it. Peers write to it through the NIC,
+//! and other threads and processes through their own handles.
 //!
-//! There is no reference to its bytes, because a reference promises that they do not change. Words
-//! are loaded and stored as atomics; everything else is copied out first and inspected afterwards.
+//! We never create references to its bytes, because a Rust reference promises that they won't
+//! change. Words are loaded and stored atomically. Anything else has to be copied out before you
+//! can look at it.
 
 use bytes::BytesMut;
 use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -14,7 +15,7 @@ use std::io;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-/// Pages of this process or of a file, mapped until the last handle is dropped.
+/// Anonymous or file-backed pages that stay mapped until the last handle is dropped.
 #[derive(Debug)]
 pub struct SharedMemory {
     map: MmapRaw,
@@ -22,30 +23,38 @@ pub struct SharedMemory {
 }
 
 impl SharedMemory {
-    /// Maps `length` zeroed bytes, starting at a page boundary. A child of fork(2) lacks them.
+    /// Maps `length` zeroed bytes, starting at a page boundary. A child created by fork(2) does not
+    /// inherit them.
     ///
     /// # Errors
-    /// Out of memory.
+    /// Fails if the system is out of memory.
     pub fn new(length: usize) -> io::Result<Arc<Self>> {
         let whole = length.checked_next_multiple_of(size_of::<u64>());
         let whole = whole.filter(|whole| isize::try_from(*whole).is_ok());
         let whole = whole.ok_or(io::ErrorKind::OutOfMemory)?.max(size_of::<u64>());
         let map: MmapRaw = MmapOptions::new().len(whole).map_anon()?.into();
-        // Before Linux 5.12, the first store after a fork would move this process to a copy of the
-        // page, while a device goes on with the one that it has pinned (ibv_fork_init(3)).
+        // Before Linux 5.12, the first store after a fork would give this process a copy of the
+        // page, while the device kept using the original page that it had pinned
+        // (ibv_fork_init(3)).
         map.advise(Advice::DontFork)?;
 
         Ok(Arc::new(Self { map, length }))
     }
 
-    /// Maps the whole words of a file from memfd_create(2), which other processes may map too.
+    /// Maps a file created with memfd_create(2), rounded down to whole words. Other processes may
+    /// map the same file.
     ///
     /// # Errors
-    /// Out of memory. `InvalidInput` without `F_SEAL_SHRINK`: an access behind the end of a
-    /// shortened file would end the process.
+    /// Fails if the system is out of memory. Fails with `InvalidInput` if the file lacks
+    /// `F_SEAL_SHRINK`, because accessing memory past the end of a truncated file would kill the
+    /// process.
     pub fn of_file(file: &File) -> io::Result<Arc<Self>> {
         if !fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the file can shrink"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "cannot map a shared memory file that could be truncated: it lacks the \
+                 F_SEAL_SHRINK seal",
+            ));
         }
         let map = MmapRaw::map_raw(file)?;
         let length = map.len() - map.len() % size_of::<u64>();
@@ -144,28 +153,29 @@ impl SharedMemory {
         self.word(offset).store(word.to_le(), Ordering::Release);
     }
 
-    /// Sleeps until [`SharedMemory::wake`] or the timeout, unless the low 32 bits of a word differ
-    /// from those of `word`. It may return earlier. See futex(2).
+    /// Sleeps until [`SharedMemory::wake`] is called or the timeout expires. Returns immediately if
+    /// the low 32 bits of the word at `offset` differ from those of `word`. Spurious wake-ups are
+    /// possible. See futex(2).
     ///
     /// # Panics
-    /// If `offset` is not a multiple of 8 or out of bounds.
+    /// Panics if `offset` is out of bounds or not a multiple of 8.
     pub fn sleep_while(&self, offset: usize, word: u64, timeout: Option<Duration>) {
         let timeout = timeout.and_then(|timeout| timeout.try_into().ok());
         let low = (word as u32).to_le();
-        // Each error is one of the reasons to return.
+        // Every possible error is a valid reason to return.
         let _ = futex::wait(self.futex(offset), futex::Flags::empty(), low, timeout.as_ref());
     }
 
-    /// Wakes one thread of any process that sleeps on a word.
+    /// Wakes one thread, in any process, that is sleeping on the word at `offset`.
     ///
     /// # Panics
-    /// If `offset` is not a multiple of 8 or out of bounds.
+    /// Panics if `offset` is out of bounds or not a multiple of 8.
     pub fn wake(&self, offset: usize) {
         // It fails only for an invalid address.
         let _ = futex::wake(self.futex(offset), futex::Flags::empty(), 1);
     }
 
-    /// The first half of a word, for the kernel only.
+    /// Returns the first half of a word. Only the kernel may access it through this reference.
     fn futex(&self, offset: usize) -> &AtomicU32 {
         // SAFETY: `from_ptr` requires aligned memory that is valid as long as the reference, and no
         // racing atomic accesses of another size. It is half of a word that `self` keeps. The
@@ -173,8 +183,8 @@ impl SharedMemory {
         unsafe { AtomicU32::from_ptr(self.word(offset).as_ptr().cast()) }
     }
 
-    /// [`SharedMemory::copy_out`] by atomic words: atomic accesses of different sizes must not
-    /// race.
+    /// Implements [`SharedMemory::copy_out`] with whole atomic words, because atomic accesses of
+    /// different sizes must not race.
     fn copy_words_out(&self, mut offset: usize, mut into: &mut [u8]) {
         while !into.is_empty() {
             let bytes = self.words()[offset / 8].load(Ordering::Relaxed).to_ne_bytes();
@@ -186,7 +196,8 @@ impl SharedMemory {
         }
     }
 
-    /// [`SharedMemory::copy_in`] by atomic words. The rest of a word keeps what others store there.
+    /// Implements [`SharedMemory::copy_in`] with whole atomic words. When it writes part of a word,
+    /// it preserves concurrent stores to the rest.
     fn copy_words_in(&self, mut offset: usize, mut from: &[u8]) {
         while !from.is_empty() {
             let word = &self.words()[offset / 8];
@@ -216,7 +227,7 @@ impl SharedMemory {
     fn words(&self) -> &[AtomicU64] {
         // SAFETY: `from_raw_parts` requires aligned, initialized memory that is valid as long as
         // the slice, and changed only through atomics. The mapping starts at a page, has whole
-        // words, and `self` keeps it. Every other access is that of a device, or by `copy_racing`.
+        // words, and `self` keeps it. Every other access is made by a device or by `copy_racing`.
         unsafe { core::slice::from_raw_parts(self.map.as_ptr().cast(), self.map.len() / 8) }
     }
 
@@ -229,13 +240,18 @@ impl SharedMemory {
 
     #[cold]
     fn reject(&self, offset: usize, length: usize) -> ! {
-        panic!("{length} bytes at {offset} of {} are out of bounds or unaligned", self.length)
+        panic!(
+            "the access to {length} bytes at offset {offset} is unaligned or out of bounds (the \
+             memory has {} bytes)",
+            self.length
+        )
     }
 }
 
-/// The lock that writers in this process hold, shared, for the memory at `address`. The device over
-/// shared memory takes it exclusively while it moves that memory to other pages, where a store
-/// would be lost. Memories share the locks, since the device has only addresses.
+/// Returns the lock that this process's writers hold in shared mode while they write to the memory
+/// at `address`. The shared memory device takes it exclusively while it moves that memory to new
+/// pages, since a concurrent store would be lost. The device only knows addresses, so the locks are
+/// looked up by address and shared between mappings.
 pub(crate) fn writers(address: u64) -> &'static RwLock<()> {
     #[repr(align(64))]
     struct Line(RwLock<()>);
@@ -246,23 +262,24 @@ pub(crate) fn writers(address: u64) -> &'static RwLock<()> {
 /// Whether this architecture has [`copy_racing`].
 pub const CAN_COPY_RACING: bool = cfg!(any(target_arch = "x86_64", target_arch = "aarch64"));
 
-/// Up to this length a loop is faster than the start of `rep movsb`. It copies from the end, so
-/// that the first word of a record, which its reader polls, arrives last.
+/// Up to this length, a loop beats the startup cost of `rep movsb`. The loop copies backwards, so
+/// that a record's first word, which the reader polls, arrives last.
 #[cfg(all(target_arch = "x86_64", not(address_sanitizer)))]
 const SHORT_COPY_BYTES_MAX: usize = 512;
 
-/// Copies bytes while other threads or devices may access either side, as a device would.
+/// Copies bytes the way a device would, while other threads or devices may be accessing either
+/// side.
 ///
-/// Rust has no such copy: ordinary accesses must not race, and atomic ones must all have the same
-/// size. So this is assembly, which the compiler cannot look into. Its effect is one that relaxed
-/// loads and read-modify-writes of whole words could have.
+/// Rust has no such operation: ordinary accesses must not race, and racing atomic accesses must all
+/// have the same size. We therefore use assembly, which is opaque to the compiler. The result is
+/// one that relaxed loads and read-modify-writes of whole words could also have produced.
 ///
 /// # Panics
-/// Without [`CAN_COPY_RACING`].
+/// Panics if [`CAN_COPY_RACING`] is false.
 ///
 /// # Safety
-/// `from` is valid for reads and `to` for writes of `length` bytes, and they do not overlap. A side
-/// that is not shared memory is not accessed concurrently.
+/// `from` must be valid for reads and `to` for writes of `length` bytes, and the two must not
+/// overlap. A side that is not shared memory must not be accessed concurrently.
 #[inline]
 pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
     // AddressSanitizer does not see into assembly.
@@ -350,7 +367,8 @@ pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
 
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     panic!(
-        "this architecture cannot copy {length} bytes from {from:?} to {to:?} while they change"
+        "cannot copy {length} bytes from {from:?} to {to:?}: `copy_racing` is not implemented for \
+         this architecture"
     );
 }
 
@@ -358,7 +376,7 @@ pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
 mod tests {
     use super::*;
 
-    /// The copies of other architectures.
+    /// Tests the copy routines that other architectures use.
     #[test]
     fn copies_by_words_change_only_their_range() {
         let memory = SharedMemory::new(29).expect("memory");

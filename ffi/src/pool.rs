@@ -1,8 +1,9 @@
-//! [`BufferPool`]: one mapping from which a device can send without a copy.
+//! [`BufferPool`] hands out buffers from a single mapping that a device can send from without a
+//! copy.
 //!
-//! Unlike [`SharedMemory`] elsewhere, its bytes have ordinary references. That is sound because
-//! nothing else writes them: the pool lends each range to one [`Buffer`] at a time, it never gives
-//! its memory away, and a device gets the right to read only.
+//! Unlike with other [`SharedMemory`], you get ordinary references to these bytes. That is sound
+//! because nothing else can write to them. The pool lends each range to only one [`Buffer`] at a
+//! time, never exposes the underlying memory, and gives devices read-only access.
 
 use crate::memory::SharedMemory;
 use parking_lot::{Mutex, MutexGuard};
@@ -14,15 +15,15 @@ use std::sync::Arc;
 /// Buffers start at a multiple of this, and their lengths are rounded up to one.
 const GRANULE_BYTES: usize = 4096;
 
-/// Memory that is lent as [`Buffer`]s, to any thread.
+/// A pool of memory from which any thread can allocate [`Buffer`]s.
 #[derive(Debug)]
 pub struct BufferPool {
     memory: Arc<SharedMemory>,
-    /// The lengths of the free ranges, by their offsets. No two are adjacent.
+    /// The length of each free range, keyed by offset. Adjacent ranges are always merged.
     free: Mutex<BTreeMap<usize, usize>>,
 }
 
-/// Bytes of a [`BufferPool`], which return to it when this is dropped.
+/// A buffer from a [`BufferPool`]. Its memory returns to the pool when it is dropped.
 #[derive(Debug)]
 pub struct Buffer {
     pool: Arc<BufferPool>,
@@ -40,14 +41,14 @@ impl BufferPool {
         Ok(Arc::new(Self { memory: SharedMemory::new(length)?, free }))
     }
 
-    /// A buffer of `length` bytes, with the contents that earlier buffers have left. `None` if the
-    /// length is 0, or no free range is that long.
+    /// Allocates a buffer of `length` bytes. It is not zeroed, and may contain data from earlier
+    /// buffers. Returns `None` if `length` is 0 or no free range is large enough.
     #[must_use]
     pub fn allocate(self: &Arc<Self>, length: usize) -> Option<Buffer> {
         let needed = length.checked_next_multiple_of(GRANULE_BYTES).filter(|bytes| *bytes > 0)?;
         let mut free = self.free();
 
-        // The first fit, so that a light load uses the same few pages again and again.
+        // Use first fit, so that a light load keeps reusing the same few pages.
         let (&offset, &found) = free.iter().find(|(_, found)| **found >= needed)?;
         free.remove(&offset);
         if found > needed {
@@ -56,7 +57,8 @@ impl BufferPool {
         Some(Buffer { pool: Arc::clone(self), offset, length })
     }
 
-    /// For the registration only. A write through it would change bytes behind a reference.
+    /// Use this only to register the pool. Writing through it would change bytes that are behind a
+    /// reference.
     #[cfg(feature = "rdma")]
     pub(crate) const fn memory(&self) -> &Arc<SharedMemory> {
         &self.memory

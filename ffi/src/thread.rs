@@ -80,7 +80,7 @@ pub fn spawn_background(
     Ok(Background(Mutex::new(ended)))
 }
 
-/// The work of a thread from [`spawn_background`]. Dropping this does not stop it.
+/// A handle to work started with [`spawn_background`]. Dropping it does not stop the work.
 #[derive(Debug)]
 pub struct Background(Mutex<Receiver<()>>);
 
@@ -102,8 +102,8 @@ struct Launch {
     work: Box<dyn FnOnce() + Send>,
 }
 
-/// A thread that creates threads on behalf of others. It ends when this value has been dropped and
-/// all threads that [use](Launcher::attach) it have ended.
+/// A thread that creates threads on behalf of others. It exits once this value has been dropped and
+/// all threads that [use](Launcher::attach) it have exited.
 #[derive(Clone, Debug)]
 pub struct Launcher(Sender<Launch>);
 
@@ -123,7 +123,7 @@ impl Launcher {
         LAUNCHER.set(Some(self.0));
     }
 
-    /// The requester can no longer be given an error, so if the system is out of threads, the
+    /// It is too late to report an error to the requester, so if the system is out of threads, the
     /// launcher does the work itself.
     fn launch(Launch { name, work }: Launch) {
         let (sender, receiver) = sync_channel::<Box<dyn FnOnce() + Send>>(1);
@@ -152,7 +152,7 @@ pub fn spawn_scoped<'scope, T: Send + 'scope>(
 /// it in a process that relies on `sigwait` or `signalfd`.
 ///
 /// # Errors
-/// Those of [`Command::spawn`].
+/// Fails if [`Command::spawn`] does.
 pub fn spawn_child(command: &mut Command) -> io::Result<Child> {
     // These two stay blocked: a failed write may have left one pending, which would kill us.
     let _mask = SignalMask::block(|signal| [libc::SIGPIPE, libc::SIGXFSZ].contains(&signal));
@@ -198,7 +198,8 @@ impl Cores {
     }
 }
 
-/// A thread's entry in [`Cores::sharers`], which must go before the kernel can reuse its ID.
+/// A thread's entry in [`Cores::sharers`]. It must be removed before the kernel can reuse the
+/// thread's ID.
 struct Sharer(Pid);
 
 impl Sharer {
@@ -216,8 +217,8 @@ impl Drop for Sharer {
     }
 }
 
-/// Calls `install`, which installs signal handlers, and then ignores `SIGHUP` again if this process
-/// ignored it before. That keeps nohup(1) working.
+/// Calls `install` to install signal handlers. If the process was ignoring `SIGHUP` before, it goes
+/// back to ignoring it afterwards, so that nohup(1) keeps working.
 pub fn keeping_hangup_ignored<T>(install: impl FnOnce() -> T) -> T {
     // SAFETY: `sigaction` consists of integers and optional pointers, so all zeros is valid.
     let mut before: libc::sigaction = unsafe { std::mem::zeroed() };
@@ -270,18 +271,19 @@ impl DedicatedCore {
     /// If the core is already reserved, or the process may not use it.
     pub fn claim(core: usize) -> io::Result<Self> {
         let unusable = |why: &str| {
-            let text = format!("`dedicated_core` is {core}, {why}: choose another core");
+            let text = format!("`dedicated_core` is {core}, but {why}. Choose another core");
             io::Error::new(io::ErrorKind::InvalidInput, text)
         };
         let mut cores = CORES.lock();
         if cores.dedicated.contains(&core) {
-            return Err(unusable("which another replica of this process occupies"));
+            return Err(unusable("another replica in this process already uses that core"));
         }
         let mut only = CpuSet::new();
         if core < CpuSet::MAX_CPU {
             only.set(core);
         }
-        sched_setaffinity(None, &only).map_err(|_| unusable("on which this process cannot run"))?;
+        sched_setaffinity(None, &only)
+            .map_err(|_| unusable("this process cannot run on that core"))?;
         cores.dedicated.push(core);
         cores.sharers.retain(|thread| *thread != gettid());
         cores.place(&cores.sharers);

@@ -1,4 +1,4 @@
-//! The connection manager, on the device over shared memory.
+//! Tests the connection manager on the shared memory device.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -168,7 +168,7 @@ fn a_request_outlives_its_listener() {
     assert_eq!(next_event(&mut accepted), ConnectionEvent::Disconnected);
 }
 
-/// The other process: it dials, and stays connected until its input ends.
+/// The child process, which dials and then stays connected until its stdin is closed.
 #[test]
 #[ignore = "the process that the other tests of this file start"]
 fn dialer() {

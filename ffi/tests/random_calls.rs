@@ -1,8 +1,9 @@
-//! Calls the safe interface in random order, with wrong arguments and objects of other devices.
+//! Calls the safe interface in random order, including with invalid arguments and objects from
+//! other devices.
 //!
-//! Errors and panics are allowed. A signal is not, nor a changed byte in memory that no request
-//! could reach, nor a report of AddressSanitizer, under which `.ci/run sanitizer` runs this.
-//! `SEEDS=FIRST..END` selects the runs.
+//! Errors and panics are fine. The test fails if the process gets a signal, if a byte changes in
+//! memory that no request should be able to reach, or if AddressSanitizer reports anything
+//! (`.ci/run sanitizer` runs it under ASan). Set `SEEDS=FIRST..END` to choose the runs.
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
@@ -60,11 +61,11 @@ struct Objects {
     sources: Pool<Source>,
     remotes: Pool<Remote>,
     connections: Pool<Connection>,
-    /// Successful completions: with few, the calls have tested little.
+    /// Counts successful completions. If there are only a few, the run has not tested much.
     successes: Mutex<usize>,
 }
 
-/// A process has one table. Its file is not needed once it is mapped.
+/// A process can have only one table. We don't need its file once it is mapped.
 fn library() -> Library {
     static LIBRARY: OnceLock<Library> = OnceLock::new();
     let open = || shm::library(&tempfile::tempdir().unwrap().path().join("table")).unwrap();
@@ -146,8 +147,8 @@ impl Objects {
         Some(())
     }
 
-    /// Objects that are taken at random rarely fit together, and then no request succeeds. These
-    /// do, and the following calls prefer them.
+    /// Adds a set of objects that work together, which later calls will prefer. Objects picked at
+    /// random rarely match, so without these, no request would succeed.
     fn add_fitting_objects(&self, random: &mut Rng) -> Option<()> {
         let device = library().open("shm0").ok()?;
         let domain = device.protection_domain().ok()?;
@@ -328,7 +329,7 @@ fn a_message_lands_only_in_a_registered_receive_that_is_long_enough() {
         assert_eq!(completions[0].status == Status::SUCCESS, lands, "{access:?}, {length}");
         assert_eq!(target.load(0), if lands { 77 } else { 0 });
 
-        // A real card may still copy into it during a poll.
+        // A real NIC may still copy into it during a poll.
         let kept = Arc::downgrade(&target);
         drop((region, target));
         assert!(kept.upgrade().is_some(), "the queue pair keeps the memory of its receive");

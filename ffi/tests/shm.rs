@@ -1,4 +1,4 @@
-//! Fences of shared memory between two processes, of which one is stopped or killed at random
+//! Tests shared memory fences between two processes, one of which is paused or killed at random
 //! moments.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -19,10 +19,11 @@ use std::time::{Duration, Instant};
 
 const DEPTHS: QueueDepths = QueueDepths { sends: 64, receives: 4, pieces: 4, inline_bytes: 256 };
 const BYTES: usize = 1 << 20;
-/// Without a fence in these rounds, memory must change after the writer is resumed.
+/// Every this many rounds we skip the fence, and check that memory does change after the writer
+/// resumes.
 const CONTROL_EVERY: u32 = 10;
 const VARIABLE: &str = "QUORATE_SHM_FILE";
-/// Marks the lines of the writer in the output of its test program.
+/// Marks the writer's lines in the test binary's output.
 const MARK: &str = "writer: ";
 const PAGE: usize = 4096;
 
@@ -67,8 +68,8 @@ impl End {
     }
 }
 
-/// The other process: it writes rising numbers until its access ends, prints the last one whose
-/// write has completed, and waits for the next region.
+/// The child process. It writes increasing numbers until it loses access, prints the last number
+/// whose write completed, and waits for the next region.
 #[test]
 #[ignore = "the process that the other tests of this file start"]
 fn writer() {
@@ -103,7 +104,7 @@ fn writer() {
     }
 }
 
-/// The writer's process, which ends with the test.
+/// The writer's process, which is killed when the test ends.
 struct Writer {
     child: Child,
     input: ChildStdin,
@@ -171,7 +172,7 @@ fn file() -> PathBuf {
     PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("quorate-fence-{}", std::process::id()))
 }
 
-/// Whether the pages have the numbers of two writes.
+/// Whether the pages contain numbers from two different writes.
 fn is_torn(words: &[u64]) -> bool {
     words.iter().any(|word| *word != words[0])
 }

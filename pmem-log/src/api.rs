@@ -1,4 +1,4 @@
-//! Options, records and results of the log.
+//! The log's options, record types and results.
 
 use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
 use std::fmt;
@@ -8,44 +8,46 @@ use std::str::FromStr;
 /// The file whose presence makes a directory a log.
 pub(crate) const SUPERBLOCK_NAME: &str = "superblock";
 
-/// The failure that an acknowledged write survives. Opening a log fails if the medium does not
-/// provide it.
+/// The worst failure that an acknowledged write survives. Opening a log fails if its storage
+/// backend cannot provide the level that it promises.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Durability {
-    /// None: the log is in the process's memory.
-    #[cfg_attr(feature = "serde", serde(rename = "no crash (lost with the process)"))]
+    /// Nothing survives a restart, because the log is in the process's memory.
+    #[cfg_attr(feature = "serde", serde(rename = "none"))]
     Volatile,
-    /// A crash of the process, but not of the machine: the data is in the page cache.
-    #[cfg_attr(feature = "serde", serde(rename = "process crash (lost with the machine)"))]
+    /// Writes survive a process crash, but not a reboot or a machine crash, because the data is
+    /// only in the page cache.
+    #[cfg_attr(feature = "serde", serde(rename = "process crash"))]
     ProcessCrash,
-    /// A power failure: `fdatasync` returned, or cache lines were flushed to persistent memory.
+    /// Writes survive a power failure, because `fdatasync` has returned or the cache lines were
+    /// flushed to persistent memory.
     #[cfg_attr(feature = "serde", serde(rename = "power failure"))]
     PowerFailure,
 }
 
-/// The medium of a log.
+/// The storage backend that a log uses.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "lowercase"))]
 pub enum MediumKind {
-    /// Preallocated segment files, aligned batched `pwrite`, `fdatasync` with group commit:
-    /// [`Durability::PowerFailure`].
+    /// Ordinary preallocated files, written with aligned, batched `pwrite` calls and
+    /// group-committed with `fdatasync`. Provides [`Durability::PowerFailure`].
     File,
-    /// Persistent memory on a DAX file system, mapped with `MAP_SYNC`:
+    /// Persistent memory on a DAX file system, mapped with `MAP_SYNC`. Provides
     /// [`Durability::PowerFailure`].
     Dax,
-    /// The persistent-memory code path on ordinary mapped files:
+    /// The persistent-memory code path, but on ordinary mapped files. Provides
     /// [`Durability::ProcessCrash`].
     Emulated,
-    /// The process's memory: [`Durability::Volatile`].
+    /// The process's memory. Provides [`Durability::Volatile`].
     Memory,
 }
 
 impl MediumKind {
-    /// The durability that this medium provides.
+    /// The durability that this backend provides.
     #[must_use]
     pub const fn durability(self) -> Durability {
         match self {
@@ -67,7 +69,7 @@ impl fmt::Display for MediumKind {
     }
 }
 
-/// A name that is not a [`MediumKind`].
+/// The error for a name that is not a [`MediumKind`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("unknown durability '{0}': use file, dax, emulated or memory")]
 pub struct UnknownMedium(String);
@@ -85,22 +87,36 @@ impl FromStr for MediumKind {
     }
 }
 
+impl Durability {
+    /// Describes this level in a short sentence, for messages to the user.
+    #[must_use]
+    pub const fn guarantee(self) -> &'static str {
+        match self {
+            Self::Volatile => "writes are kept in memory only and do not survive a restart",
+            Self::ProcessCrash => "acknowledged writes survive a process crash, but not a reboot",
+            Self::PowerFailure => "acknowledged writes survive a power failure",
+        }
+    }
+}
+
+/// A short label: `none`, `process crash` or `power failure`.
 impl fmt::Display for Durability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Volatile => "no crash (lost with the process)",
-            Self::ProcessCrash => "process crash (lost with the machine)",
+            Self::Volatile => "none",
+            Self::ProcessCrash => "process crash",
             Self::PowerFailure => "power failure",
         })
     }
 }
 
-/// The owner of a log. Written when the log is formatted, checked when it is opened.
+/// Identifies a log's owner. It is written when the log is formatted, and checked when the log is
+/// opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The replica.
     pub node: NodeId,
-    /// The storage incarnation: random, chosen when the directory is formatted.
+    /// The storage incarnation, a random number chosen when the directory is formatted.
     pub incarnation: Incarnation,
     /// The bootstrap record of the cluster, once it is known. Opaque to the log.
     pub bootstrap_record: Option<bytes::Bytes>,
@@ -111,11 +127,12 @@ pub struct Identity {
 pub struct LogOptions {
     /// The data directory. [`MediumKind::Memory`] ignores it.
     pub directory: PathBuf,
-    /// The medium.
+    /// The storage backend.
     pub medium: MediumKind,
-    /// The replica that opens the log. The directory of another replica is rejected.
+    /// The replica that is opening the log. Opening another replica's directory fails.
     pub node: NodeId,
-    /// Segment size in bytes, for a new log. A larger record gets a larger file of its own.
+    /// The segment size in bytes, used when creating a new log. A record that is larger than this
+    /// gets its own, larger file.
     pub segment_bytes: u64,
 }
 
@@ -131,12 +148,12 @@ impl LogOptions {
 /// too.
 pub type Record = quorate_consensus::Persist;
 
-/// Log sequence number: counts the records appended since the log was opened, from 1. A record is
-/// durable once [`crate::Log::durable`] returns its number or a higher one.
+/// A log sequence number. It counts the records appended since the log was opened, starting at 1. A
+/// record is durable once [`crate::Log::durable`] returns its number or a higher one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Lsn(pub u64);
 
-/// The state of the log's end when it was opened.
+/// What recovery found at the end of the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum End {
     /// The log ended with a complete record.
@@ -153,19 +170,21 @@ pub enum End {
 pub struct Recovered {
     /// The owner of the log.
     pub identity: Identity,
-    /// The highest ballot promised or accepted; [`Ballot::ZERO`] if there is none. Damage loses no
-    /// promise: every record and the superblock repeat it.
+    /// The highest ballot promised or accepted, or [`Ballot::ZERO`] if there is none. Corruption
+    /// cannot lose the promise, because every record and the superblock repeat it.
     pub promised: Ballot,
-    /// Whether records were lost whose slots are unknown, usually at the end of the log. Entries
-    /// above `last_slot` may then be missing. Every opening reports it until
-    /// [`crate::Log::mark_repaired`].
+    /// Whether records were lost and we don't know their slots, which usually happens at the end of
+    /// the log. Entries above `last_slot` may then be missing. This is reported on every open until
+    /// you call [`crate::Log::mark_repaired`].
     pub end_lost: bool,
-    /// The last argument of [`crate::Log::set_diverged`].
+    /// The value last passed to [`crate::Log::set_diverged`].
     pub diverged: bool,
-    /// Whether the machine was restarted since the log was formatted, on a medium that does not
-    /// survive that. Records and promises may be missing, without a trace. Permanent for this log.
+    /// Whether the machine has rebooted since the log was formatted, and the storage backend does
+    /// not survive reboots. Records and promises may then be missing, with nothing to show it. Once
+    /// set, this stays set for the life of the log.
     pub lost_by_reboot: bool,
-    /// The highest argument of [`crate::Log::supersede_below`]; [`Slot::ZERO`] if there was none.
+    /// The highest slot passed to [`crate::Log::supersede_below`], or [`Slot::ZERO`] if it was
+    /// never called.
     pub valid_from: Slot,
     /// The highest slot known to be chosen.
     pub commit_slot: Slot,
@@ -173,36 +192,37 @@ pub struct Recovered {
     pub intact_through: Slot,
     /// The lowest slot in the log, or the one after `last_slot` if the log is empty.
     pub first_slot: Slot,
-    /// The highest slot that the log has contained, also if its record is lost or trimmed;
+    /// The highest slot that the log has ever contained, even if its record was lost or trimmed, or
     /// [`Slot::ZERO`] if there was none. Only [`crate::Log::mark_repaired`] lowers it.
     pub last_slot: Slot,
-    /// The state of the log's end.
+    /// How the log ended.
     pub end: End,
     /// Acknowledged data that cannot be read. The acceptor must not treat these slots as empty.
-    pub damaged: Vec<Damage>,
+    pub corrupted: Vec<Corruption>,
 }
 
-/// A damaged range of a log file.
+/// A corrupt range in a log file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Damage {
+pub struct Corruption {
     /// The file.
     pub file: PathBuf,
     /// Offset in the file, in bytes.
     pub offset: u64,
     /// Length in bytes.
     pub length: u64,
-    /// The slots whose newest entries may be lost, first and last inclusive. `None` if the records
-    /// around the damage do not narrow it down.
+    /// The first and last slot (inclusive) whose newest entries may be lost. `None` if the records
+    /// around the corruption do not narrow it down.
     pub slots: Option<(Slot, Slot)>,
     /// No lost entry had a higher ballot.
     pub ballot: Ballot,
-    /// Whether exactly `slots` were lost: their headers are intact. Writing them again repairs the
-    /// damage. Otherwise `slots` and `ballot` are bounds that follow from the records around it.
+    /// Whether we know that exactly `slots` were lost, because their headers are intact. Writing
+    /// those slots again then repairs the corruption. Otherwise `slots` and `ballot` are only
+    /// bounds, derived from the surrounding records.
     pub exact: bool,
-    /// Whether entries are missing. They are not if the damage contained none, if they were written
-    /// again, or if a checkpoint has replaced them.
+    /// Whether any entries are missing. This is `false` if the range contained no entries, if they
+    /// were written again, or if a checkpoint has replaced them.
     pub missing: bool,
-    /// A description of the damage.
+    /// A description of the corruption.
     pub what: String,
 }
 
@@ -219,8 +239,8 @@ pub struct LogStatistics {
     /// Flushes of the medium: `fdatasync`, or write-back and store fence.
     #[cfg_attr(feature = "serde", serde(rename = "fsyncs"))]
     pub flushes: u64,
-    /// Duration of the last timed flush, in nanoseconds. With a sync thread every flush is timed,
-    /// otherwise one in 16.
+    /// How long the last timed flush took, in nanoseconds. With a sync thread every flush is timed;
+    /// without one, only one in 16 is.
     #[cfg_attr(feature = "serde", serde(rename = "last_fsync_nanos"))]
     pub last_flush_nanos: u64,
 }

@@ -1,10 +1,11 @@
-//! The identity of a machine's current boot.
+//! The boot ID, which lets us detect that the machine has rebooted.
 
 use crate::error::OpenError;
 use std::{fs, io};
 
-/// One boot of a machine. [`crate::Durability::ProcessCrash`] lasts until the next one. Zero on
-/// media that survive a reboot, or that do not survive the process.
+/// Identifies one boot of a machine. Data with [`crate::Durability::ProcessCrash`] only lasts until
+/// the next boot. The ID is zero for backends that survive a reboot, and for those that do not even
+/// outlive the process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Boot(pub u128);
 

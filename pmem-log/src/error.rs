@@ -1,4 +1,4 @@
-//! Errors of the log, and who must act on them.
+//! The log's errors, classified by who has to act on them.
 
 use crate::api::MediumKind;
 use quorate_consensus::{NodeId, Slot};
@@ -6,24 +6,25 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The party that must act on an error.
+/// Who or what is at fault for an error.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Fault {
-    /// The operator: a wrong directory or option, a second process, or a full disk.
+    /// The operator has to act: the directory or an option is wrong, a second process is running,
+    /// or the disk is full.
     Operator,
     /// The device or the file system failed.
     Device,
-    /// Stored data was changed or lost.
-    Damage,
-    /// The caller of the log made an invalid request.
+    /// Stored data was corrupted or lost.
+    Corruption,
+    /// The caller made an invalid request.
     Caller,
 }
 
-/// An error of opening a log.
+/// Why a log could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Another process uses the directory.
+    /// Another process is using the directory.
     #[error(
         "{} is in use by {}: stop that replica, or use another data directory",
         directory.display(),
@@ -38,56 +39,57 @@ pub enum OpenError {
     /// A system call failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// The attempted action.
+        /// What we were trying to do.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// The directory contains other files.
+    /// The directory contains files that do not belong to a log.
     #[error(
-        "{} contains '{found}', which is not part of a quorate log: use an empty directory",
+        "{} contains '{found}', which is not part of a quorate log; choose an empty directory, or \
+         check that the path is right",
         directory.display()
     )]
     NotALog {
         /// The directory.
         directory: PathBuf,
-        /// The first unknown name.
+        /// The name of the first unexpected file.
         found: String,
     },
-    /// The directory contains a log, and a new one was to be created.
-    #[error("{} contains a log already: use an empty directory", directory.display())]
+    /// A new log was requested, but the directory already contains one.
+    #[error("{} already contains a log; use an empty directory", directory.display())]
     Exists {
         /// The directory.
         directory: PathBuf,
     },
     /// The log belongs to another replica.
     #[error(
-        "{} belongs to replica {found}, not to {asked}: check the node number and the data \
-         directory",
+        "{} belongs to replica {found}, but this is replica {asked}; check the node ID and the \
+         data directory",
         directory.display()
     )]
     OtherNode {
         /// The directory.
         directory: PathBuf,
-        /// The replica in the superblock.
+        /// The replica that owns the log, according to its superblock.
         found: NodeId,
-        /// The replica that opened the log.
+        /// The replica that tried to open the log.
         asked: NodeId,
     },
-    /// The log was formatted for another medium.
+    /// The log was created with a different storage backend.
     #[error(
-        "{} was formatted for '{found}', not for '{asked}': open it as '{found}', or use an empty \
-         directory",
+        "the log in {} was created with the '{found}' storage backend and cannot be opened with \
+         '{asked}'; switch back to '{found}', or use an empty directory",
         directory.display()
     )]
     OtherMedium {
         /// The directory.
         directory: PathBuf,
-        /// The medium in the superblock.
+        /// The backend that the log was created with.
         found: MediumKind,
-        /// The requested medium.
+        /// The requested backend.
         asked: MediumKind,
     },
     /// A pre-release build wrote the log. The directory was not changed.
@@ -103,10 +105,10 @@ pub enum OpenError {
         /// The version in the superblock.
         found: u32,
     },
-    /// A newer program wrote the log.
+    /// A newer release wrote the log.
     #[error(
-        "{} has log format {found}; this program reads formats up to {readable}: use the version \
-         that wrote it",
+        "{} has log format {found}, but this release only reads formats up to {readable}; run the \
+         newer release that wrote it",
         directory.display()
     )]
     UnknownVersion {
@@ -114,25 +116,28 @@ pub enum OpenError {
         directory: PathBuf,
         /// The version in the superblock.
         found: u32,
-        /// The newest version that this program supports.
+        /// The newest format version that this release can read.
         readable: u32,
     },
-    /// Both copies of the superblock are damaged, or it is missing although segments exist.
+    /// Both copies of the superblock are corrupt, or the superblock is missing although segments
+    /// exist.
     #[error(
-        "{}: {what}. The identity of the log is lost: empty the directory, then restore the backup \
-         again, or let the replica rejoin as a new member",
+        "cannot open the log at {}: {what}. Without its superblock the log is unusable. Empty the \
+         directory, then either let the replica rejoin as a new member or, if you were restoring \
+         a backup, restore it again",
         path.display()
     )]
-    SuperblockDamaged {
+    SuperblockCorrupt {
         /// The file.
         path: PathBuf,
-        /// A description of the damage.
+        /// What is wrong with it.
         what: &'static str,
     },
-    /// The file system does not provide the durability of the medium.
+    /// The file system cannot provide the durability that the storage backend promises.
     #[error(
-        "{} is on {filesystem}, which does not provide the durability of '{asked}': use a local \
-         disk, or choose the medium 'emulated'",
+        "{} is on {filesystem}, where fsync does not guarantee that data survives a power \
+         failure, as the '{asked}' storage backend requires; use a directory on a local disk, or \
+         accept weaker durability with the 'emulated' backend",
         directory.display()
     )]
     WeakFileSystem {
@@ -140,14 +145,14 @@ pub enum OpenError {
         directory: PathBuf,
         /// The file system.
         filesystem: String,
-        /// The requested medium.
+        /// The requested backend.
         asked: MediumKind,
     },
     /// The directory is not on persistent memory with DAX.
     #[error(
-        "{} is on {filesystem}, where flushed cache lines are not durable ({why}): 'dax' requires \
-         ext4 or xfs on persistent memory, mounted with -o dax; use such a directory, or choose \
-         the medium 'file'",
+        "cannot use the 'dax' storage backend in {}, which is on {filesystem} ({why}). 'dax' \
+         requires ext4 or xfs on persistent memory, mounted with -o dax; use such a directory, or \
+         switch to the 'file' backend",
         directory.display()
     )]
     NotDax {
@@ -155,19 +160,19 @@ pub enum OpenError {
         directory: PathBuf,
         /// The file system.
         filesystem: String,
-        /// The missing feature.
+        /// What is missing.
         why: String,
     },
-    /// The boot ID of the machine is not available.
+    /// The machine's boot ID is not available.
     #[error(
-        "cannot read {}, the boot ID, which 'emulated' requires to detect a reboot ({source}): \
-         mount /proc, or choose the medium 'file'",
+        "cannot read the boot ID from {} ({source}), which the 'emulated' storage backend needs \
+         to detect reboots; mount /proc, or switch to the 'file' backend",
         path.display()
     )]
     NoBoot {
         /// The file.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying OS error.
         source: io::Error,
     },
     /// An option is out of range.
@@ -179,7 +184,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// The party that must act.
+    /// Who or what is at fault.
     #[must_use]
     pub fn fault(&self) -> Fault {
         match self {
@@ -192,40 +197,40 @@ impl OpenError {
                 | io::ErrorKind::QuotaExceeded => Fault::Operator,
                 _ => Fault::Device,
             },
-            Self::SuperblockDamaged { .. } => Fault::Damage,
+            Self::SuperblockCorrupt { .. } => Fault::Corruption,
             _ => Fault::Operator,
         }
     }
 }
 
-/// An error of an open log.
+/// An error from an operation on an open log.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// The log cannot grow, usually for lack of disk space: the record was not staged. Retry
-    /// later; the error is temporary.
+    /// The log cannot grow, usually because the disk is full. The record was not staged. This error
+    /// is temporary, so retry later.
     #[error("the log cannot grow: {what}")]
     Full {
-        /// The system's error.
+        /// The underlying OS error.
         what: Arc<str>,
     },
-    /// A write or a sync failed, so the state of records that are not durable is unknown. The log
-    /// accepts no more records. Check the device, then reopen the log.
-    #[error("the log failed: {reason}")]
+    /// A write or fsync failed, so the state of the records that were not durable yet is unknown.
+    /// The log accepts no more records. Check the device, then reopen the log.
+    #[error("writing to the log failed: {reason}")]
     Poisoned {
         /// The first failure.
         reason: Arc<str>,
     },
-    /// The newest record of a slot cannot be read.
-    #[error("slot {slot} is damaged: {what}")]
-    Damaged {
+    /// The slot's newest record is corrupt or lost.
+    #[error("the log entry for slot {slot} is corrupt: {what}")]
+    Corrupt {
         /// The slot.
         slot: Slot,
-        /// A description of the damage.
+        /// What is wrong with the record.
         what: &'static str,
     },
-    /// The value is larger than any replica admits.
-    #[error("a value of {bytes} bytes is too large: at most {bytes_max}")]
+    /// The value is larger than any replica accepts.
+    #[error("a value of {bytes} bytes is too large for the log (the limit is {bytes_max} bytes)")]
     TooLarge {
         /// The size of the value.
         bytes: usize,
@@ -233,36 +238,42 @@ pub enum LogError {
         bytes_max: usize,
     },
     /// A different bootstrap record is already stored.
-    #[error("this log has another bootstrap record: it belongs to another cluster")]
+    #[error(
+        "this log already belongs to another cluster; check the data directory, or use an empty \
+         one"
+    )]
     OtherBootstrapRecord,
-    /// The bootstrap record does not fit the superblock.
-    #[error("a bootstrap record of {bytes} bytes is too large: at most {bytes_max}")]
+    /// The bootstrap record does not fit into the superblock.
+    #[error(
+        "the list of initial members (the bootstrap record) is too large to store: it has {bytes} \
+         bytes, and the limit is {bytes_max}"
+    )]
     BootstrapRecordTooLarge {
         /// The size of the record.
         bytes: usize,
         /// The largest size that fits.
         bytes_max: usize,
     },
-    /// [`crate::Log::try_read`] or [`crate::Log::append`] would have to wait for the disk, which is
-    /// working. Retry later.
-    #[error("the entry is not in the page cache yet")]
+    /// [`crate::Log::try_read`] or [`crate::Log::append`] would have to wait for the disk. Nothing
+    /// has failed, so retry later.
+    #[error("the operation would have to wait for the disk; retry later")]
     WouldBlock,
     /// A read failed.
     #[error("cannot read the log: {what}")]
     Unreadable {
-        /// The system's error.
+        /// The underlying OS error.
         what: Arc<str>,
     },
 }
 
 impl LogError {
-    /// The party that must act.
+    /// Who or what is at fault.
     #[must_use]
     pub fn fault(&self) -> Fault {
         match self {
             Self::Full { .. } => Fault::Operator,
             Self::Poisoned { .. } | Self::Unreadable { .. } | Self::WouldBlock => Fault::Device,
-            Self::Damaged { .. } => Fault::Damage,
+            Self::Corrupt { .. } => Fault::Corruption,
             Self::TooLarge { .. }
             | Self::OtherBootstrapRecord
             | Self::BootstrapRecordTooLarge { .. } => Fault::Caller,
@@ -270,7 +281,7 @@ impl LogError {
     }
 }
 
-/// Whether a temporary shortage caused the error: of disk space, file descriptors or memory. The
+/// Whether the error is a temporary shortage of disk space, file descriptors or memory, so that the
 /// same operation can be retried later.
 pub(crate) fn is_shortage(error: &io::Error) -> bool {
     use rustix::io::Errno;
@@ -287,7 +298,7 @@ pub(crate) fn is_shortage(error: &io::Error) -> bool {
         || Errno::from_io_error(error).is_some_and(|errno| SHORTAGES.contains(&errno))
 }
 
-/// Whether the device could not read a part (`EIO`). Other parts may still be readable.
+/// Whether the device failed to read a range (`EIO`). Other ranges may still be readable.
 pub(crate) fn is_lost(error: &io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }
@@ -302,12 +313,13 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// A failed write. Only a shortage is temporary.
+    /// Classifies a failed write. Only a shortage is temporary.
     pub(crate) fn of_write(error: &io::Error) -> Self {
         if is_shortage(error) { Self::Full(error.to_string().into()) } else { Self::of_sync(error) }
     }
 
-    /// A failed sync. It is always fatal: the state of the synced range is unknown.
+    /// Classifies a failed sync. This is always fatal, because the state of the synced range is
+    /// unknown.
     pub(crate) fn of_sync(error: &io::Error) -> Self {
         Self::Fatal(error.to_string().into())
     }

@@ -1,9 +1,9 @@
-//! The encoding of records and segment headers, and their positions. Described in
-//! `docs/log-format.md`.
+//! How records and segment headers are encoded and addressed. See `docs/internals/log-format.md`
+//! for the format.
 
 use quorate_consensus::{Ballot, Incarnation, Slot, ValueKind, checksum, prng};
 
-/// The format version that this program writes and reads. It is stored in the superblock.
+/// The format version that this release writes and reads. It is stored in the superblock.
 pub(crate) const FORMAT_VERSION: u32 = 4;
 /// The size of a record header, and of a segment header.
 pub(crate) const HEADER_BYTES: usize = 72;
@@ -13,7 +13,8 @@ const CHECKSUM_OFFSET: usize = 64;
 pub(crate) const WORD_BYTES: u64 = 8;
 /// The largest segment. Recovery reads one segment at a time into memory.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// The largest value that every log takes, whatever its segment size: twice what replicas can send.
+/// The largest value that every log accepts, whatever its segment size. This is twice what replicas
+/// can send.
 const VALUE_BYTES_MAX: u64 = 64 << 20;
 /// The smallest segment.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 16 << 10;
@@ -25,20 +26,21 @@ pub(crate) const STATED_MAX: u64 = 1 << 62;
 const RECORD_MAGIC: [u8; 4] = *b"QREC";
 const SEGMENT_MAGIC: [u8; 8] = *b"QLOGSEG\0";
 
-/// The geometry of a log: converts between positions and segment offsets.
+/// Converts between log positions and offsets within segments.
 ///
-/// A *position* is `segment number * segment_bytes + offset`. It identifies a byte of the log
-/// permanently.
+/// A position is `segment number * segment_bytes + offset`, and identifies one byte of the log
+/// forever.
 ///
-/// A record that is larger than a segment gets an *extended* segment of its own: a file whose size
-/// is a multiple of `segment_bytes`, and which takes as many numbers. So a replica stores what any
-/// other one has proposed, whatever the sizes of their segments.
+/// A record that is larger than a segment gets its own *extended* segment. That file's size is a
+/// multiple of `segment_bytes`, and it uses up that many segment numbers. A replica can therefore
+/// store anything that another replica proposes, even if their segment sizes differ.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Geometry {
     pub(crate) incarnation: Incarnation,
     pub(crate) segment_bytes: u64,
-    /// Batches begin at multiples of this many bytes: 8 if the medium writes single words, a page
-    /// if it writes whole pages, so that no write touches a page with acknowledged records.
+    /// Batches begin at multiples of this many bytes. It is 8 if the medium writes single words,
+    /// and a page if it writes whole pages, so that no write touches a page that holds acknowledged
+    /// records.
     pub(crate) alignment: u64,
 }
 
@@ -70,13 +72,14 @@ impl Geometry {
         VALUE_BYTES_MAX.max(self.segment_bytes - self.first_offset() - HEADER_BYTES as u64)
     }
 
-    /// The size of the segment in a file of `file_bytes`. The two differ if the file is damaged.
+    /// The size of the segment in a file of `file_bytes`. The two differ if the file is corrupt.
     pub(crate) fn extent(&self, file_bytes: u64) -> u64 {
         (file_bytes.min(SEGMENT_BYTES_MAX) / self.segment_bytes).max(1) * self.segment_bytes
     }
 
     /// Whether a segment of `extent` bytes may have a record of `bytes` at `offset`. Only its first
-    /// record may use an extension, so that the start of any record identifies its file.
+    /// record may extend beyond the normal segment size, so that the start of any record identifies
+    /// its file.
     pub(crate) fn fits(&self, extent: u64, offset: u64, bytes: u64) -> bool {
         offset + bytes <= if offset == self.first_offset() { extent } else { self.segment_bytes }
     }
@@ -121,8 +124,8 @@ pub(crate) struct Header {
     pub(crate) payload_bytes: u32,
     /// The entry's slot. For a promise, the highest slot appended before it.
     pub(crate) slot: Slot,
-    /// The number of slots from `slot` up to the highest one appended before: 0 unless an entry is
-    /// written again. [`u16::MAX`] stands for that number or more.
+    /// The number of slots from `slot` up to the highest one appended earlier. This is 0 unless an
+    /// entry is being rewritten. It saturates at [`u16::MAX`].
     pub(crate) overlap: u16,
     /// The entry's ballot, or the promised ballot.
     pub(crate) ballot: Ballot,
@@ -136,7 +139,8 @@ pub(crate) struct Header {
     pub(crate) durable: u64,
     /// The checksum of the payload, computed by the proposer.
     pub(crate) value_checksum: u64,
-    /// The number of the opening that wrote the record. Distinguishes it from truncated records.
+    /// How many times the log had been opened when the record was written. This tells it apart from
+    /// older records that recovery has truncated.
     pub(crate) epoch: u32,
 }
 
@@ -150,8 +154,8 @@ impl Header {
         u16::try_from(highest_before.next().0.saturating_sub(slot.0)).unwrap_or(u16::MAX)
     }
 
-    /// No earlier record, intact or lost, has a slot above this one, unless a repair has dropped
-    /// it. `None` if that is unknown.
+    /// An upper bound for the slots of all earlier records, intact or lost, except for those that a
+    /// repair has dropped. Returns `None` if the bound is unknown.
     pub(crate) fn highest_before(&self) -> Option<Slot> {
         let end = self.slot.0 + u64::from(self.overlap);
         (self.overlap < u16::MAX).then_some(Slot(end.saturating_sub(1)))
@@ -214,7 +218,7 @@ impl Header {
         self.durable <= position && self.slot.0 < STATED_MAX && self.commit_slot.0 < STATED_MAX
     }
 
-    /// A quick check for [`Header::decode`]. It rejects most offsets of a damaged range.
+    /// A quick check before [`Header::decode`], which rules out most offsets in a corrupt range.
     pub(crate) fn has_magic_at(bytes: &[u8], offset: usize) -> bool {
         bytes.get(offset..offset + 4).is_some_and(|magic| magic == RECORD_MAGIC)
     }
@@ -224,7 +228,7 @@ impl Header {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
     pub(crate) number: u64,
-    /// The position behind the last record before this segment.
+    /// The position after the last record before this segment.
     pub(crate) previous_end: u64,
     /// Whether the file was used for another segment before, and may contain old records.
     pub(crate) recycled: bool,

@@ -1,14 +1,14 @@
-//! The index: the position of the newest record of each slot.
+//! The index, which maps each slot to the position of its newest record.
 //!
-//! Slots are nearly always appended in order, so that the next slot's record follows this one, with
-//! only promises and padding between. The index therefore has one entry, a [`Run`], for up to
-//! [`RUN_SLOTS_MAX`] slots. It contains the position of the first record; a reader finds the others
-//! by stepping over headers.
+//! Slots are nearly always appended in order, so one slot's record directly follows the previous
+//! one's, with only promises and padding in between. The index therefore needs only one entry, a
+//! [`Run`], for up to [`RUN_SLOTS_MAX`] slots. It stores the first record's position, and readers
+//! find the others by stepping from header to header.
 
 use quorate_consensus::Slot;
 use std::collections::BTreeMap;
 
-/// The longest run: the number of headers that a reader steps over at most.
+/// The longest run, and so the most headers that a reader has to step over.
 const RUN_SLOTS_MAX: u64 = 64;
 
 /// A run of consecutive slots. Its first slot is the key in the index.
@@ -26,7 +26,7 @@ pub(crate) enum Place {
     /// the other records follow in the same segment.
     Written { slot: u64, position: u64 },
     /// The newest records are lost.
-    Damaged,
+    Corrupt,
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl Index {
         self.open = None;
     }
 
-    /// Adds the newest record of `slot`, behind all other records.
+    /// Adds `slot`'s newest record, which comes after all other records.
     pub(crate) fn insert(&mut self, slot: Slot, position: u64) {
         let slot = slot.0;
         // The usual case: the slot continues the last run.
@@ -75,10 +75,10 @@ impl Index {
     }
 
     /// Marks the newest records of these slots as lost. Both bounds are inclusive.
-    pub(crate) fn mark_damaged(&mut self, first: Slot, last: Slot) {
+    pub(crate) fn mark_corrupt(&mut self, first: Slot, last: Slot) {
         if first <= last {
             self.carve(first.0, last.0);
-            self.runs.insert(first.0, Run { last: last.0, place: Place::Damaged });
+            self.runs.insert(first.0, Run { last: last.0, place: Place::Corrupt });
             self.open = None;
         }
     }
@@ -134,16 +134,16 @@ impl Index {
     }
 
     /// Whether a slot of the range is lost.
-    pub(crate) fn is_damaged(&self, first: Slot, last: Slot) -> bool {
+    pub(crate) fn is_corrupt(&self, first: Slot, last: Slot) -> bool {
         let runs = self.runs.range(..=last.0).rev();
         let mut overlapping = runs.take_while(|(_, run)| run.last >= first.0);
-        overlapping.any(|(_, run)| run.place == Place::Damaged)
+        overlapping.any(|(_, run)| run.place == Place::Corrupt)
     }
 
     /// The lowest lost slot from `from` on.
-    pub(crate) fn first_damaged(&self, from: Slot) -> Option<Slot> {
+    pub(crate) fn first_corrupt(&self, from: Slot) -> Option<Slot> {
         let mut runs = self.runs.iter();
-        let found = runs.find(|(_, run)| run.place == Place::Damaged && run.last >= from.0);
+        let found = runs.find(|(_, run)| run.place == Place::Corrupt && run.last >= from.0);
         found.map(|(first, _)| Slot(*first).max(from))
     }
 
@@ -151,11 +151,11 @@ impl Index {
         self.runs.first_key_value().map(|(first, _)| Slot(*first))
     }
 
-    /// The lowest slot from which no slot up to `last` is missing or lost.
+    /// The lowest slot such that no slot from there up to `last` is missing or lost.
     pub(crate) fn first_without_a_hole(&self, last: Slot) -> Slot {
         let mut first = last.next().0;
         for (start, run) in self.runs.range(..=last.0).rev() {
-            if run.last + 1 < first || run.place == Place::Damaged {
+            if run.last + 1 < first || run.place == Place::Corrupt {
                 break;
             }
             first = *start;
@@ -167,11 +167,11 @@ impl Index {
         self.runs.last_key_value().map(|(_, run)| Slot(run.last))
     }
 
-    /// Removes records below `position`, and damage below the slot `below`.
+    /// Removes the records below `position`, and the corrupt slots below `below`.
     pub(crate) fn trim(&mut self, position: u64, below: Slot) {
         self.runs.retain(|_, run| match run.place {
             Place::Written { position: at, .. } => at >= position,
-            Place::Damaged => run.last >= below.0,
+            Place::Corrupt => run.last >= below.0,
         });
         self.open = self.open.filter(|open| self.runs.contains_key(open));
     }
@@ -214,7 +214,7 @@ mod tests {
                     0 => next = slot,
                     1 => index.break_run(),
                     2 => {
-                        index.mark_damaged(Slot(slot), Slot(slot + 3));
+                        index.mark_corrupt(Slot(slot), Slot(slot + 3));
                         newest.extend((slot..=slot + 3).map(|slot| (slot, None)));
                     }
                     _ => {
@@ -228,7 +228,7 @@ mod tests {
 
             for slot in 0..200 {
                 let found = index.find(Slot(slot)).map(|run| match run.place {
-                    Place::Damaged => None,
+                    Place::Corrupt => None,
                     Place::Written { slot: anchor, position } => {
                         Some((position + slot - anchor) as usize)
                     }

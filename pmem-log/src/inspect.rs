@@ -1,6 +1,6 @@
-//! Inspection of a log that no replica has open. The log is not changed.
+//! Inspects a log offline, while no replica has it open. Nothing here modifies the log.
 
-use crate::api::{Damage, End, Identity, MediumKind};
+use crate::api::{Corruption, End, Identity, MediumKind};
 use crate::boot::Boot;
 use crate::checkpoint::CheckpointStore;
 use crate::error::OpenError;
@@ -38,7 +38,7 @@ pub struct RecordSummary {
     pub payload_bytes: usize,
     /// The checksum of the value.
     pub value_checksum: u64,
-    /// The number of the opening that wrote the record.
+    /// How many times the log had been opened when the record was written.
     pub epoch: u32,
 }
 
@@ -47,7 +47,7 @@ pub struct RecordSummary {
 pub struct Report {
     /// The owner of the log.
     pub identity: Identity,
-    /// The medium in the superblock.
+    /// The storage backend, according to the superblock.
     pub medium: MediumKind,
     /// Segment size in bytes.
     pub segment_bytes: u64,
@@ -68,34 +68,35 @@ pub struct Report {
     pub commit_slot: Slot,
     /// The lowest and the highest slot with an entry.
     pub slots: Option<(Slot, Slot)>,
-    /// The position behind the last valid record: segment number × segment size + offset.
+    /// The position after the last valid record: segment number × segment size + offset.
     pub ends_at: u64,
     /// The position below which everything was durable, according to the superblock.
     pub durable: u64,
-    /// The state of the log's end.
+    /// How the log ends.
     pub end: End,
-    /// Damaged ranges that had been durable, including those that a later record repaired.
-    pub damaged: Vec<Damage>,
-    /// Whether one of the superblock's two copies is invalid. This is not among `damaged`, since a
-    /// crash during a write has the same result. The next opening writes both copies again.
+    /// Corrupt ranges that were once durable, including those that a later record repaired.
+    pub corrupted: Vec<Corruption>,
+    /// Whether one of the superblock's two copies is invalid. This is not listed in `corrupted`,
+    /// because a crash during a write has the same effect. Both copies are rewritten on the next
+    /// open.
     pub superblock_copy_invalid: bool,
-    /// Whether a copy of the watermark is corrupt. The next opening rewrites it. If both copies
-    /// are, the end of the log is unknown, and `damaged` reports that.
+    /// Whether a copy of the watermark is corrupt. It is rewritten on the next open. If both copies
+    /// are corrupt, the end of the log is unknown, and `corrupted` reports that.
     pub watermark_copy_invalid: bool,
-    /// Whether the unsafe shutdown count of the persistent memory has changed since the last
-    /// opening. Flushed writes may be lost, so `identity` has a new storage incarnation.
+    /// Whether the persistent memory's unsafe shutdown count has changed since the log was last
+    /// opened. If so, flushed writes may be lost, and `identity` has a new storage incarnation.
     pub unsafe_shutdown: bool,
-    /// Whether the machine was restarted since the log was formatted, on a medium that does not
-    /// survive that. Records may be missing at the end, without a trace.
+    /// Whether the machine has rebooted since the log was formatted, and the storage backend does
+    /// not survive reboots. Records may then be missing from the end, with nothing to show it.
     pub lost_by_reboot: bool,
 }
 
 impl Report {
-    /// Whether no durable data is known to be missing. A loss by a reboot leaves no trace in the
+    /// Whether no durable data is known to be missing. Data lost in a reboot leaves no trace in the
     /// log, so check [`Report::lost_by_reboot`] as well.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        self.damaged.iter().all(|damage| !damage.missing)
+        self.corrupted.iter().all(|corruption| !corruption.missing)
     }
 }
 
@@ -107,10 +108,10 @@ pub fn verify(directory: &Path) -> Result<Report, OpenError> {
     inspect(directory, &mut |_| {})
 }
 
-/// As [`verify`], and calls `each` for every valid record in log order.
+/// Like [`verify`], but also calls `each` for every valid record, in log order.
 ///
 /// # Errors
-/// As [`verify`].
+/// Same as [`verify`].
 pub fn inspect(
     directory: &Path,
     each: &mut dyn FnMut(&RecordSummary),
@@ -118,10 +119,10 @@ pub fn inspect(
     inspect_on(&open_read_only(directory)?, &mut |record, _| each(record))
 }
 
-/// As [`inspect`], and also passes each record's value.
+/// Like [`inspect`], but also passes each record's value.
 ///
 /// # Errors
-/// As [`inspect`].
+/// Same as [`inspect`].
 pub fn export(
     directory: &Path,
     each: &mut dyn FnMut(&RecordSummary, &[u8]),
@@ -129,10 +130,10 @@ pub fn export(
     inspect_on(&open_read_only(directory)?, each)
 }
 
-/// As [`export`], on any medium. The medium is not changed.
+/// Like [`export`], but works on any medium. The medium is not modified.
 ///
 /// # Errors
-/// As [`export`].
+/// Same as [`export`].
 pub fn inspect_on(
     medium: &Arc<dyn Medium>,
     each: &mut dyn FnMut(&RecordSummary, &[u8]),
@@ -140,8 +141,8 @@ pub fn inspect_on(
     Ok(Reading::new(medium, each)?.report)
 }
 
-/// The changes that recovery would make to a log. It removes only what was trimmed, or is not known
-/// to have been durable.
+/// The changes that recovery would make to a log. Recovery only removes data that was already
+/// trimmed, or that is not known to have been durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Truncation {
     /// The current contents of the log.
@@ -152,31 +153,31 @@ pub struct Truncation {
     pub cut: Option<Cut>,
 }
 
-/// A torn tail.
+/// A torn tail: a write at the end of the log that never completed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cut {
     /// The file.
     pub file: PathBuf,
     /// Offset of its first byte. Nothing from there on is known to have been durable.
     pub from: u64,
-    /// Offset of its end, as far as writes are visible.
+    /// The offset where the visible writes end.
     pub to: u64,
     /// Offset from which recovery writes zeros: `from`, rounded up to the medium's alignment. The
     /// bytes before it remain, but are never read.
     pub zeros_from: u64,
-    /// Records with a valid header. Their batch is incomplete.
+    /// The records in the tail that have a valid header. Their batch is incomplete.
     pub records: Vec<RecordSummary>,
 }
 
-/// Returns the changes that opening the log in `directory` would make. Makes none.
+/// Reports what opening the log in `directory` would change, without changing anything.
 ///
 /// # Errors
-/// As [`verify`].
+/// Same as [`verify`].
 pub fn truncation(directory: &Path) -> Result<Truncation, OpenError> {
     let medium = open_read_only(directory)?;
     let Reading { report, tail, geometry, segments, retired } =
         Reading::new(&medium, &mut |_, _| {})?;
-    let trimmed = "it was trimmed: the superblock has a higher first segment";
+    let trimmed = "it is left over from an earlier trim of the log";
     let mut removed: Vec<_> = retired.iter().map(|name| (medium.path(name), trimmed)).collect();
 
     let mut left = segments.as_slice();
@@ -184,7 +185,7 @@ pub fn truncation(directory: &Path) -> Result<Truncation, OpenError> {
         && is_empty_segment(geometry, &tail, last)
     {
         let file = file_of(&medium, last.number);
-        removed.push((file, "it contains no durable record, or it is short and empty"));
+        removed.push((file, "it contains no durable records"));
         left = before;
     }
 
@@ -241,7 +242,7 @@ impl Reading {
         let io_error = |source| OpenError::Io { action: "read", path: directory.clone(), source };
         let names = medium.names().map_err(io_error)?;
         if !names.iter().any(|name| name == superblock::NAME) {
-            // This names the cause if the directory has other parts of a log.
+            // If the directory contains other parts of a log, this gives a more precise error.
             check_unused(medium, &names)?;
             let found = names.first().map_or("no superblock", String::as_str).to_owned();
             return Err(OpenError::NotALog { directory, found });
@@ -255,8 +256,8 @@ impl Reading {
         let mut gather = Gather::new(medium, superblock);
         let tail = scan(geometry, superblock, &segments, &mut |event| match event {
             // No record is lost.
-            Event::Damage(gap) if gap.lost == Lost::Nothing => {
-                report.damaged.push(harmless_damage(medium, &geometry, &gap));
+            Event::Corruption(gap) if gap.lost == Lost::Nothing => {
+                report.corrupted.push(harmless_corruption(medium, &geometry, &gap));
             }
             Event::Record { header, position, payload } => {
                 gather.take(&event);
@@ -269,10 +270,10 @@ impl Reading {
         (report.ends_at, report.end) = (tail.end, tail.verdict());
         let checkpoints = CheckpointStore::open_read_only(Arc::clone(medium)).map_err(io_error)?;
         let covered = checkpoints.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
-        // Damage below the newest checkpoint still counts until the next start gives up those
-        // entries: peers catch up from them, and the older checkpoint needs them.
+        // Corruption below the newest checkpoint still counts until the next start drops those
+        // entries, because peers catch up from them and the older checkpoint needs them.
         let replaced = checkpoints.log_from().max(superblock.valid_from).previous();
-        report.damaged.extend(gather.finish(covered.min(replaced)).damaged);
+        report.corrupted.extend(gather.finish(covered.min(replaced)).corrupted);
         Ok(Self { report, tail, geometry, segments, retired })
     }
 }
@@ -295,12 +296,12 @@ impl Report {
             ends_at: 0,
             durable: superblock.durable,
             end: End::Clean,
-            damaged: Vec::new(),
+            corrupted: Vec::new(),
             superblock_copy_invalid: store.findings.invalid_copy,
             watermark_copy_invalid: store.findings.invalid_watermark,
             unsafe_shutdown: store.findings.unsafe_shutdown,
 
-            // Without a boot ID, assume a restart.
+            // Without a boot ID, assume that the machine has rebooted.
             lost_by_reboot: superblock.kind == MediumKind::Emulated
                 && Boot::current().ok() != Some(superblock.boot),
         }
@@ -322,9 +323,10 @@ impl Report {
     }
 }
 
-/// The report of a damaged segment header, whose contents are known from other places.
-fn harmless_damage(medium: &Arc<dyn Medium>, geometry: &Geometry, gap: &Gap) -> Damage {
-    Damage {
+/// Reports a corrupt segment header. It is harmless, because its contents are also stored
+/// elsewhere.
+fn harmless_corruption(medium: &Arc<dyn Medium>, geometry: &Geometry, gap: &Gap) -> Corruption {
+    Corruption {
         file: file_of(medium, geometry.number(gap.from)),
         offset: geometry.offset(gap.from),
         length: gap.to - gap.from,

@@ -1,7 +1,8 @@
-//! The durable log of a Quorate replica: the promises and accepted entries of an acceptor.
+//! A Quorate replica's write-ahead log, which stores its Paxos promises and accepted entries.
 //!
-//! [`Log::append`] stages a [`Record`], [`Log::flush`] starts to persist all staged records, and
-//! [`Log::durable`] returns the last durable one. A replica acknowledges a record after that.
+//! [`Log::append`] stages a [`Record`], [`Log::flush`] starts persisting all staged records, and
+//! [`Log::durable`] returns the last durable one. Only then does a replica acknowledge the record.
+//! The log can live in ordinary files, in persistent memory or in RAM; see [`MediumKind`].
 //!
 //! ```
 //! use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value};
@@ -9,7 +10,7 @@
 //! use std::sync::Arc;
 //!
 //! let options = LogOptions {
-//!     directory: "/var/lib/quorate/log".into(), // Ignored by this medium.
+//!     directory: "/var/lib/quorate/log".into(), // Ignored by this backend.
 //!     medium: MediumKind::Memory,
 //!     node: NodeId(1),
 //!     segment_bytes: 1 << 20,
@@ -33,19 +34,19 @@
 //! # Guarantees
 //! - A durable record survives the failures that [`Log::durability`] covers. Each flush needs one
 //!   persist, regardless of the number of records.
-//! - The log returns records as they were appended, or an error: checksums cover every byte.
-//! - Recovery distinguishes a torn tail, which was never acknowledged and is truncated, from
-//!   damage, which is reported slot by slot. `scan.rs` explains how, and `docs/log-format.md`
-//!   describes the format.
+//! - Checksums cover every byte, so a read returns either exactly what was appended or an error.
+//! - Recovery tells an interrupted write (a torn tail) from corruption. A torn tail was never
+//!   acknowledged, and is truncated. Corruption is reported slot by slot. `scan.rs` explains how,
+//!   and `docs/internals/log-format.md` describes the format.
 //! - After a failed sync the log accepts no more records ([`LogError::Poisoned`]). A full disk is
-//!   temporary ([`LogError::Full`]): the caller can retry.
+//!   temporary ([`LogError::Full`]), and the caller can retry.
 //!
 //! A [`CheckpointStore`] on the same medium stores images of the state machine, so that the log can
 //! be trimmed.
 //!
 //! # Limits
-//! The log does not decide which entries are chosen, and does not replicate. Damage in the last
-//! batch before a crash looks like a torn tail, because no later write proves that the batch was
+//! The log does not decide which entries are chosen, and does not replicate. Corruption in the last
+//! batch before a crash can look like a torn tail, because no later write proves that the batch was
 //! durable.
 #![deny(unsafe_code)]
 
@@ -72,7 +73,7 @@ mod sync;
 mod watermark;
 
 pub use api::{
-    Damage, Durability, End, Identity, LogOptions, LogStatistics, Lsn, MediumKind, Record,
+    Corruption, Durability, End, Identity, LogOptions, LogStatistics, Lsn, MediumKind, Record,
     Recovered, UnknownMedium,
 };
 pub use boot::Boot;

@@ -1,7 +1,8 @@
-//! The log: opening, appending, flushing, trimming.
+//! The log itself: opening, appending and flushing.
 
 mod properties;
 mod superblock;
+mod trim;
 
 use crate::api::{Durability, LogOptions, LogStatistics, Lsn, Record, Recovered};
 use crate::error::Failure;
@@ -11,7 +12,6 @@ use crate::index::Index;
 use crate::maintenance::Maintenance;
 use crate::medium::{Area, Medium, open_medium};
 use crate::recovery::{self, Segment};
-use crate::segments::Retired;
 use crate::segments::{SegmentAllocator, ZeroFill, segment_name};
 use crate::sync::executor::SyncExecutor;
 use crate::sync::group::{Group, Outcome, STAGED_BYTES_MAX};
@@ -19,19 +19,20 @@ use crate::sync::staging::Staging;
 use crate::sync::sync_thread::{Driver, SyncSteps, SyncThread};
 use crate::sync::worker::Wake;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Buggify, Entry, Incarnation, Slot, Value, ensures, requires};
+use quorate_consensus::{Ballot, Buggify, Entry, Incarnation, Slot, Value, ensures};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Without a sync thread only one flush in this number is timed: a flush takes less time than two
-/// clock reads.
+/// Without a sync thread, we only time one in this many flushes, because reading the clock twice
+/// takes longer than the flush itself.
 const FLUSHES_PER_SAMPLE: u64 = 16;
 
 static NO_VALUE: Value = Value::noop();
 
-/// The durable log of one replica, for use by one thread. See the crate documentation.
+/// One replica's durable log, to be used from a single thread. See the crate documentation for an
+/// example.
 #[derive(Debug)]
 pub struct Log {
     medium: Arc<dyn Medium>,
@@ -42,7 +43,7 @@ pub struct Log {
     pub(crate) index: Index,
     writer: Writer,
     epoch: u32,
-    /// The position behind the last record.
+    /// The position after the last record.
     end: u64,
     /// Offset of the next record in the last segment.
     offset: u64,
@@ -56,9 +57,9 @@ pub struct Log {
     appended: Lsn,
     durable: Lsn,
     statistics: LogStatistics,
-    /// The reason of a fatal failure. The log accepts no more records.
+    /// Set after a fatal failure, with its reason. The log then accepts no more records.
     poisoned: Option<Arc<str>>,
-    /// The error of the last append or flush that found no space.
+    /// The error from the last append or flush that ran out of space.
     full: Option<Arc<str>>,
     buggify: Buggify,
 }
@@ -67,7 +68,7 @@ pub struct Log {
 struct Batch {
     /// Offset of the first record.
     offset: u64,
-    /// The position behind the previous batch.
+    /// The position after the previous batch.
     previous_end: u64,
 }
 
@@ -82,7 +83,7 @@ enum Writer {
 #[derive(Debug)]
 struct Grouped {
     thread: SyncThread,
-    /// The group that is being filled. It has no other reference.
+    /// The group being filled. This is the only reference to it.
     staged: Arc<Group>,
     /// An empty group for reuse.
     spare: Option<Arc<Group>>,
@@ -91,11 +92,11 @@ struct Grouped {
 }
 
 impl Log {
-    /// Opens the log in `options.directory`, and formats the directory if it is empty.
+    /// Opens the log in `options.directory`, formatting the directory if it is empty.
     ///
-    /// `fresh` is the incarnation of a newly formatted log. `wake` is called on the sync thread for
-    /// each finished sync; media without a sync thread never call it. An existing log keeps its
-    /// segment size.
+    /// If a new log is formatted, it gets the incarnation `fresh`. An existing log keeps its
+    /// segment size. `wake` is called on the sync thread whenever a sync finishes; backends without
+    /// a sync thread never call it.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -111,7 +112,7 @@ impl Log {
     /// Opens the log on `medium`. `options.directory` and `options.medium` are ignored.
     ///
     /// # Errors
-    /// As [`Log::open`].
+    /// Same as [`Log::open`].
     pub fn open_on(
         medium: Arc<dyn Medium>,
         options: &LogOptions,
@@ -121,11 +122,11 @@ impl Log {
         Self::open_by(medium, options, fresh, wake, Driver::Thread)
     }
 
-    /// Opens the log in `options.directory` like [`Log::open`], but syncs on the threads of
-    /// `executor`. For processes with many logs.
+    /// Like [`Log::open`], but runs syncs on `executor`'s threads. Use this in a process with many
+    /// logs.
     ///
     /// # Errors
-    /// As [`Log::open`].
+    /// Same as [`Log::open`].
     pub fn open_with(
         options: &LogOptions,
         fresh: Incarnation,
@@ -138,11 +139,11 @@ impl Log {
 
     /// Opens the log on `medium` without a sync thread, for simulators.
     ///
-    /// The caller runs each task of the sync thread with [`SyncSteps::step`]. Each [`Log::durable`]
-    /// retries a write to a full disk.
+    /// The caller runs the sync thread's tasks one by one with [`SyncSteps::step`]. If the disk is
+    /// full, each call to [`Log::durable`] retries the write.
     ///
     /// # Errors
-    /// As [`Log::open`].
+    /// Same as [`Log::open`].
     pub fn open_stepped(
         medium: Arc<dyn Medium>,
         options: &LogOptions,
@@ -190,23 +191,25 @@ impl Log {
             buggify: steps.map(|steps| steps.buggify.clone()).unwrap_or_default(),
         };
 
-        // The header behind a gap bounds what the gap can have held, and with it the slots that
-        // count as damaged. At the end of the log there is none yet, so the present promise has
-        // served as that bound. If the next record were a higher promise, the next opening would
-        // doubt entries that this one has trusted, and that no repair has therefore replaced.
+        // The first header after a gap bounds what the gap may have contained, and so determines
+        // which slots count as corrupt. A gap at the end of the log has no such header yet, so
+        // recovery used the current promise as the bound. We write that promise down now. If the
+        // next record were a higher promise instead, the next recovery would distrust entries that
+        // this one trusted, and that repair therefore never replaced.
         if opened.recovered.end_lost {
-            // A failure has poisoned the log, which its next call reports.
+            // If this fails, the log is poisoned and the next call reports it.
             let _ = log.repeat_promise();
         }
         Ok((log, opened.recovered))
     }
 
-    /// Stages a record. `commit_slot` is the highest chosen slot known to the caller. It is
-    /// stored in the record's header, for recovery.
+    /// Stages a record. `commit_slot` is the highest chosen slot known to the caller. It is stored
+    /// in the record's header, for recovery.
     ///
     /// # Errors
-    /// [`LogError::Full`] or [`LogError::WouldBlock`]: the record was not staged, retry later.
-    /// [`LogError::TooLarge`]. [`LogError::Poisoned`]: permanent.
+    /// After [`LogError::Full`] or [`LogError::WouldBlock`] the record was not staged, and you can
+    /// retry later. [`LogError::TooLarge`] means that the value exceeds the size limit.
+    /// [`LogError::Poisoned`] is permanent.
     pub fn append(&mut self, record: &Record, commit_slot: Slot) -> Result<Lsn, LogError> {
         self.check()?;
         let (kind, slot, ballot, value) = match record {
@@ -261,33 +264,35 @@ impl Log {
 
     /// Drops the entries above `last_slot`.
     ///
-    /// Every record states the last slot before it, so any next one tells recovery. In case none
-    /// follows, the promise is repeated.
+    /// Every record states the last slot before it, so recovery learns of the truncation from
+    /// whichever record comes next. We repeat the promise to make sure that there is one.
     fn truncate(&mut self, last_slot: Slot) -> Result<(), LogError> {
         self.index.truncate(last_slot);
         self.last_slot = last_slot;
         self.repeat_promise()
     }
 
-    /// Stages a record that only states the promise and the last slot. It is not the caller's, and
-    /// has no [`Lsn`].
+    /// Stages a record that only states the promise and the last slot. It is internal to the log
+    /// and gets no [`Lsn`].
     fn repeat_promise(&mut self) -> Result<(), LogError> {
         let written = self
             .make_room(record_bytes(0))
             .and_then(|()| self.put(Kind::Promise, self.last_slot, self.promised, &NO_VALUE));
         match written {
             Ok(_) => self.describe_staged(),
-            // A start without this record finds the old damage and repairs it again, which is safe.
+            // Without this record, the next start finds the old corruption and repairs it again,
+            // which is safe.
             Err(LogError::Full { .. } | LogError::WouldBlock) => {}
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Starts to make all staged records durable.
+    /// Starts making all staged records durable.
     ///
-    /// Without a sync thread, one persist makes them durable before this returns. With one, a sync
-    /// starts now, or on the next call of this or of [`Log::durable`] after the current sync.
+    /// Without a sync thread, a single persist makes them durable before this returns. With a sync
+    /// thread, a sync starts now. If one is already running, the next sync starts with the first
+    /// call to `flush` or [`Log::durable`] after it finishes.
     ///
     /// # Errors
     /// [`LogError::Poisoned`]. A full disk is not an error: the records stay staged.
@@ -305,11 +310,11 @@ impl Log {
         }
     }
 
-    /// The last durable record. Never blocks. Starts the next sync if one was requested and the
-    /// previous one has finished.
+    /// Returns the last durable record, without blocking. Also starts the next sync if one was
+    /// requested and the previous one has finished.
     ///
     /// # Errors
-    /// [`LogError::Poisoned`] after a failed sync: permanent.
+    /// [`LogError::Poisoned`] after a failed sync. This is permanent.
     pub fn durable(&mut self) -> Result<Lsn, LogError> {
         self.check()?;
         self.advance()?;
@@ -319,7 +324,8 @@ impl Log {
     /// Flushes, and blocks until the record is durable.
     ///
     /// # Errors
-    /// As [`Log::flush`]; [`LogError::Full`] if the disk is full: the records stay staged.
+    /// Same as [`Log::flush`], plus [`LogError::Full`] if the disk is full. The records then stay
+    /// staged.
     pub fn wait_durable(&mut self, lsn: Lsn) -> Result<(), LogError> {
         let lsn = lsn.min(self.appended);
         self.flush()?;
@@ -340,38 +346,30 @@ impl Log {
         Ok(())
     }
 
-    /// Removes records of slots below `below`, in whole segments. Their files are reused. The
-    /// promise and the commit slot are kept.
+    /// Prefaults the pages of the current and the next segment now, and makes [`Maintenance`]
+    /// prefault later segments. This only applies to memory-mapped backends.
     ///
-    /// # Errors
-    /// [`LogError::Poisoned`].
-    pub fn trim(&mut self, below: Slot) -> Result<(), LogError> {
-        self.trim_keeping(below, 0)
-    }
-
-    /// On a mapped medium, takes the page faults of the current segment and of the next one now,
-    /// and those of later ones in the [`Maintenance`]. Otherwise one in about 20 short records
-    /// meets a fault, which takes longer than a commit by one-sided writes. Both segments occupy
-    /// memory from now on.
+    /// Without it, about one in 20 short records hits a page fault, which takes longer than a whole
+    /// commit with one-sided writes. The cost is that both segments use memory from now on.
     pub fn prefault(&self) {
         if let Writer::Direct(_) = self.writer {
             self.allocator.prefaults.store(true, Ordering::Relaxed);
             written_directly(&self.segments).touch(self.offset);
-            // An error occurs again, and is reported, when the segment is needed.
+            // Ignore errors: they recur, and are reported, when the segment is needed.
             while let Ok(true) = self.allocator.prepare() {}
         }
     }
 
-    /// Moves segment creation and removal to the caller's thread.
+    /// Hands segment creation and removal over to a thread of the caller's choice.
     ///
-    /// `notify` is called, on either thread of the log, when [`Maintenance`] has work. If the
-    /// caller is late, the log does the work itself.
+    /// `notify` is called whenever [`Maintenance`] has work, from either the log's thread or its
+    /// sync thread. If the caller does not get to the work in time, the log does it itself.
     pub fn maintenance(&self, notify: Arc<dyn Fn() + Send + Sync>) -> Maintenance {
         Maintenance::new(Arc::clone(&self.allocator), notify)
     }
 
-    /// Keeps up to `bytes` of trimmed segments for reuse, and never fewer than two. Surplus ones
-    /// are removed, by the [`Maintenance`] if there is one.
+    /// Keeps up to `bytes` of trimmed segments for reuse, and never fewer than two. Any others are
+    /// removed, by [`Maintenance`] if it is in use.
     ///
     /// A new segment is filled with zeros first, which doubles the bytes written. To avoid that,
     /// pass at least as much as one trim frees.
@@ -379,69 +377,11 @@ impl Log {
         self.allocator.keep_spares(bytes);
     }
 
-    /// As [`Log::trim`], but keeps the newest segments up to `tail_bytes`, rounded up, for replicas
-    /// that are slightly behind.
+    /// Flushes, waits, and records the durable end in the superblock, so that later corruption of
+    /// the last batch is detected. Dropping a log does the same without the flush.
     ///
     /// # Errors
-    /// [`LogError::Poisoned`].
-    pub fn trim_keeping(&mut self, below: Slot, tail_bytes: u64) -> Result<(), LogError> {
-        self.check()?;
-        let count = self.trimmable_segments(below, tail_bytes);
-        let mut retired = Vec::new();
-        while retired.len() < count
-            && let Some(first) = self.segments.front()
-            && let Some(area) = first.area.clone()
-        {
-            requires!(
-                checked,
-                K5,
-                first.last_slot < below && first.number < self.current().number,
-                "a trimmed segment is below the requested slot, and is not the current one"
-            );
-            retired.push(Retired { number: first.number, area });
-            self.segments.pop_front();
-        }
-
-        if retired.is_empty() {
-            return Ok(());
-        }
-        let Some(first) = self.segments.front() else {
-            return Ok(());
-        };
-        let first = first.number;
-        self.index.trim(self.geometry.position(first, 0), below);
-        match &self.writer {
-            Writer::Grouped(grouped) => {
-                grouped.thread.retire(first, retired);
-                Ok(())
-            }
-            Writer::Direct(_) => {
-                let retired = self.allocator.retire(first, retired);
-                retired.map_err(|error| self.fail(&Failure::of_sync(&error)))
-            }
-        }
-    }
-
-    /// How many of the oldest segments [`Log::trim_keeping`] may remove.
-    fn trimmable_segments(&self, below: Slot, tail_bytes: u64) -> usize {
-        let tail = tail_bytes.div_ceil(self.geometry.segment_bytes);
-        let is_trimmable = |(first, next): &(&Segment, &Segment)| {
-            self.next_number() - next.number >= tail && self.can_retire(first, next, below)
-        };
-        self.segments.iter().zip(self.segments.iter().skip(1)).take_while(is_trimmable).count()
-    }
-
-    fn can_retire(&self, segment: &Segment, next: &Segment, below: Slot) -> bool {
-        // The next segment must hold a durable record: it repeats the promise of this one.
-        let next_record = self.geometry.position(next.number, self.geometry.first_offset());
-        segment.last_slot < below && next_record < self.durable_end
-    }
-
-    /// Flushes, waits, and records the durable end in the superblock, so that later damage to the
-    /// last batch is detected. Dropping a log does the same without the flush.
-    ///
-    /// # Errors
-    /// As [`Log::wait_durable`].
+    /// Same as [`Log::wait_durable`].
     pub fn close(mut self) -> Result<(), LogError> {
         self.wait_durable(self.appended)?;
         self.seal()
@@ -462,7 +402,11 @@ impl Log {
                 LogError::Full { what: Arc::clone(what) }
             }
             Failure::Fatal(reason) => {
-                tracing::error!(%reason, "the log failed: it accepts no more records");
+                tracing::error!(
+                    %reason,
+                    "writing to the log failed, so it accepts no more records. Check the disk, \
+                     then restart the replica"
+                );
                 let reason = self.poisoned.get_or_insert_with(|| Arc::clone(reason));
                 LogError::Poisoned { reason: Arc::clone(reason) }
             }
@@ -472,11 +416,12 @@ impl Log {
 
 /// Placement of records.
 impl Log {
-    /// Ensures space for a record of `bytes`, in a new segment if necessary.
+    /// Makes sure that there is space for a record of `bytes`, starting a new segment if necessary.
     ///
-    /// On `file` a full disk shows only later, in the sync thread. Records are therefore accepted
-    /// until `STAGED_BYTES_MAX` of them wait. The log is then full if that thread has met a
-    /// shortage, and otherwise only slow.
+    /// With the `file` backend, only the sync thread finds out that the disk is full, and it does
+    /// so later. We therefore accept records until `STAGED_BYTES_MAX` bytes are waiting. At that
+    /// point the log counts as full if the sync thread has run out of space, and as merely slow
+    /// otherwise.
     fn make_room(&mut self, bytes: u64) -> Result<(), LogError> {
         if let Writer::Grouped(grouped) = &self.writer {
             let what = grouped.thread.full();
@@ -504,7 +449,7 @@ impl Log {
         Ok(())
     }
 
-    /// Ends the batch and continues in a new segment, with room for a record of `bytes`.
+    /// Ends the batch and continues in a new segment that is large enough for a record of `bytes`.
     fn roll(&mut self, bytes: u64) -> Result<(), LogError> {
         let number = self.next_number();
         let area = match &mut self.writer {
@@ -530,16 +475,17 @@ impl Log {
         Ok(())
     }
 
-    /// The size of the last segment. One that holds a record larger than `segment_bytes` is a
-    /// multiple of that, and takes as many numbers, since a position is computed from the number.
-    /// Until the sync thread has created its file, the size follows from the staged records.
+    /// The size of the last segment. A segment that holds a record larger than `segment_bytes` is a
+    /// multiple of that size. It uses up as many segment numbers, because positions are computed
+    /// from the number. Until the sync thread has created the file, we derive the size from the
+    /// staged records.
     fn current_extent(&self) -> u64 {
         let file_bytes = self.current().area.as_ref().map_or(0, |area| area.bytes());
         let used = self.offset.next_multiple_of(self.geometry.segment_bytes);
         self.geometry.extent(file_bytes).max(used)
     }
 
-    /// The first number that no segment takes.
+    /// The first unused segment number.
     fn next_number(&self) -> u64 {
         self.current().number + self.current_extent() / self.geometry.segment_bytes
     }
@@ -548,7 +494,8 @@ impl Log {
         self.segments.back().expect("a log has a segment: recovery makes one")
     }
 
-    /// Writes a record at the end, where space was ensured; returns its position.
+    /// Writes a record at the end of the log and returns its position. The caller has made space
+    /// for it.
     fn put(
         &mut self,
         kind: Kind,
@@ -695,7 +642,7 @@ impl Log {
         }
     }
 
-    /// Records the durable end in the superblock, which unlike the watermark is synced.
+    /// Records the durable end in the superblock. Unlike the watermark, the superblock is synced.
     fn seal(&mut self) -> Result<(), LogError> {
         self.check()?;
         let written = {
@@ -722,7 +669,7 @@ impl Log {
         staged.or_else(|| grouped.thread.unfinished()?.slice(number, offset, length))
     }
 
-    /// Whether read-ahead pays: where each read is a system call.
+    /// Whether read-ahead is worthwhile, which it is when every read is a system call.
     pub(crate) fn reads_ahead(&self) -> bool {
         self.medium.durability() > Durability::Volatile
     }
@@ -735,7 +682,11 @@ impl Drop for Log {
         }
         let sealed = self.advance().and_then(|()| self.seal());
         if let (Err(error), None) = (sealed, &self.poisoned) {
-            tracing::warn!(%error, "the durable end of the log was not recorded");
+            tracing::warn!(
+                %error,
+                "could not record where the log ends while closing it; this does not affect the \
+                 records already written"
+            );
         }
     }
 }

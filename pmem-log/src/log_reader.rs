@@ -1,4 +1,4 @@
-//! [`LogReader`]: reads the recovered contents of a log without changing it.
+//! [`LogReader`], which reads a log's contents as recovery would find them, without modifying it.
 
 use crate::api::{MediumKind, Recovered};
 use crate::boot::Boot;
@@ -12,8 +12,8 @@ use quorate_consensus::{Entry, Slot};
 use std::path::Path;
 use std::sync::Arc;
 
-/// A log that was opened for reading only. Unless it [is live](LogReader::is_live), it holds the
-/// directory's lock, so that no replica can use it meanwhile.
+/// A log that is open read-only. Unless it [is live](LogReader::is_live), it holds the directory's
+/// lock, so no replica can use the directory in the meantime.
 pub struct LogReader {
     medium: Arc<dyn Medium>,
     contents: Contents,
@@ -39,15 +39,16 @@ impl LogReader {
         Ok(Self { medium, contents, is_live: false })
     }
 
-    /// As [`LogReader::open`], but also reads the log of a running replica, without disturbing it.
+    /// Like [`LogReader::open`], but can also read a running replica's log, without disturbing it.
     ///
     /// Such a read can fail, but cannot return a wrong entry. The replica only appends records,
     /// trims whole segments and removes whole checkpoints, and a record's checksum covers its
-    /// position, so a reused segment does not pass for the old one. The reader therefore sees what
-    /// a crash would have left, except that both ends of the log may look corrupt.
+    /// position, so a reused segment cannot be mistaken for the old one. The reader therefore sees
+    /// what a crash would have left, except that both ends of the log may look corrupt.
     ///
     /// # Errors
-    /// If the directory is not a log or cannot be read, or a file is removed while it is opened.
+    /// If the directory is not a log or cannot be read, or if a file is removed while we are
+    /// opening the log.
     pub fn open_live(directory: &Path) -> Result<Self, OpenError> {
         let medium: Arc<dyn Medium> = match Self::open(directory) {
             Err(OpenError::Locked { .. }) => Arc::new(FileMedium::open_unlocked(directory)?),
@@ -63,7 +64,7 @@ impl LogReader {
         self.is_live
     }
 
-    /// As [`crate::export`]. This reads the log again.
+    /// Like [`crate::export`]. This reads the log again.
     ///
     /// # Errors
     /// If the log cannot be read.
@@ -80,10 +81,10 @@ impl LogReader {
         Ok(Self { medium, contents, is_live: false })
     }
 
-    /// As [`crate::Log::first_damaged_above`].
+    /// See [`crate::Log::first_corrupt_above`].
     #[must_use]
-    pub fn first_damaged_above(&self, slot: Slot) -> Option<Slot> {
-        self.contents.index.first_damaged(slot.next())
+    pub fn first_corrupt_above(&self, slot: Slot) -> Option<Slot> {
+        self.contents.index.first_corrupt(slot.next())
     }
 
     /// The state that a replica would recover.
@@ -92,16 +93,16 @@ impl LogReader {
         &self.contents.recovered
     }
 
-    /// The medium in the superblock.
+    /// The storage backend, according to the superblock.
     #[must_use]
     pub fn kind(&self) -> MediumKind {
         self.contents.kind
     }
 
-    /// As [`crate::Log::read`].
+    /// Reads entries, like [`crate::Log::read`].
     ///
     /// # Errors
-    /// As [`crate::Log::read`].
+    /// Same as [`crate::Log::read`].
     pub fn read(
         &self,
         first: Slot,
@@ -114,7 +115,7 @@ impl LogReader {
         source.read(first, bytes_max, out)
     }
 
-    /// The checkpoints beside the log, for reading only.
+    /// Opens the checkpoints that are stored with the log, read-only.
     ///
     /// # Errors
     /// If a system call fails.

@@ -1,9 +1,10 @@
-//! Background maintenance: preparing the next segment and removing trimmed ones.
+//! Background maintenance, which prepares the next segment and removes trimmed ones.
 //!
-//! Both take long. Creating a segment syncs the file and its directory. Removing a file takes about
-//! as long as writing it, because the kernel frees its pages one by one (20 ms for 64 MiB of page
-//! cache), and a checkpoint trims many segments at once. If the log's thread did this, no record
-//! could be written meanwhile. A process that has a thread for such work uses [`Maintenance`].
+//! Both jobs are slow. Creating a segment syncs the file and its directory. Removing a file takes
+//! about as long as writing it, because the kernel frees its pages one by one (20 ms for 64 MiB of
+//! page cache), and a checkpoint trims many segments at once. If the log's thread did this work, it
+//! could not write any records in the meantime. Use [`Maintenance`] to move the work to a
+//! background thread.
 
 use crate::segments::SegmentAllocator;
 use std::mem;
@@ -33,8 +34,9 @@ impl Maintenance {
 
     /// Prepares the next segment, if it is missing. Returns whether it was missing.
     ///
-    /// This is urgent: the log's thread creates the segment itself when the current one is full. An
-    /// error is only logged. It occurs again, and is reported, when the segment is needed.
+    /// Call this promptly, or the log's thread has to create the segment itself once the current
+    /// one is full. Errors are only logged, because they recur, and are reported, when the segment
+    /// is needed.
     pub fn prepare(&self) -> bool {
         if !mem::take(&mut self.allocator.pending().prepare_segment) {
             return false;
@@ -45,7 +47,11 @@ impl Maintenance {
                 Ok(true) => {}
                 Ok(false) => return true,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot prepare the next log segment");
+                    tracing::warn!(
+                        %error,
+                        "cannot preallocate the next log segment; will try again when it is \
+                         needed. Check the disk and its free space"
+                    );
                     return true;
                 }
             }
@@ -55,8 +61,8 @@ impl Maintenance {
     /// Recycles or removes one trimmed segment. Returns the bytes that this freed, or `None` if
     /// there was nothing to do.
     ///
-    /// This is not urgent: the log removes trimmed segments itself when the medium is full, and
-    /// when it is opened the next time.
+    /// This is not urgent: the log removes trimmed segments itself when the medium is full, and the
+    /// next time it is opened.
     pub fn remove_one(&self) -> Option<u64> {
         self.allocator.remove_pending()
     }

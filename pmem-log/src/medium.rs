@@ -1,20 +1,21 @@
-//! The storage interface of the log.
+//! The interface between the log and its storage backends.
 //!
-//! A [`Medium`] is a flat directory of fixed-size [`Area`]s. The log relies on these properties:
+//! A [`Medium`] is a flat directory of fixed-size [`Area`]s, which you can think of as files. The
+//! log relies on these properties:
 //!
-//! 1. When [`Area::persist`] returns without an error, its range survives the failures that
-//!    [`Medium::durability`] covers. Bytes that were written and not persisted may survive
-//!    completely, partly or not at all. The aligned units of the medium survive independently:
-//!    8-byte words of a mapping, 512-byte sectors of a disk.
-//! 2. A persisted unit does not change until it is written again. Otherwise it is damaged. The log
-//!    detects damage by its own checksums.
-//! 3. After [`Area::write`] or [`Area::persist`] failed, the state of everything written since the
-//!    last successful persist is unknown. Only [`Area::write`] may fail for lack of space
-//!    (`StorageFull`, `QuotaExceeded`), and may then be repeated.
-//! 4. [`Medium::create`], [`Medium::rename`] and [`Medium::remove`] are durable when they return.
-//!    A rename is atomic and replaces its target. A created area reads as zeros.
-//! 5. Reads return earlier writes of the same process. Two threads may access disjoint ranges at
-//!    the same time. The log never reads a range that another thread is writing.
+//! 1. When [`Area::persist`] succeeds, its range survives the failures that [`Medium::durability`]
+//!    covers. Bytes that were written but not persisted may survive completely, partly or not at
+//!    all. Each aligned unit survives independently of the others. A unit is an 8-byte word in a
+//!    mapping, or a 512-byte sector on a disk.
+//! 2. A persisted unit does not change until it is written again. If it does, it is corrupt, which
+//!    the log detects with its own checksums.
+//! 3. After [`Area::write`] or [`Area::persist`] has failed, the state of everything written since
+//!    the last successful persist is unknown. Only [`Area::write`] may fail for lack of space
+//!    (`StorageFull`, `QuotaExceeded`), and it may then be retried.
+//! 4. [`Medium::create`], [`Medium::rename`] and [`Medium::remove`] are durable when they return. A
+//!    rename is atomic and replaces its target. A newly created area reads as zeros.
+//! 5. Reads see the same process's earlier writes. Two threads may access disjoint ranges at the
+//!    same time. The log never reads a range that another thread is writing.
 //! 6. The process that opened the medium is the only writer.
 
 mod backing;
@@ -47,7 +48,7 @@ pub struct Profile {
     pub kind: MediumKind,
     /// The alignment of batches in bytes: a power of two, at least 8.
     pub alignment: u64,
-    /// Whether persisting takes long and needs a thread of its own.
+    /// Whether persisting is slow enough to need its own thread.
     pub sync_thread: bool,
     /// Whether new segments are filled with zeros before use. On some media the sync after the
     /// first write to an allocated block is slower.
@@ -64,13 +65,13 @@ pub trait Medium: Send + Sync + Debug {
         self.profile().kind.durability()
     }
 
-    /// The machine's boot when the medium was opened, if the medium does not survive a reboot;
-    /// otherwise zero.
+    /// The boot ID at the time the medium was opened, or zero unless a reboot would lose the
+    /// medium's data.
     fn boot(&self) -> Boot {
         Boot::default()
     }
 
-    /// The unsafe shutdowns of the persistent memory under this medium, if it counts them.
+    /// The unsafe shutdown count of the underlying persistent memory, if it has one.
     ///
     /// # Errors
     /// If the counter exists but cannot be read.
@@ -98,8 +99,8 @@ pub trait Medium: Send + Sync + Debug {
     /// If a system call fails.
     fn open(&self, name: &str) -> io::Result<Arc<dyn Area>>;
 
-    /// Creates an area of `bytes` zeros and allocates all of its blocks. After an error nothing
-    /// remains.
+    /// Creates an area of `bytes` zeros and allocates all of its blocks. On an error, nothing is
+    /// left behind.
     ///
     /// # Errors
     /// If a system call fails. `StorageFull` and `QuotaExceeded` (no space) and `EMFILE` and
@@ -140,10 +141,10 @@ pub trait Area: Send + Sync + Debug {
     /// If a system call fails; `UnexpectedEof` beyond the end.
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
 
-    /// As [`Area::read`], without waiting for a disk.
+    /// Like [`Area::read`], but never waits for a disk.
     ///
     /// # Errors
-    /// Also `WouldBlock`: the system then loads the bytes in the background.
+    /// Can also fail with `WouldBlock`, in which case the OS loads the bytes in the background.
     fn try_read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.read(offset, into)
     }
@@ -151,14 +152,15 @@ pub trait Area: Send + Sync + Debug {
     /// Drops a durable range from the system's cache, so that the next read reaches the device.
     fn evict(&self, _offset: u64, _bytes: u64) {}
 
-    /// Writes `bytes` at `offset`, which must be a multiple of 8. If their end is not, the bytes up
-    /// to the next multiple of 8 may become zero.
+    /// Writes `bytes` at `offset`, which must be a multiple of 8. If the write does not end at a
+    /// multiple of 8, the bytes up to the next multiple may be zeroed.
     ///
     /// # Errors
     /// If a system call fails.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// As [`Area::write`]. An area in the memory of the process may keep a reference instead.
+    /// Like [`Area::write`], but an in-memory area may keep a reference to `bytes` instead of
+    /// copying them.
     ///
     /// # Errors
     /// If a system call fails.
@@ -172,10 +174,10 @@ pub trait Area: Send + Sync + Debug {
     /// If a system call fails. The state of the range is then unknown.
     fn persist(&self, offset: u64, bytes: u64) -> io::Result<()>;
 
-    /// Makes writes of an earlier process to this range durable.
+    /// Makes an earlier process's writes to this range durable.
     ///
     /// # Errors
-    /// As [`Area::persist`].
+    /// Same as [`Area::persist`].
     fn adopt(&self, offset: u64, bytes: u64) -> io::Result<()> {
         self.persist(offset, bytes)
     }
@@ -194,7 +196,7 @@ pub fn open_medium(kind: MediumKind, directory: &Path) -> Result<Arc<dyn Medium>
     })
 }
 
-/// Opens a directory for reading only. Fails if a replica uses it.
+/// Opens a directory read-only. Fails if a replica is using it.
 ///
 /// # Errors
 /// If it cannot be read or is in use.

@@ -1,4 +1,4 @@
-//! [`NewLog`]: a log that starts with a checkpoint.
+//! [`NewLog`], which creates a log that starts from a checkpoint.
 
 use crate::api::LogOptions;
 use crate::checkpoint::CheckpointStore;
@@ -8,7 +8,7 @@ use crate::recovery::{check_unused, create_superblock};
 use quorate_consensus::{Incarnation, Slot};
 use std::sync::Arc;
 
-/// A log under construction, for the restore of a backup.
+/// A log that is being created from a backup.
 ///
 /// The superblock is written last. Until then [`crate::Log::open`] rejects the directory, because
 /// it contains a checkpoint.
@@ -22,7 +22,8 @@ impl NewLog {
     /// Creates and locks the directory.
     ///
     /// # Errors
-    /// If the directory is in use or not empty, or as [`crate::Log::open`].
+    /// If the directory is in use or not empty, or for any of the reasons that [`crate::Log::open`]
+    /// fails.
     pub fn create(options: LogOptions) -> Result<Self, OpenError> {
         Self::create_on(open_medium(options.medium, &options.directory)?, options)
     }
@@ -44,7 +45,7 @@ impl NewLog {
         Ok(Self { medium, options })
     }
 
-    /// The checkpoints of the log. One must be installed before [`NewLog::finish`].
+    /// The log's checkpoint store. You must install a checkpoint before calling [`NewLog::finish`].
     ///
     /// # Errors
     /// If a system call fails.
@@ -52,20 +53,20 @@ impl NewLog {
         CheckpointStore::open(Arc::clone(&self.medium), 1)
     }
 
-    /// Completes the log. It belongs to no cluster yet. Durable when this returns.
+    /// Completes the log. It is durable when this returns, but does not belong to a cluster yet.
     ///
     /// `first` is the slot after the checkpoint. The superblock records it, so that a directory
-    /// that loses the checkpoint is not taken for an empty one.
+    /// that loses the checkpoint is not mistaken for an empty one.
     ///
     /// # Errors
-    /// As [`crate::Log::open`].
+    /// Same as [`crate::Log::open`].
     pub fn finish(&self, incarnation: Incarnation, first: Slot) -> Result<(), OpenError> {
         create_superblock(&self.medium, &self.options, incarnation, first).map(drop)
     }
 
     /// Removes everything from the directory, complete or not.
     pub fn remove(&self) {
-        // Without the superblock the rest is rejected, whatever remains of it.
+        // Once the superblock is gone, the directory is rejected no matter what else is left in it.
         let names = self.medium.names().unwrap_or_default();
         for name in names.iter().rev() {
             let _ = self.medium.remove(name);

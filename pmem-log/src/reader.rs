@@ -1,13 +1,13 @@
-//! Reading entries from the log.
+//! Reads entries back from the log.
 //!
-//! The number of copies of a value depends on its source:
+//! Each value is copied exactly once, wherever it comes from:
 //!
-//! - A file, mapped or not: one copy, by the kernel, into a read-ahead window. Entries share slices
-//!   of the window. A value larger than half a window is read into its own buffer.
-//! - Process memory: one copy, because a trimmed segment is reused.
-//! - Staged records and records in flight: one copy, since their buffer is reused.
+//! - From a file, mapped or not, the kernel copies it into a read-ahead window, and entries share
+//!   slices of that window. A value larger than half a window is read into its own buffer.
+//! - From process memory we have to copy it, because trimmed segments are reused.
+//! - From staged or in-flight records we have to copy it, because their buffer is reused.
 //!
-//! The core's cache and the state machine then share the value (decision 8).
+//! The consensus core's cache and the state machine then share that one copy.
 
 use crate::error::LogError;
 use crate::format::{Geometry, HEADER_BYTES, Header, Kind};
@@ -29,11 +29,11 @@ impl Log {
     /// records that are not flushed yet.
     ///
     /// Stops at a gap, or before the values exceed `bytes_max`, but returns at least one entry if
-    /// there is one. Also stops before a slot that is damaged or unreadable; only if that slot is
-    /// `first`, it is an error.
+    /// there is one. It also stops before a corrupt or unreadable slot, which is an error only if
+    /// that slot is `first`.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] if the newest record of `first` is lost or does not match its
+    /// [`LogError::Corrupt`] if the newest record of `first` is lost or does not match its
     /// checksums; [`LogError::Unreadable`] if a system call fails.
     pub fn read(
         &self,
@@ -44,11 +44,11 @@ impl Log {
         self.source().read(first, bytes_max, out)
     }
 
-    /// As [`Log::read`], but also stops before an entry that is not in the page cache.
+    /// Like [`Log::read`], but also stops before an entry that is not in the page cache.
     ///
     /// # Errors
-    /// Also [`LogError::WouldBlock`] if that entry is `first`. If the disk cannot deliver it, only
-    /// [`Log::read`] reports that.
+    /// Same as [`Log::read`], plus [`LogError::WouldBlock`] if `first` is not in the page cache. If
+    /// the disk cannot read that entry, only [`Log::read`] will tell you.
     pub fn try_read(
         &self,
         first: Slot,
@@ -69,7 +69,7 @@ impl Log {
     }
 }
 
-/// The source of entries: an open log, or one that was opened for reading only.
+/// Where entries are read from: an open log, or a read-only one.
 #[derive(Clone, Copy)]
 pub(crate) struct EntrySource<'a> {
     pub(crate) geometry: Geometry,
@@ -82,7 +82,7 @@ pub(crate) struct EntrySource<'a> {
 }
 
 impl EntrySource<'_> {
-    /// As [`Log::read`].
+    /// See [`Log::read`].
     pub(crate) fn read(
         self,
         first: Slot,
@@ -143,13 +143,13 @@ impl Reader<'_> {
         let Some(run) = self.source.index.find(slot) else { return Ok(None) };
         match run.place {
             Place::Written { position, .. } => Ok(Some(Walk { position, last: run.last })),
-            Place::Damaged => Err(LogError::Damaged { slot, what: "its newest record is lost" }),
+            Place::Corrupt => Err(LogError::Corrupt { slot, what: "its latest record was lost" }),
         }
     }
 
-    /// Steps over records until `slot`. Returns its entry and the position behind it.
+    /// Steps over records until `slot`. Returns its entry and the position after it.
     fn entry(&mut self, slot: Slot, from: Walk) -> Result<(Entry, Walk), LogError> {
-        let damaged = |what| LogError::Damaged { slot, what };
+        let corrupted = |what| LogError::Corrupt { slot, what };
         let mut position = from.position;
 
         loop {
@@ -157,14 +157,14 @@ impl Reader<'_> {
             position = at + header.bytes();
             let Kind::Entry(kind) = header.kind else { continue };
             if header.slot > slot {
-                return Err(damaged("the record of another slot is at its position"));
+                return Err(corrupted("a record for another slot was found in its place"));
             }
             if header.slot < slot {
                 continue;
             }
             let bytes = self.payload(at + HEADER_BYTES as u64, header.payload_bytes as usize)?;
             if checksum::of(&bytes) != header.value_checksum {
-                return Err(damaged("the value does not match its checksum"));
+                return Err(corrupted("the value does not match its checksum"));
             }
             let value = Value { kind, checksum: header.value_checksum, bytes: bytes.into() };
             let walk = Walk { position, last: from.last };
@@ -187,7 +187,7 @@ impl Reader<'_> {
                 return Ok((at, header));
             }
         }
-        Err(LogError::Damaged { slot, what: "the header does not match its checksum" })
+        Err(LogError::Corrupt { slot, what: "the header does not match its checksum" })
     }
 
     fn payload(&mut self, position: u64, length: usize) -> Result<Bytes, LogError> {
@@ -229,7 +229,7 @@ impl Reader<'_> {
     }
 
     /// The bytes of this range from the read-ahead window, which is loaded if necessary. `None` if
-    /// read-ahead does not pay, or if the range is too large for it.
+    /// read-ahead is not worthwhile, or if the range is too large for it.
     fn ahead(&mut self, position: u64, length: usize) -> Option<Bytes> {
         if !self.source.log.is_none_or(Log::reads_ahead) || length > WINDOW_BYTES / 2 {
             return None;
@@ -241,8 +241,8 @@ impl Reader<'_> {
             Some(start) => start,
             None => {
                 let geometry = self.source.geometry;
-                // Another part of the window may be unreadable. The caller then reads its range
-                // only.
+                // The unreadable bytes may be elsewhere in the window. The caller then reads just
+                // its own range.
                 self.load(geometry.number(position), geometry.offset(position)).ok()?;
                 self.window_at = position;
                 0
@@ -270,7 +270,7 @@ impl Reader<'_> {
             .or_else(|| self.source.segments.iter().find(|segment| segment.number == number));
         let area = segment.and_then(|segment| segment.area.as_ref());
         let unreadable = |what: String| LogError::Unreadable { what: what.into() };
-        let area = area.ok_or_else(|| unreadable(format!("segment {number} is missing")))?;
+        let area = area.ok_or_else(|| unreadable(format!("segment file {number} is missing")))?;
 
         let Some(into) = pad(area.as_ref(), offset, into) else { return Ok(()) };
         let blocking = self.source.blocking;

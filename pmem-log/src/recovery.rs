@@ -1,6 +1,6 @@
-//! Opening a log: formats an empty directory, or recovers what an existing log contains.
+//! Opens a log, either by formatting an empty directory or by recovering an existing log.
 
-use crate::api::{Damage, Durability, LogOptions, MediumKind, Recovered};
+use crate::api::{Corruption, Durability, LogOptions, MediumKind, Recovered};
 use crate::boot::Boot;
 use crate::checkpoint::is_checkpoint;
 use crate::error::OpenError;
@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-/// Directory entries that a file system creates by itself.
+/// Directory entries that file systems create automatically.
 const FILE_SYSTEM_NAMES: [&str; 1] = ["lost+found"];
 
 /// A segment of an open log.
@@ -34,7 +34,7 @@ pub(crate) struct Opened {
     pub(crate) allocator: SegmentAllocator,
     pub(crate) segments: VecDeque<Segment>,
     pub(crate) index: Index,
-    /// The position behind the last record.
+    /// The position after the last record.
     pub(crate) end: u64,
     /// Offset of the next batch in the last segment; the segment size if it is full.
     pub(crate) offset: u64,
@@ -70,7 +70,7 @@ pub(crate) fn open(
         .map_err(|source| io_error(medium, "read", "", source))?;
     truncate_tail(medium, geometry, &mut segments, &found.tail)?;
 
-    // The promise must be in the superblock before the allocator takes it for recorded.
+    // The allocator assumes that the promise is already in the superblock, so write it first.
     let mut store = store;
     found
         .begin_epoch(&mut store, segments.last())
@@ -78,13 +78,13 @@ pub(crate) fn open(
 
     let spares: Vec<_> = names.into_iter().filter(|name| is_spare(name)).collect();
     let allocator = SegmentAllocator::new(Arc::clone(medium), geometry, store, &spares)
-        .map_err(|source| io_error(medium, "open the spare segments of", "", source))?;
+        .map_err(|source| io_error(medium, "open the spare log segments in", "", source))?;
     let mut opened = found.finish(medium, geometry, allocator, segments)?;
     opened.recovered.lost_by_reboot = lost_by_reboot;
     Ok(opened)
 }
 
-/// The contents of a log that was opened for reading only.
+/// The contents of a log that was opened read-only.
 pub(crate) struct Contents {
     pub(crate) geometry: Geometry,
     pub(crate) kind: MediumKind,
@@ -93,15 +93,15 @@ pub(crate) struct Contents {
     pub(crate) recovered: Recovered,
 }
 
-/// Reads the contents of a log. The medium is not changed. `boot` is asked for the current boot of
-/// the machine only if the log does not survive a reboot.
+/// Reads a log's contents without modifying the medium. `boot` returns the machine's current boot
+/// ID, and is only called if the log does not survive reboots.
 pub(crate) fn read_contents(
     medium: &Arc<dyn Medium>,
     boot: impl FnOnce() -> Result<Boot, OpenError>,
 ) -> Result<Contents, OpenError> {
     let names = medium.names().map_err(|source| io_error(medium, "list", "", source))?;
     if !names.iter().any(|name| name == superblock::NAME) {
-        // This names the cause if the directory has other parts of a log.
+        // If the directory contains other parts of a log, this gives a more precise error.
         check_unused(medium, &names)?;
         let found = names.first().map_or("no superblock", String::as_str).to_owned();
         return Err(OpenError::NotALog { directory: medium.path(""), found });
@@ -126,14 +126,18 @@ pub(crate) fn read_contents(
     Ok(Contents { geometry, kind, segments, index: found.index, recovered })
 }
 
-/// Whether the machine was restarted since the log was formatted, on a medium that does not survive
-/// that. Then the newest records may be missing, without a trace in the remaining ones.
+/// Whether the machine has rebooted since the log was formatted, on a medium that does not survive
+/// reboots. If so, the newest records may be missing, and the remaining ones would not show it.
 fn lost_by_reboot(medium: &dyn Medium, superblock: &Superblock) -> bool {
     let lost_by_reboot =
         medium.durability() < Durability::PowerFailure && superblock.boot != medium.boot();
     if lost_by_reboot {
         let directory = medium.path("");
-        tracing::warn!(?directory, "the machine was restarted since this log was created");
+        tracing::warn!(
+            ?directory,
+            "the machine was restarted since this log was created, and its storage backend does \
+             not survive a reboot, so recent writes may be missing"
+        );
     }
     lost_by_reboot
 }
@@ -157,19 +161,20 @@ fn format(
     create_superblock(medium, options, fresh, Slot::ZERO)
 }
 
-/// Checks that the medium has no log, nor parts of one, nor other files.
+/// Checks that the medium contains no log, no parts of a log, and no other files.
 pub(crate) fn check_unused(medium: &Arc<dyn Medium>, names: &[String]) -> Result<(), OpenError> {
     if names.iter().any(|name| segment_number(name).is_some()) {
-        return Err(OpenError::SuperblockDamaged {
+        return Err(OpenError::SuperblockCorrupt {
             path: medium.path(superblock::NAME),
-            what: "there are segments but no superblock",
+            what: "the directory has segment files but no superblock",
         });
     }
 
     if names.iter().any(|name| is_checkpoint(name)) {
-        return Err(OpenError::SuperblockDamaged {
+        return Err(OpenError::SuperblockCorrupt {
             path: medium.path(superblock::NAME),
-            what: "there are checkpoints but no superblock, as after an interrupted restore",
+            what: "the directory has checkpoints but no superblock, which happens after an \
+                 interrupted restore",
         });
     }
 
@@ -197,8 +202,8 @@ pub(crate) fn create_superblock(
         || !bytes.is_multiple_of(profile.alignment)
     {
         let what = format!(
-            "segments of {bytes} bytes are not possible: use {SEGMENT_BYTES_MIN} to \
-             {SEGMENT_BYTES_MAX}, a multiple of {}",
+            "invalid log segment size of {bytes} bytes: it must be between {SEGMENT_BYTES_MIN} \
+             and {SEGMENT_BYTES_MAX}, and a multiple of {}",
             profile.alignment
         );
         return Err(OpenError::InvalidOption { what });
@@ -269,7 +274,7 @@ pub(crate) fn list(
     for name in names {
         let Some(number) = segment_number(name) else { continue };
         if number > STATED_MAX / superblock.segment_bytes {
-            // Positions in it would overflow: the log did not create this file.
+            // Positions in this segment would overflow, so the log cannot have created the file.
             return Err(OpenError::NotALog { directory: medium.path(""), found: name.clone() });
         }
         if number < superblock.first_segment {
@@ -284,7 +289,7 @@ pub(crate) fn list(
     Ok((present, trimmed))
 }
 
-/// Whether the last segment is removed by recovery.
+/// Whether recovery removes the last segment.
 ///
 /// It is removed if no record in it is valid and the file is shorter than a segment, since the log
 /// does not append to short files. An empty segment between two others would look like the end of
@@ -295,8 +300,8 @@ pub(crate) fn is_empty_segment(geometry: Geometry, tail: &Tail, last: &Present) 
         || (tail.end <= start && last.area.bytes() != geometry.extent(last.area.bytes()))
 }
 
-/// Truncates the torn tail, and persists the records before it: a crashed process may have left
-/// complete records that were never persisted, and from now on the log relies on them.
+/// Truncates the torn tail and persists the records before it. A crashed process may have left
+/// complete records that were never persisted, and the log relies on them from now on.
 fn truncate_tail(
     medium: &Arc<dyn Medium>,
     geometry: Geometry,
@@ -331,13 +336,14 @@ pub(crate) struct Found {
     index: Index,
     promised: Ballot,
     commit_slot: Slot,
-    /// The last slot according to the records, which also count lost and trimmed ones.
+    /// The last slot according to the record headers, which also account for lost and trimmed
+    /// records.
     highest: Slot,
-    /// Whether records were lost whose slots no later record bounds.
+    /// Whether some records were lost, and no later record bounds their slots.
     is_unbounded: bool,
     /// The highest slot of each segment, in order.
     last_slots: Vec<Slot>,
-    pub(crate) damaged: Vec<Damage>,
+    pub(crate) corrupted: Vec<Corruption>,
     /// How many of them, from the front, the superblock lists as repaired.
     repaired: usize,
     tail: Tail,
@@ -354,10 +360,10 @@ impl Found {
         let tail = scan(geometry, superblock, segments, &mut |event| gather.take(&event))?;
         let mut found = gather.finish(Slot::ZERO);
         found.tail = tail;
-        if found.index.first_damaged(Slot::ZERO).is_none() {
-            found.damaged.drain(..found.repaired);
+        if found.index.first_corrupt(Slot::ZERO).is_none() {
+            found.corrupted.drain(..found.repaired);
         }
-        found.damaged.retain(|damage| damage.missing || !damage.exact);
+        found.corrupted.retain(|corruption| corruption.missing || !corruption.exact);
         Ok(found)
     }
 
@@ -371,15 +377,16 @@ impl Found {
             lost_by_reboot: false,
             valid_from: superblock.valid_from,
             commit_slot: self.commit_slot,
-            intact_through: self.index.first_damaged(Slot::ZERO).map_or(last_slot, Slot::previous),
+            intact_through: self.index.first_corrupt(Slot::ZERO).map_or(last_slot, Slot::previous),
             first_slot: self.index.first().unwrap_or(last_slot.next()),
             last_slot,
             end: self.tail.verdict(),
-            damaged: self.damaged.clone(),
+            corrupted: self.corrupted.clone(),
         }
     }
 
-    /// Records a new opening in the superblock. `last` is the newest segment that remains.
+    /// Records in the superblock that the log was opened again. `last` is the newest remaining
+    /// segment.
     fn begin_epoch(&self, store: &mut SuperblockStore, last: Option<&Present>) -> io::Result<()> {
         let current = &mut store.current;
         current.epoch = current.epoch.max(self.tail.epoch).saturating_add(1);
@@ -412,8 +419,8 @@ impl Found {
         let recovered = self.recovered(&superblock);
         let mut index = self.index;
 
-        // Up to the next boundary there may be truncated records. A reader must not step from the
-        // last record over them to the next one.
+        // There may be truncated records up to the next boundary. Readers must not step through
+        // them on their way from the last record to the next one.
         index.break_run();
 
         Ok(Opened { geometry, allocator, segments, index, end, offset, epoch, recovered })
@@ -451,7 +458,7 @@ fn append_offset(
     Ok(geometry.first_offset())
 }
 
-/// Builds the index and the damage report during a scan.
+/// Builds the index and the corruption report during a scan.
 pub(crate) struct Gather<'a> {
     medium: &'a Arc<dyn Medium>,
     superblock: &'a Superblock,
@@ -459,17 +466,17 @@ pub(crate) struct Gather<'a> {
     epoch: u32,
     /// The newest entries that have consecutive slots and one ballot.
     run: Option<Run>,
-    /// Indexes of damage reports whose slots follow from the next header.
+    /// Indexes of corruption reports whose slots we can only determine from the next header.
     open_gaps: Vec<usize>,
     /// Whether one of them is not known to be repaired.
     is_open_gap_new: bool,
-    /// Index of the segment with the newest valid header. Open gaps begin behind that header.
+    /// Index of the segment with the newest valid header. Open gaps begin after that header.
     header_segment: usize,
 }
 
 impl<'a> Gather<'a> {
     pub(crate) fn new(medium: &'a Arc<dyn Medium>, superblock: &'a Superblock) -> Self {
-        let tail = Tail { end: 0, torn: (0, 0), last_segment: None, epoch: 0, ends_damaged: false };
+        let tail = Tail { end: 0, torn: (0, 0), last_segment: None, epoch: 0, ends_corrupt: false };
         let found = Found {
             index: Index::default(),
             promised: superblock.promised,
@@ -477,7 +484,7 @@ impl<'a> Gather<'a> {
             highest: Slot::ZERO,
             is_unbounded: false,
             last_slots: Vec::new(),
-            damaged: Vec::new(),
+            corrupted: Vec::new(),
             repaired: 0,
             tail,
         };
@@ -494,11 +501,12 @@ impl<'a> Gather<'a> {
         }
     }
 
-    /// The result, without the tail. Entries that were written again later are not missing, nor are
-    /// those up to `covered`, which a checkpoint has replaced.
+    /// Returns the result, without the tail. An entry does not count as missing if it was rewritten
+    /// later, or if it is at or below `covered` and so replaced by a checkpoint.
     pub(crate) fn finish(mut self, covered: Slot) -> Found {
         let at_the_end = self.open_gaps.clone();
-        // Even below the last repair: the records of that repair may be among the lost ones.
+        // This applies even below the last repair, because that repair's records may be among the
+        // lost ones.
         if let Some(first) = at_the_end.first() {
             self.is_open_gap_new = true;
             self.found.repaired = self.found.repaired.min(*first);
@@ -507,12 +515,14 @@ impl<'a> Gather<'a> {
 
         let mut found = self.found;
         let is_end_lost = found.is_unbounded || self.superblock.end_lost;
-        for (at, damage) in found.damaged.iter_mut().enumerate() {
+        for (at, corruption) in found.corrupted.iter_mut().enumerate() {
             let lacks = |(first, last): (Slot, Slot)| {
-                covered < last && found.index.is_damaged(first.max(covered.next()), last)
+                covered < last && found.index.is_corrupt(first.max(covered.next()), last)
             };
-            let may_be_the_end = at_the_end.contains(&at) || !damage.exact && at >= found.repaired;
-            damage.missing = damage.slots.is_some_and(lacks) || is_end_lost && may_be_the_end;
+            let may_be_the_end =
+                at_the_end.contains(&at) || !corruption.exact && at >= found.repaired;
+            corruption.missing =
+                corruption.slots.is_some_and(lacks) || is_end_lost && may_be_the_end;
         }
         found
     }
@@ -524,14 +534,16 @@ impl<'a> Gather<'a> {
                 self.found.index.break_run();
             }
             Event::Record { header, position, .. } => self.header(header, Some(*position)),
-            Event::Damage(gap) => self.damage(gap),
+            Event::Corruption(gap) => self.corruption(gap),
         }
     }
 
-    /// Adds the next valid header. Its record is at `position`, or has lost its value.
+    /// Adds the next valid header. `position` is where its record is, or `None` if the value was
+    /// lost.
     fn header(&mut self, header: &Header, position: Option<u64>) {
         if header.epoch != self.epoch {
-            // Truncated records can lie between two openings: readers must not step over them.
+            // There may be truncated records between two openings, and readers must not step
+            // through them.
             self.epoch = header.epoch;
             self.found.index.break_run();
         }
@@ -556,7 +568,7 @@ impl<'a> Gather<'a> {
 
         match position {
             Some(position) => found.index.insert(slot, position),
-            None => found.index.mark_damaged(slot, slot),
+            None => found.index.mark_corrupt(slot, slot),
         }
         if let Some(last) = found.last_slots.last_mut() {
             *last = slot.max(*last);
@@ -567,13 +579,14 @@ impl<'a> Gather<'a> {
         }
     }
 
-    /// Marks the slots whose newest record may have been in the gaps since the last header.
-    /// `highest` and `promised` bound the slots and the ballots of the lost records.
+    /// Marks the slots whose newest record may have been in one of the gaps since the last header.
+    /// `highest` and `promised` are upper bounds for the lost records' slots and ballots.
     ///
-    /// Appended slots increase by one, or restart above the known commit slot when a new leader
-    /// proposes the open slots again. So a gap contains no slot that is at or below both the entry
-    /// before it and the commit slot known there. Entries under the ballot `promised` are exempt
-    /// too: a lost record of their slot had the same ballot, and therefore the same value.
+    /// Each appended slot is either one above the previous slot, or restarts above the known commit
+    /// slot when a new leader re-proposes the open slots. A gap therefore cannot contain a slot
+    /// that is at or below both the entry before the gap and the commit slot known at that point.
+    /// Entries under the ballot `promised` are exempt too, because a lost record for their slot had
+    /// the same ballot, and therefore the same value.
     fn close_gaps(&mut self, highest: Option<Slot>, promised: Ballot) {
         if self.open_gaps.is_empty() {
             return;
@@ -592,24 +605,25 @@ impl<'a> Gather<'a> {
         };
         ranges.retain(|(first, last)| first <= last);
         for (first, last) in &ranges {
-            found.index.mark_damaged(*first, *last);
+            found.index.mark_corrupt(*first, *last);
         }
 
         let slots = ranges.first().zip(ranges.last()).map(|(low, high)| (low.0, high.1));
-        // The gap is the only evidence that these slots were lost. If it were trimmed before a
-        // checkpoint covers them, the next opening would take them for trimmed as well.
+        // The gap is the only evidence that these slots were lost. If its segment were trimmed
+        // before a checkpoint covers them, the next recovery would assume that they were trimmed as
+        // well.
         if let Some(((_, lost), last)) = slots.zip(found.last_slots.get_mut(self.header_segment)) {
             *last = lost.max(*last);
         }
         for gap in self.open_gaps.drain(..) {
-            found.damaged[gap].slots = slots;
-            found.damaged[gap].ballot = promised;
+            found.corrupted[gap].slots = slots;
+            found.corrupted[gap].ballot = promised;
         }
     }
 
-    fn damage(&mut self, gap: &Gap) {
+    fn corruption(&mut self, gap: &Gap) {
         let geometry = self.superblock.geometry();
-        let mut damage = Damage {
+        let mut corruption = Corruption {
             file: self.medium.path(&segment_name(geometry.number(gap.from))),
             offset: geometry.offset(gap.from),
             length: gap.to - gap.from,
@@ -624,20 +638,26 @@ impl<'a> Gather<'a> {
         match gap.lost {
             Lost::Entry(header) => {
                 self.header(&header, None);
-                damage.slots = Some((header.slot, header.slot));
-                damage.ballot = header.ballot;
-                damage.exact = true;
+                corruption.slots = Some((header.slot, header.slot));
+                corruption.ballot = header.ballot;
+                corruption.exact = true;
             }
             Lost::Records => {
                 self.found.index.break_run();
-                self.open_gaps.push(self.found.damaged.len());
+                self.open_gaps.push(self.found.corrupted.len());
                 self.is_open_gap_new |= !is_repaired;
             }
-            // A segment header: no slot is affected, and the next record repeats its contents.
-            Lost::Nothing => return tracing::warn!(?damage, "damage without data loss"),
+            // Only a segment header is corrupt. No slot is affected, and the next record repeats
+            // its contents.
+            Lost::Nothing => {
+                return tracing::warn!(
+                    ?corruption,
+                    "found corruption in the log, but no data was lost. Check the disk"
+                );
+            }
         }
 
-        self.found.damaged.push(damage);
+        self.found.corrupted.push(corruption);
         self.found.repaired += usize::from(is_repaired);
     }
 }

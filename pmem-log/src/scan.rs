@@ -1,31 +1,34 @@
-//! Scans a log from its first byte to its end, and classifies every invalid range.
+//! Scans a log from start to end, and decides what each invalid range means.
 //!
-//! Batch `n + 1` is written only after the persist of batch `n` has returned, and each header of
-//! batch `n + 1` contains the position where batch `n` ended (`durable`). An invalid range is
-//! therefore one of:
+//! The hard part is to tell corruption from a write that was interrupted by a crash. Batch `n + 1`
+//! is only written after batch `n`'s persist has returned, and every header in batch `n + 1`
+//! records where batch `n` ended (the `durable` field). That lets us put each invalid range into
+//! one of three classes:
 //!
-//! - *Damage*: a later header has a `durable` position beyond the range. A later segment's header
-//!   and the superblock are evidence too. The persist of the range had returned, so its records may
-//!   have been acknowledged, and the medium lost them. Payloads, old contents of a recycled file
-//!   and other logs cannot forge such a header, since checksums include the position and the log's
-//!   incarnation.
-//! - *Torn tail*: there is no evidence that the range was ever durable. Its persist did not return,
-//!   or nothing was written afterwards. Nothing from the range on was acknowledged, and all of it
-//!   is truncated, including valid records of the same batch.
-//! - *Clean end*: like a torn tail, but there is no sign of a write.
+//! - **Corruption.** A later header has a `durable` position beyond the range. A later segment's
+//!   header and the superblock count as evidence too. The range's persist had returned, so its
+//!   records may have been acknowledged, and the medium has lost them. Payloads, old contents of a
+//!   recycled file and other logs cannot fake such a header, because checksums include the position
+//!   and the log's incarnation.
+//! - **Torn tail.** Nothing shows that the range was ever durable: either its persist did not
+//!   return, or nothing was written afterwards. We treat everything from the range on as
+//!   unacknowledged and truncate it, including valid records in the same batch.
+//! - **Clean end.** Like a torn tail, but with no sign of a write.
 //!
-//! No later header is evidence for the end of the log. The superblock is: it names the newest
-//! segment, which must be present and whole, and its watermark names the durable end. One case is
-//! misclassified: after a power failure the watermark may be old, and damage to all batches above
-//! it, in a segment of the right size and header, looks like a torn tail.
+//! The end of the log has no later header, so there we rely on the superblock. It records the
+//! newest segment, which must be present and complete, and its watermark records the durable end.
+//! One case is misclassified. After a power failure the watermark may be stale, and if all batches
+//! above it are corrupt while the segment still has the right size and header, that looks like a
+//! torn tail.
 //!
-//! If the device cannot read a range (`EIO`), the range may have contained the evidence. So a tail
-//! with an unreadable range is damage, never a torn tail. The damage extends to the next record
-//! that can be read, or to the end of the segment.
+//! If the device cannot read a range (`EIO`), the evidence may have been in that range. A tail with
+//! an unreadable range therefore always counts as corruption, never as a torn tail. The corruption
+//! extends to the next readable record, or to the end of the segment.
 //!
-//! Behind the end there can be valid records that an earlier recovery truncated. They are ignored:
-//! their opening number is lower than that of newer records, and the superblock contains the
-//! position where the last opening began to write.
+//! Past the end there can be valid records that an earlier recovery truncated. We recognize and
+//! ignore them because each record carries the number of the opening that wrote it. Their number is
+//! lower than in newer records, and the superblock stores the position where the last opening began
+//! to write.
 
 use crate::api::End;
 use crate::format::{Geometry, HEADER_BYTES, Header, Kind, SegmentHeader, WORD_BYTES};
@@ -49,11 +52,11 @@ pub(crate) enum Event<'a> {
     Segment,
     /// A valid record and its value.
     Record { header: &'a Header, position: u64, payload: &'a [u8] },
-    /// A damaged range that had been durable.
-    Damage(Gap),
+    /// A corrupt range that was once durable.
+    Corruption(Gap),
 }
 
-/// A damaged range of positions.
+/// A corrupt range of positions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Gap {
     pub(crate) from: u64,
@@ -69,23 +72,24 @@ pub(crate) enum Lost {
     Entry(Header),
     /// An unknown number of records.
     Records,
-    /// No record: only a segment header, whose contents are known from other places.
+    /// No record was lost, only a segment header, whose contents are also stored elsewhere.
     Nothing,
 }
 
 /// The end of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Tail {
-    /// The position behind the last record.
+    /// The position after the last record.
     pub(crate) end: u64,
-    /// The range of positions behind it that was written but never durable; the end is exclusive.
+    /// The range of positions after `end` that was written but never became durable. The upper
+    /// bound is exclusive.
     pub(crate) torn: (u64, u64),
     /// The last segment with valid contents.
     pub(crate) last_segment: Option<u64>,
     /// The highest opening number of any record.
     pub(crate) epoch: u32,
-    /// Whether the log ends in a gap. Then no record bounds the slots that were lost.
-    pub(crate) ends_damaged: bool,
+    /// Whether the log ends in a gap. If so, no record bounds the slots that were lost.
+    pub(crate) ends_corrupt: bool,
 }
 
 impl Tail {
@@ -105,7 +109,7 @@ pub(crate) fn scan(
     sink: &mut dyn FnMut(Event<'_>),
 ) -> io::Result<Tail> {
     let end = geometry.position(superblock.first_segment, 0);
-    let tail = Tail { end, torn: (end, end), last_segment: None, epoch: 0, ends_damaged: false };
+    let tail = Tail { end, torn: (end, end), last_segment: None, epoch: 0, ends_corrupt: false };
     let mut scanner = Scanner {
         geometry,
         superblock,
@@ -129,11 +133,11 @@ pub(crate) fn scan(
     if scanner.newest >= superblock.first_segment && !scanner.is_newest_whole {
         // It may have been full.
         let end = geometry.position(scanner.newest + 1, 0);
-        scanner.report_gap(end, "the newest segment is missing, cut short or replaced");
+        scanner.report_gap(end, "the newest segment is missing, truncated or replaced");
     }
     let what = match superblock.watermark_lost {
         true => "the watermark is corrupt, so acknowledged records may be missing from here on",
-        false => "records that were durable are missing",
+        false => "records that had been written to disk are missing",
     };
     scanner.report_gap(superblock.durable, what);
 
@@ -154,7 +158,7 @@ struct Scanner<'a> {
     stopped: bool,
     /// The newest segment that the log is known to have created.
     newest: u64,
-    /// Whether that file has the size of a segment, and a valid header or record.
+    /// Whether that segment's file has the right size, and a valid header or record.
     is_newest_whole: bool,
 }
 
@@ -167,12 +171,12 @@ enum Found {
 }
 
 impl Scanner<'_> {
-    /// Reads one segment, and reports its records and its damage.
+    /// Reads one segment, and reports its records and any corruption.
     ///
-    /// A missing header has two readings. If the superblock, a record of this segment or a later
-    /// segment proves that the header was once durable, it is damaged, and the scan reports that
-    /// and continues. Without such a proof the crash came while the file was being created, and the
-    /// log ends before it.
+    /// A missing segment header can mean two things. If the superblock, a record in this segment or
+    /// a later segment proves that the header was once durable, it is corrupt, and the scan reports
+    /// that and continues. Without such proof, the crash happened while the file was being created,
+    /// and the log ends before it.
     fn scan_segment(&mut self, index: usize) -> io::Result<()> {
         let number = self.segments[index].number;
         let segment = &self.segments[index];
@@ -182,15 +186,15 @@ impl Scanner<'_> {
         let start = self.geometry.position(number, 0);
         let own = SegmentHeader::decode(&self.buffer, &self.geometry, number);
         match own {
-            Some(header) => self.report_gap(header.previous_end, "a part of the log is missing"),
+            Some(header) => self.report_gap(header.previous_end, "part of the log is missing"),
             None if self.superblock.durable > start
                 || number <= self.superblock.last_segment
                 || self.proves_durable_here(number, 0, 0)
                 || self.proves_durable_later(index, start)? =>
             {
                 let to = start + HEADER_BYTES as u64;
-                let what = "the segment's header is damaged";
-                (self.sink)(Event::Damage(Gap { from: start, to, what, lost: Lost::Nothing }));
+                let what = "the segment header is corrupt";
+                (self.sink)(Event::Corruption(Gap { from: start, to, what, lost: Lost::Nothing }));
                 let first = self.record_at(number, self.geometry.first_offset());
                 if self.is_unreadable_from(0) && !matches!(first, Found::Whole(_)) {
                     // Neither the segment's header nor its first record contains the end of the
@@ -207,7 +211,7 @@ impl Scanner<'_> {
 
         self.tail.last_segment = Some(number);
         if index == 0 && number == self.superblock.first_segment {
-            // The previous segment was trimmed: this one contains the position of its end.
+            // The previous segment was trimmed, but this one records where it ended.
             let mut stated =
                 previous_ends(&self.segments[0], &self.geometry)?.into_iter().flatten();
             self.tail.end = stated.next().map_or(start, |durable| durable.min(start));
@@ -217,15 +221,15 @@ impl Scanner<'_> {
         self.scan_records(index, recycled)?;
 
         if number >= self.newest {
-            let is_own = own.is_some() || self.tail.end > start && !self.tail.ends_damaged;
+            let is_own = own.is_some() || self.tail.end > start && !self.tail.ends_corrupt;
             self.newest = number;
             self.is_newest_whole = is_own && self.has_its_size(&self.segments[index]);
         }
         Ok(())
     }
 
-    /// Whether the file of the current segment is as long as it was created. That of an extended
-    /// one held its first record.
+    /// Whether the current segment's file still has the size it was created with. An extended
+    /// segment was created large enough for its first record.
     fn has_its_size(&self, segment: &Present) -> bool {
         let offset = self.geometry.first_offset();
         let position = self.geometry.position(segment.number, offset);
@@ -255,7 +259,7 @@ impl Scanner<'_> {
 
             if let Found::BadPayload(header) = found {
                 // The header is valid, and may prove that records before it are missing.
-                self.report_gap(header.durable, "records between valid ones are damaged");
+                self.report_gap(header.durable, "records between valid ones are corrupt");
             }
             if !self.was_durable(index, offset)? {
                 let torn_end = self.torn_end(number, offset, &found, recycled);
@@ -265,11 +269,12 @@ impl Scanner<'_> {
                 return Ok(());
             }
 
-            match self.skip_damage(number, offset, &found) {
+            match self.skip_corruption(number, offset, &found) {
                 Some(next) => offset = next,
-                // The next segment, or the superblock, contains the end of the damage. If the
-                // device cannot read the rest, the log continues in another segment: a header that
-                // becomes readable again later must not claim new bytes as its value.
+                // The next segment or the superblock tells us where the corruption ends. If the
+                // device cannot read the rest of this segment, the log continues in a new one.
+                // Otherwise a header that becomes readable again later could claim new bytes as its
+                // value.
                 None => {
                     if self.is_unreadable_from(offset) {
                         let end = self.geometry.position(number, self.buffer.len() as u64);
@@ -281,8 +286,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Whether there is evidence that the log was durable beyond its last record. An invalid range
-    /// at `offset` is then damage, and otherwise a torn tail.
+    /// Whether there is evidence that the log was durable beyond its last record. If so, an invalid
+    /// range at `offset` is corruption. Otherwise it is a torn tail.
     fn was_durable(&self, index: usize, offset: u64) -> io::Result<bool> {
         let number = self.segments[index].number;
         let end = self.tail.end;
@@ -292,7 +297,7 @@ impl Scanner<'_> {
             || self.proves_durable_later(index, end)?)
     }
 
-    /// Reports a valid record; returns the offset behind it.
+    /// Reports a valid record, and returns the offset after it.
     fn emit_record(&mut self, number: u64, offset: u64, header: Header) -> u64 {
         let position = self.geometry.position(number, offset);
         self.check_gap_before(position, &header);
@@ -301,15 +306,15 @@ impl Scanner<'_> {
         (self.sink)(Event::Record { header: &header, position, payload });
 
         self.tail.end = position + header.bytes();
-        self.tail.ends_damaged = false;
+        self.tail.ends_corrupt = false;
         self.tail.epoch = self.tail.epoch.max(header.epoch);
         offset + header.bytes()
     }
 
-    /// Reports a gap before the record at `position`, unless the record follows the last one or
-    /// begins a batch that does.
+    /// Reports a gap before the record at `position`, unless that record directly follows the last
+    /// one, or begins the batch that does.
     fn check_gap_before(&mut self, position: u64, header: &Header) {
-        let what = "records between valid ones are damaged";
+        let what = "records between valid ones are corrupt";
         self.report_gap(header.durable, what);
         let end = self.tail.end;
         let begins = position == self.geometry.align_up(end)
@@ -319,12 +324,12 @@ impl Scanner<'_> {
         }
     }
 
-    /// Whether the device could not read a byte at or behind `offset`.
+    /// Whether the device failed to read a byte at or after `offset`.
     fn is_unreadable_from(&self, offset: u64) -> bool {
         self.lost.last().is_some_and(|lost| lost.end > offset)
     }
 
-    /// Reports everything below `durable` that was not read as damage.
+    /// Reports everything below `durable` that we have not read as corrupt.
     fn report_gap(&mut self, durable: u64, what: &'static str) {
         if durable > self.tail.end {
             let start = self.geometry.position(self.geometry.number(self.tail.end), 0);
@@ -333,9 +338,9 @@ impl Scanner<'_> {
             };
             let what = if self.lost.iter().any(within) { UNREADABLE } else { what };
             let gap = Gap { from: self.tail.end, to: durable, what, lost: Lost::Records };
-            (self.sink)(Event::Damage(gap));
+            (self.sink)(Event::Corruption(gap));
             self.tail.end = durable;
-            self.tail.ends_damaged = true;
+            self.tail.ends_corrupt = true;
         }
     }
 
@@ -357,8 +362,8 @@ impl Scanner<'_> {
         Ok(starts.into_iter().flatten().any(|durable| durable == self.tail.end))
     }
 
-    /// Skips a damaged range. Returns `None` if the rest of the segment contains no record.
-    fn skip_damage(&mut self, number: u64, offset: u64, found: &Found) -> Option<u64> {
+    /// Skips a corrupt range. Returns `None` if the rest of the segment contains no record.
+    fn skip_corruption(&mut self, number: u64, offset: u64, found: &Found) -> Option<u64> {
         let position = self.geometry.position(number, offset);
         if let Found::BadPayload(header) = found {
             self.check_gap_before(position, header);
@@ -368,10 +373,10 @@ impl Scanner<'_> {
                 Kind::Promise => Lost::Records,
             };
             let what = "the value does not match its checksum";
-            (self.sink)(Event::Damage(Gap { from: position, to, what, lost }));
+            (self.sink)(Event::Corruption(Gap { from: position, to, what, lost }));
             self.tail.end = to;
             // The header of an entry repeats the promise.
-            self.tail.ends_damaged = lost == Lost::Records;
+            self.tail.ends_corrupt = lost == Lost::Records;
             return Some(offset + header.bytes());
         }
 
@@ -432,9 +437,9 @@ impl Scanner<'_> {
         Ok(false)
     }
 
-    /// The end of the torn tail. In a recycled segment only headers show a write, since other bytes
-    /// may be old. In a new segment every nonzero byte does. A tail that the last opening truncated
-    /// is not reported again.
+    /// Finds the end of the torn tail. In a new segment, any nonzero byte is a sign of a write. In
+    /// a recycled segment only headers are, because other bytes may be old. A tail that the last
+    /// recovery truncated is not reported again.
     fn torn_end(&self, number: u64, offset: u64, found: &Found, recycled: bool) -> u64 {
         let mut torn_end = match found {
             Found::BadPayload(header) => offset + header.bytes(),
@@ -492,7 +497,7 @@ fn candidates(buffer: &[u8], from: u64) -> impl Iterator<Item = u64> {
     })
 }
 
-/// The offset behind the last nonzero byte, or `from` if there is none.
+/// The offset after the last nonzero byte, or `from` if there is none.
 fn written_end(buffer: &[u8], from: u64) -> u64 {
     let mut rest = buffer.get(from as usize..).unwrap_or_default();
     while rest.ends_with(&ZEROS) {
@@ -532,11 +537,12 @@ fn load(
         tracing::error!(
             segment = segment.number,
             ?lost,
-            "the device could not read a part of the log"
+            "the disk could not read part of the log; treating that part as corrupt. Check the \
+             disk"
         );
     }
     Ok(lost)
 }
 
-/// The description of damage in an unreadable range.
+/// Describes corruption in a range that the device cannot read.
 const UNREADABLE: &str = "the device cannot read it";

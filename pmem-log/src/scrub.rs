@@ -1,7 +1,7 @@
-//! The scrub: reads durable entries again and verifies them, while the log is open.
+//! The scrubber rereads and verifies durable entries while the log is open.
 //!
-//! A running replica rarely reads its log. Without a scrub, damage would first show at a restart,
-//! and after a power failure at all replicas at once.
+//! A running replica rarely reads its log. Without scrubbing, corruption would go unnoticed until a
+//! restart, and after a power failure all replicas would discover it at the same time.
 
 use crate::format::Geometry;
 use crate::index::{Index, Place};
@@ -28,8 +28,8 @@ pub struct ScrubPiece {
 }
 
 impl Log {
-    /// The next entries to verify, from slot `first` up to `last` at most, which must be durable.
-    /// `None` if the log has no intact entry in that range.
+    /// Returns the next entries to verify, from slot `first` up to at most `last`, which must be
+    /// durable. Returns `None` if the log has no intact entry in that range.
     #[must_use]
     pub fn scrub_piece(&self, first: Slot, last: Slot) -> Option<ScrubPiece> {
         let mut piece: Option<ScrubPiece> = None;
@@ -78,8 +78,8 @@ impl ScrubPiece {
     /// checksums. Returns the slot at which the scrub continues.
     ///
     /// # Errors
-    /// The first slot, if it is damaged or unreadable. That is only a suspicion, since the log may
-    /// have reused the segment meanwhile: [`Log::read`] decides.
+    /// Returns the first slot if it appears to be corrupt or unreadable. The log may simply have
+    /// reused the segment in the meantime, so confirm with [`Log::read`].
     pub fn verify(&self) -> Result<Slot, Slot> {
         if let Some(area) = &self.segment[0].area {
             area.evict(self.offsets.start, 2 * PIECE_BYTES);

@@ -56,8 +56,8 @@ pub(crate) struct SegmentAllocator {
     watermark: Option<Watermark>,
     /// The packed promise in the superblock, so that most batches need no lock.
     promised: AtomicU64,
-    /// Whether the pages of new segments are touched in advance. On a volatile medium that takes
-    /// memory earlier, so it needs [`crate::Log::prefault`].
+    /// Whether new segments' pages are touched in advance. On a volatile medium that uses memory
+    /// earlier, so it is opt-in through [`crate::Log::prefault`].
     pub(crate) prefaults: AtomicBool,
     spares: Mutex<Spares>,
     spares_max: AtomicUsize,
@@ -138,7 +138,7 @@ impl SegmentAllocator {
         self.spares.lock()
     }
 
-    /// Whether the next segment's file exists. Says no rather than wait for another thread.
+    /// Whether the next segment's file exists. Returns `false` rather than wait for another thread.
     pub(crate) fn has_spare(&self) -> bool {
         self.spares.try_lock().is_some_and(|it| !it.ready.is_empty() || it.filling.is_some())
     }
@@ -147,8 +147,8 @@ impl SegmentAllocator {
         self.pending.lock()
     }
 
-    /// Records outside the segments that the log is durable up to `end`, where its promise is
-    /// `promised`. Must precede the acknowledgement of these records.
+    /// Records, outside the segments, that the log is durable up to `end` and that its promise
+    /// there is `promised`. Must be called before those records are acknowledged.
     pub(crate) fn record_durable(&self, end: u64, promised: Ballot) -> Result<(), Failure> {
         let Some(watermark) = &self.watermark else { return Ok(()) };
         if promised.pack() != self.promised.load(Ordering::Relaxed) {
@@ -160,7 +160,7 @@ impl SegmentAllocator {
         watermark.write(end).map_err(|error| Failure::of_write(&error))
     }
 
-    /// Creates segment `number`, with room for at least `bytes`. The file, its header and its
+    /// Creates segment `number`, with space for at least `bytes`. The file, its header and its
     /// number in the superblock are durable when this returns.
     pub(crate) fn create(
         &self,
@@ -213,7 +213,7 @@ impl SegmentAllocator {
         let area = Arc::clone(&spare.area);
         spares.ready.pop();
 
-        // A sync thread prepares the next segment without a request.
+        // A sync thread prepares the next segment without being asked.
         let request_spare = spares.ready.is_empty() && !self.medium.profile().sync_thread;
         drop(spares);
         if request_spare {
@@ -222,7 +222,8 @@ impl SegmentAllocator {
         Ok(area)
     }
 
-    /// An extended segment needs a new file. Its one record overwrites it, so zeros would not pay.
+    /// An extended segment needs a new file. Its single record overwrites the whole file, so we
+    /// skip the zero fill.
     fn try_create_extended(
         &self,
         number: u64,
@@ -279,8 +280,8 @@ impl SegmentAllocator {
 
     fn new_spare(&self, spares: &mut Spares, bytes: u64) -> io::Result<Spare> {
         let name = spare_name(spares.next_number);
-        // The log has written nothing to this file, so any error is temporary: nothing is lost, and
-        // a later attempt begins anew.
+        // The log has not written to this file yet, so any error counts as temporary. Nothing is
+        // lost, and a later attempt starts over.
         let area = self.medium.create(&name, bytes).map_err(|error| match is_shortage(&error) {
             true => error,
             false => io::Error::new(io::ErrorKind::StorageFull, error),
@@ -317,12 +318,16 @@ impl SegmentAllocator {
     /// Recycles or removes all segments below `first_segment`.
     ///
     /// The superblock is written first, so that recovery can distinguish a trimmed segment from a
-    /// missing one. After a crash the next opening removes the remaining files. It does so after a
-    /// shortage, too.
+    /// missing one. If a crash or a resource shortage leaves files behind, they are removed on the
+    /// next open.
     pub(crate) fn retire(&self, first_segment: u64, retired: Vec<Retired>) -> io::Result<()> {
         let tolerate_shortage = |error: io::Error| match is_shortage(&error) {
             true => {
-                tracing::warn!(%error, "trimmed log segments remain until the next start");
+                tracing::warn!(
+                    %error,
+                    "cannot remove old log segments right now; they will be removed at the next \
+                     start"
+                );
                 Ok(())
             }
             false => Err(error),
@@ -411,8 +416,8 @@ impl SegmentAllocator {
     }
 
     /// Recycles or removes one queued segment, or removes one surplus spare. Returns the bytes that
-    /// this freed, or `None` if there was nothing to do. If it fails, the next opening removes the
-    /// file.
+    /// this freed, or `None` if there was nothing to do. If this fails, the file is removed on the
+    /// next open.
     pub(crate) fn remove_pending(&self) -> Option<u64> {
         let segment = self.pending().removals.pop_front();
         let removed = match segment {
@@ -422,7 +427,10 @@ impl SegmentAllocator {
             }
         };
         Some(removed.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot remove a trimmed log segment");
+            tracing::warn!(
+                %error,
+                "cannot remove an old log segment; it will be removed at the next start"
+            );
             0
         }))
     }

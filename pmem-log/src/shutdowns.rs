@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The unsafe shutdowns of the DIMMs that hold a log. If this changes between two openings, the log
-/// may have lost acknowledged writes.
+/// The unsafe shutdown count of the DIMMs that hold a log. If it has changed since the log was last
+/// opened, the log may have lost acknowledged writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnsafeShutdowns {
     /// A hash of the DIMMs' IDs. Counts of different DIMMs are not comparable.

@@ -1,13 +1,13 @@
-//! The superblock: the log's identity and geometry, and the evidence of what the log contained.
+//! The superblock stores the log's identity and geometry, and evidence of what the log contained.
 //!
-//! A record proves that the records before it were durable, but that evidence is lost with the end
-//! of the log. The superblock therefore repeats the promise, the number of the newest segment and,
-//! in its [`Watermark`], the durable end.
+//! Each record proves that the records before it were durable, but if the end of the log is lost,
+//! so is that evidence. The superblock therefore repeats the promise, the newest segment's number
+//! and, in its [`Watermark`], the durable end.
 //!
-//! It is the only part of a log that is overwritten, so the area holds two copies of
-//! [`COPY_BYTES`]. A change writes and persists one copy, then the other. At any time at least one
-//! of them is valid. The valid copy that was read is written last, since a crash may have left the
-//! other one torn.
+//! The superblock is the only part of a log that is overwritten in place, so its area holds two
+//! copies of [`COPY_BYTES`] each. An update writes and persists one copy and then the other, so at
+//! least one is always valid. The copy that we found valid is written last, because a crash may
+//! have left the other one torn.
 
 use crate::api::{Identity, MediumKind};
 use crate::boot::Boot;
@@ -54,34 +54,36 @@ pub(crate) struct Superblock {
     pub(crate) alignment: u64,
     pub(crate) segment_bytes: u64,
     pub(crate) incarnation: Incarnation,
-    /// The number of the last opening.
+    /// How many times the log has been opened.
     pub(crate) epoch: u32,
-    /// The log's end when that opening began. Records of earlier openings are invalid from here on.
+    /// Where the log ended when it was last opened. From this position on, records from earlier
+    /// openings are invalid.
     pub(crate) opened_at: u64,
     /// The position below which everything was durable at the time of this write.
     pub(crate) durable: u64,
     /// Segments with lower numbers were trimmed.
     pub(crate) first_segment: u64,
-    /// The machine's boot when the log was formatted, on a medium that does not survive a reboot.
-    /// Never changed: once records may be missing, that remains so.
+    /// The boot ID at the time the log was formatted, if the medium does not survive reboots. It is
+    /// never updated, because once records may be missing, that stays true.
     pub(crate) boot: Boot,
-    /// Damage below this position was repaired.
+    /// Corruption below this position has been repaired.
     pub(crate) repaired: u64,
     /// The newest segment. It is recorded before that segment gets a record; 0 before the first.
     pub(crate) last_segment: u64,
     /// The highest promise that the log has reported as durable.
     pub(crate) promised: Ballot,
-    /// A checkpoint replaced the entries below this slot. They need not be the chosen values.
+    /// A checkpoint has replaced the entries below this slot, so they may differ from the chosen
+    /// values.
     pub(crate) valid_from: Slot,
-    /// Whether an opening found the end of the log lost, and no repair has completed since. Later
-    /// records would otherwise hide that the extent of the loss is unknown.
+    /// Whether recovery found the end of the log lost, and no repair has completed since. Without
+    /// this flag, later records would hide that we don't know how much was lost.
     pub(crate) end_lost: bool,
-    /// Whether this opening found no valid watermark, so that `durable` is an upper bound. Only for
-    /// messages, and not stored.
+    /// Whether this recovery found no valid watermark, in which case `durable` is an upper bound.
+    /// Only used for messages, and not stored.
     pub(crate) watermark_lost: bool,
     /// The device's counter at the last opening, on persistent memory that has one.
     pub(crate) unsafe_shutdowns: Option<UnsafeShutdowns>,
-    /// Whether the state of the replica was found to differ from that of a majority.
+    /// Whether the replica's state was found to have diverged from the majority's.
     pub(crate) diverged: bool,
     /// Not 0 if the replica has given up its votes and kept its data. The storage incarnation that
     /// peers see is `incarnation` plus this number.
@@ -92,7 +94,7 @@ pub(crate) struct Superblock {
 /// Why a copy cannot be used.
 #[derive(PartialEq, Eq, Debug)]
 enum Unreadable {
-    Damaged,
+    Corrupt,
     Version(u32),
 }
 
@@ -158,7 +160,7 @@ impl Superblock {
 
     fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         if bytes.len() < BOOTSTRAP_RECORD_OFFSET || bytes[0..8] != MAGIC {
-            return Err(Unreadable::Damaged);
+            return Err(Unreadable::Corrupt);
         }
 
         let bootstrap_record_bytes = u32_at(bytes, 76) as usize;
@@ -175,7 +177,7 @@ impl Superblock {
         }
 
         if !whole {
-            return Err(Unreadable::Damaged);
+            return Err(Unreadable::Corrupt);
         }
 
         let kind = match bytes[26] {
@@ -183,7 +185,7 @@ impl Superblock {
             2 => MediumKind::Emulated,
             3 => MediumKind::Memory,
             4 => MediumKind::Dax,
-            _ => return Err(Unreadable::Damaged),
+            _ => return Err(Unreadable::Corrupt),
         };
 
         let boot = Boot(u128::from(u64_at(bytes, 88)) << 64 | u128::from(u64_at(bytes, 80)));
@@ -214,7 +216,7 @@ impl Superblock {
             bootstrap_record: (bytes[27] == 1).then(|| Bytes::copy_from_slice(bootstrap_record)),
         };
 
-        if superblock.is_plausible() { Ok(superblock) } else { Err(Unreadable::Damaged) }
+        if superblock.is_plausible() { Ok(superblock) } else { Err(Unreadable::Corrupt) }
     }
 
     /// Whether the values are in range, so that computations with them do not overflow.
@@ -239,12 +241,12 @@ impl Superblock {
         self.watermark_lost = watermark.is_none();
     }
 
-    /// Takes a new storage incarnation unless the device's counter rules out an unsafe shutdown
-    /// since the last opening. Returns whether it did.
+    /// Switches to a new storage incarnation, unless the device's counter rules out an unsafe
+    /// shutdown since the log was last opened. Returns whether it switched.
     ///
-    /// Such a shutdown can lose promises as well as entries, and no repair brings a promise back.
-    /// So the log counts as rolled back (rule A11). The new incarnation follows from the old state,
-    /// so that read-only tools see the same one as the next opening.
+    /// An unsafe shutdown can lose promises as well as entries, and no repair can bring a promise
+    /// back, so the log counts as rolled back (rule A11). The new incarnation is derived from the
+    /// old state, so that read-only tools see the same one as the next open will.
     fn apply_unsafe_shutdowns(&mut self, now: Option<UnsafeShutdowns>) -> bool {
         let before = std::mem::replace(&mut self.unsafe_shutdowns, now);
         let has_changed = before.is_some() && before != now;
@@ -260,8 +262,8 @@ fn checksum_of(copy: &[u8]) -> u64 {
     checksum::seeded(checksum::of(&copy[..CHECKSUM_OFFSET]), &copy[BOOTSTRAP_RECORD_OFFSET..])
 }
 
-/// The unsafe shutdowns that matter to a log of this kind. On `file`, a sync also drains the memory
-/// controller, so none do.
+/// The unsafe shutdown count, if it matters for this kind of log. It does not for `file`, where a
+/// sync also drains the memory controller.
 pub(crate) fn unsafe_shutdowns(
     medium: &dyn Medium,
     kind: MediumKind,
@@ -281,7 +283,7 @@ pub(crate) fn unsafe_shutdowns(
 #[derive(Debug)]
 pub(crate) struct SuperblockStore {
     area: Arc<dyn Area>,
-    /// The index of a valid copy. The other copy may be damaged.
+    /// The index of a valid copy. The other copy may be corrupt.
     whole_copy: u64,
     pub(crate) findings: Findings,
     pub(crate) current: Superblock,
@@ -331,7 +333,7 @@ impl SuperblockStore {
                         newest = Some((copy, found));
                     }
                 }
-                Err(Unreadable::Damaged) => {}
+                Err(Unreadable::Corrupt) => {}
                 Err(Unreadable::Version(found)) => version = Some(found),
             }
         }
@@ -357,16 +359,16 @@ impl SuperblockStore {
             (None, Some(found)) => {
                 Err(OpenError::UnknownVersion { directory, found, readable: FORMAT_VERSION })
             }
-            (None, None) => Err(OpenError::SuperblockDamaged {
+            (None, None) => Err(OpenError::SuperblockCorrupt {
                 path: path.clone(),
-                what: "both copies of the superblock are damaged",
+                what: "both copies of the superblock are corrupt",
             }),
         }
     }
 
-    /// Persists what was read. A crashed process may have left it visible but not durable, and
-    /// recovery removes files and overwrites the other copy because of it.
-    /// Also repairs the file, so that everything in it has two copies again.
+    /// Persists the superblock that we read. A crashed process may have left it visible but not
+    /// durable, and recovery is about to remove files and overwrite the other copy based on it.
+    /// This also repairs the file, so that it has two copies of everything again.
     pub(crate) fn make_durable(self, medium: &dyn Medium) -> io::Result<Self> {
         let Findings { invalid_watermark, needs_new_file, unsafe_shutdown, .. } = self.findings;
         let path = medium.path(NAME);
@@ -484,14 +486,14 @@ mod tests {
             forge(&mut superblock);
             assert_eq!(
                 Superblock::decode(&superblock.encode()),
-                Err(Unreadable::Damaged),
+                Err(Unreadable::Corrupt),
                 "{index}"
             );
         }
     }
 
     #[test]
-    fn one_damaged_copy_is_tolerated_and_two_are_not() {
+    fn one_corrupt_copy_is_tolerated_and_two_are_not() {
         let medium = MappedMedium::memory();
         let superblock = Superblock { unsafe_shutdowns: None, ..superblock() };
         let mut store = SuperblockStore::create(&medium, superblock).unwrap();
@@ -510,7 +512,7 @@ mod tests {
         area.write(48, &[0xff; 8]).unwrap();
         area.write(COPY_BYTES as u64 + 48, &[0xff; 8]).unwrap();
         let error = SuperblockStore::open(&medium).unwrap_err();
-        assert!(matches!(error, OpenError::SuperblockDamaged { .. }), "{error}");
+        assert!(matches!(error, OpenError::SuperblockCorrupt { .. }), "{error}");
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! The watermark: the log's durable end, recorded outside the segments.
+//! The watermark records the log's durable end outside the segments.
 //!
-//! Without it, corruption of the last batches would look like a write that never finished. It is
-//! written after each sync, before the records are acknowledged. It is not synced itself, which
-//! would double the cost of a batch. So it is exact after a process crash, and after a power
-//! failure it is as old as the last write-back of its page.
+//! Without it, corruption in the last batches would look like a write that never finished. We write
+//! it after each sync, before the records are acknowledged. We don't sync the watermark itself,
+//! because that would double the cost of a batch. It is therefore exact after a process crash, but
+//! after a power failure it is only as recent as the last write-back of its page.
 //!
 //! A watermark is one aligned 8-byte word, which neither a disk nor persistent memory can tear. An
-//! invalid one therefore always means corruption, and never an ordinary power failure. There are
-//! two identical copies on different pages, so that one bad page costs nothing.
+//! invalid watermark therefore always means corruption, and never an ordinary power failure. There
+//! are two identical copies on different pages, so one bad page does no harm.
 
 use crate::format::{Geometry, STATED_MAX, WORD_BYTES, u32_at};
 use crate::medium::Area;
@@ -37,7 +37,7 @@ impl Watermark {
 
     /// The position in each copy, from the contents of the whole file; `None` for an invalid copy.
     ///
-    /// A copy has room only for the position modulo 32 GiB. We take the candidate closest to
+    /// A copy only has enough bits for the position modulo 32 GiB. We take the candidate closest to
     /// `near`, the superblock's durable position. The two are at most a few segments apart, because
     /// each new segment syncs this file.
     pub(crate) fn decode(&self, file: &[u8], near: u64) -> [Option<u64>; 2] {

@@ -1,5 +1,5 @@
-//! The checkpoint store: a crash leaves a complete checkpoint or none, and damaged bytes are never
-//! returned.
+//! Tests of the checkpoint store. A crash must leave a complete checkpoint or none, and corrupt
+//! bytes must never be returned.
 
 use crate::support::{Disk, PAGED, PROFILES, Random};
 use quorate_consensus::{Incarnation, NodeId, Slot};
@@ -100,7 +100,7 @@ fn images_of_all_sizes_read_back_on_every_medium() {
 fn judge(medium: &Arc<Disk>, before: &[u64], after: &[u64], bytes: usize) -> Vec<u64> {
     let store = open(medium);
     let found = slots(&store);
-    assert!(store.damaged().is_empty(), "{:?} are damaged", store.damaged());
+    assert!(store.corrupted().is_empty(), "{:?} are corrupt", store.corrupted());
     for checkpoint in store.installed() {
         let slot = checkpoint.id.slot.0;
         assert_eq!(read(&store, checkpoint), image(slot, bytes), "slot {slot}");
@@ -265,7 +265,7 @@ fn a_corrupted_block_is_rejected_and_can_be_sent_again() {
         let at = from + random.below((changed.len() - from) as u64) as usize;
         changed[at] ^= 1 << random.below(8);
         let refused = receiver.take(&changed[from..]);
-        assert!(matches!(refused, Err(CheckpointError::Damaged { .. })), "{refused:?} at {at}");
+        assert!(matches!(refused, Err(CheckpointError::Corrupt { .. })), "{refused:?} at {at}");
         assert!(!receiver.is_whole() && receiver.next() <= (at / BLOCK_BYTES) as u64);
     }
 
@@ -294,18 +294,18 @@ fn a_corrupted_checkpoint_is_detected_and_the_previous_one_remains_usable() {
             let mut store = open(&medium);
             let newest = store.installed().last().copied().filter(|found| found.id.slot.0 == 20);
             match newest.map(|found| (store.verify(&found), found)) {
-                // Bytes behind the last block do not matter.
+                // Bytes after the last block do not matter.
                 Some((Ok(()), found)) => assert_eq!(read(&store, &found), image(20, bytes)),
                 Some((Err(error), found)) => {
-                    assert!(matches!(error, CheckpointError::Damaged { .. }), "{error}");
+                    assert!(matches!(error, CheckpointError::Corrupt { .. }), "{error}");
                     let mut read = Vec::new();
                     store.reader(&found).unwrap().read_to_end(&mut read).unwrap_err();
                     assert!(image(20, bytes).starts_with(&read), "what came out is the image's");
-                    store.mark_damaged(found.id.slot);
+                    store.mark_corrupt(found.id.slot);
                     noticed += 1;
                 }
                 None => {
-                    assert_eq!(store.damaged(), [Slot(20)]);
+                    assert_eq!(store.corrupted(), [Slot(20)]);
                     assert_eq!(store.log_from(), Slot(21), "it may have been a received one");
                     noticed += 1;
                 }

@@ -77,7 +77,7 @@ fn bad_blocks_are_reported_and_never_accessed_through_a_mapping() {
         poison(&file.unwrap().path(), page);
 
         let (mut log, recovered) = open(directory.path());
-        assert_eq!(!recovered.damaged.is_empty(), is_loss, "{name} {page}: {recovered:?}");
+        assert_eq!(!recovered.corrupted.is_empty(), is_loss, "{name} {page}: {recovered:?}");
 
         // Repair the log, and continue until every file would have been reused.
         append(&mut log, 1..=30);
@@ -88,7 +88,7 @@ fn bad_blocks_are_reported_and_never_accessed_through_a_mapping() {
         }
         drop(log);
         let (log, recovered) = open(directory.path());
-        assert!(recovered.damaged.is_empty(), "{name} {page}: {recovered:?}");
+        assert!(recovered.corrupted.is_empty(), "{name} {page}: {recovered:?}");
         assert_eq!(read_all(&log, 191).len(), 10);
     }
 }

@@ -184,7 +184,7 @@ fn a_full_disk_is_reported_and_the_log_recovers_by_itself() {
         assert_eq!(read_all(&log, 1).len() as u64, appended + 1);
         drop(log);
         let (log, recovered) = open(&medium).unwrap();
-        assert_eq!(recovered.damaged, []);
+        assert_eq!(recovered.corrupted, []);
         assert_eq!(read_all(&log, 1).len() as u64, appended + 1);
     }
 }
@@ -271,14 +271,14 @@ fn a_tail_torn_at_any_byte_is_truncated_and_the_log_continues() {
             drop(log);
             let (mut log, recovered) = open(&crashed).unwrap();
             assert_eq!(
-                (&recovered.end, &recovered.damaged),
+                (&recovered.end, &recovered.corrupted),
                 (&End::Clean, &vec![]),
                 "{profile:?} cut at {cut}"
             );
             batch(&mut log, whole + 1..=whole + 2);
             drop(log);
             let (log, recovered) = open(&crashed).unwrap();
-            assert_eq!((&recovered.end, &recovered.damaged), (&End::Clean, &vec![]));
+            assert_eq!((&recovered.end, &recovered.corrupted), (&End::Clean, &vec![]));
             assert_eq!(read_all(&log, 1).len() as u64, whole + 2, "{profile:?} cut at {cut}");
         }
     }
@@ -286,7 +286,7 @@ fn a_tail_torn_at_any_byte_is_truncated_and_the_log_continues() {
 
 /// Checks that the log contains slots 1 up to `acknowledged` or more, as they were written.
 fn check_prefix(log: &Log, recovered: &Recovered, acknowledged: u64, what: &str) -> u64 {
-    assert_eq!(recovered.damaged, [], "{what}");
+    assert_eq!(recovered.corrupted, [], "{what}");
     let entries = read_all(log, 1);
     let last = entries.len() as u64;
     assert!(last >= acknowledged, "{what}: only {last} of {acknowledged}");
@@ -298,7 +298,7 @@ fn check_prefix(log: &Log, recovered: &Recovered, acknowledged: u64, what: &str)
 
 #[test]
 #[ignore = "slow"]
-fn a_flipped_bit_in_durable_data_is_reported_as_damage() {
+fn a_flipped_bit_in_durable_data_is_reported_as_corruption() {
     for profile in [DIRECT, PAGED] {
         let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
@@ -324,7 +324,7 @@ fn a_flipped_bit_in_durable_data_is_reported_as_damage() {
                 let (log, recovered) = open(&flipped).unwrap();
                 check_flipped(&log, &recovered, durable, &what);
                 if at > proven && durable == 4 {
-                    assert_eq!(recovered.damaged, [], "{what}");
+                    assert_eq!(recovered.corrupted, [], "{what}");
                 }
             }
         }
@@ -338,7 +338,7 @@ fn check_flipped(log: &Log, recovered: &Recovered, durable: u64, what: &str) {
         match log.read(Slot(slot), 0, &mut out) {
             Ok(()) if out.is_empty() => lost.push((slot, false)),
             Ok(()) => assert_eq!(out, [entry(slot, 1, 40 + slot as usize)], "{what}"),
-            Err(LogError::Damaged { slot: told, .. }) => {
+            Err(LogError::Corrupt { slot: told, .. }) => {
                 assert_eq!(told, Slot(slot), "{what}");
                 lost.push((slot, true));
             }
@@ -347,19 +347,19 @@ fn check_flipped(log: &Log, recovered: &Recovered, durable: u64, what: &str) {
     }
 
     for (slot, told) in lost {
-        let reported = recovered.damaged.iter().any(|damage| {
+        let reported = recovered.corrupted.iter().any(|corruption| {
             let named = |(first, last): (Slot, Slot)| (first.0..=last.0).contains(&slot);
-            !damage.exact || damage.slots.is_some_and(named)
+            !corruption.exact || corruption.slots.is_some_and(named)
         });
         assert!(slot > durable || reported, "{what}: slot {slot} vanished: {recovered:?}");
-        assert!(!told || reported, "{what}: slot {slot} is damaged and not reported");
-        let certain = recovered.damaged.iter().all(|damage| damage.exact);
+        assert!(!told || reported, "{what}: slot {slot} is corrupt and not reported");
+        let certain = recovered.corrupted.iter().all(|corruption| corruption.exact);
         assert!(slot > durable || told || !certain, "{what}: slot {slot} answers as empty");
     }
 }
 
 #[test]
-fn a_damaged_slot_is_repaired_by_appending_it_again() {
+fn a_corrupt_slot_is_repaired_by_appending_it_again() {
     let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     batch(&mut log, 1..=4);
@@ -369,16 +369,16 @@ fn a_damaged_slot_is_repaired_by_appending_it_again() {
 
     medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[position] ^= 0x40);
     let (mut log, recovered) = open(&medium).unwrap();
-    assert_eq!(recovered.damaged.len(), 1);
-    assert_eq!(recovered.damaged[0].slots, Some((Slot(3), Slot(3))));
+    assert_eq!(recovered.corrupted.len(), 1);
+    assert_eq!(recovered.corrupted[0].slots, Some((Slot(3), Slot(3))));
     assert_eq!(read_all(&log, 1).len(), 2);
     let mut out = Vec::new();
     let refused = log.read(Slot(3), 1000, &mut out).unwrap_err();
-    assert!(matches!(refused, LogError::Damaged { slot: Slot(3), .. }));
+    assert!(matches!(refused, LogError::Corrupt { slot: Slot(3), .. }));
     append(&mut log, 3, 1, 43).unwrap();
     log.close().unwrap();
     let (log, recovered) = open(&medium).unwrap();
-    assert_eq!(recovered.damaged, []);
+    assert_eq!(recovered.corrupted, []);
     assert_eq!(read_all(&log, 1).len(), 8);
 }
 
@@ -412,12 +412,12 @@ fn a_gap_does_not_revive_older_entries_of_its_slots() {
         let end = (0..before.len()).rfind(changed).unwrap() + 1;
         medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[begin..end].fill(0xa5));
 
-        // Writing the slots again does not repair the damage: the gap may have contained other
-        // entries, with unknown ballots.
+        // Writing the slots again does not repair the corruption, because the gap may have
+        // contained other entries, with unknown ballots.
         for _ in 0..2 {
             let (mut log, recovered) = open(&medium).unwrap();
-            assert_eq!(recovered.damaged.len(), 1, "{profile:?}");
-            assert!(!recovered.damaged[0].exact, "{profile:?}");
+            assert_eq!(recovered.corrupted.len(), 1, "{profile:?}");
+            assert!(!recovered.corrupted[0].exact, "{profile:?}");
             for found in read_all(&log, 1) {
                 let older = found.slot.0 >= 8 && found.ballot == ballot(1);
                 assert!(!older, "{profile:?}: slot {} under its old ballot", found.slot);
@@ -436,7 +436,7 @@ fn find(bytes: &[u8], text: &[u8]) -> usize {
 }
 
 #[test]
-fn any_missing_segment_is_damage() {
+fn any_missing_segment_is_corruption() {
     for profile in PROFILES {
         let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
@@ -451,17 +451,18 @@ fn any_missing_segment_is_damage() {
             let image = medium.copy();
             image.forget(lost);
             let (log, recovered) = open(&image).unwrap();
-            assert!(!recovered.damaged.is_empty(), "{profile:?} without {lost}");
+            assert!(!recovered.corrupted.is_empty(), "{profile:?} without {lost}");
             assert_eq!(recovered.end_lost, lost == names.last().unwrap());
             for slot in 1..=60 {
                 let mut out = Vec::new();
                 match log.read(Slot(slot), 0, &mut out) {
                     Ok(()) if out.is_empty() => {
-                        let unknown = recovered.damaged.iter().any(|damage| !damage.exact);
+                        let unknown =
+                            recovered.corrupted.iter().any(|corruption| !corruption.exact);
                         assert!(unknown, "slot {slot} vanished without {lost}");
                     }
                     Ok(()) => assert_eq!(out, [entry(slot, 1, 3000)]),
-                    Err(error) => assert!(matches!(error, LogError::Damaged { .. })),
+                    Err(error) => assert!(matches!(error, LogError::Corrupt { .. })),
                 }
             }
         }
@@ -506,7 +507,7 @@ impl Model {
     /// Checks that the log contains what was acknowledged, or something newer. From now on all
     /// recovered records must remain.
     fn check(&mut self, log: &Log, recovered: &Recovered, what: &str) {
-        assert_eq!(recovered.damaged, [], "{what}");
+        assert_eq!(recovered.corrupted, [], "{what}");
         assert!(recovered.promised.round >= self.promised, "{what}: {recovered:?}");
         assert!(recovered.commit_slot.0 >= self.commit, "{what}");
         self.unacknowledged.clear();

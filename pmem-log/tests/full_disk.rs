@@ -126,7 +126,7 @@ fn full_and_free_again(file_system: &str, kind: MediumKind) {
     assert_eq!(read_all(&log, 1)[..before.len()], before, "reads fail");
     assert!(fs::metadata(&filler).unwrap().len() > 1 << 20, "void: the filler took nothing");
 
-    // Once space is free again, the log continues without help.
+    // Once space is free again, the log resumes automatically.
     fs::remove_file(filler).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     let mut slot = log.appended().0 + 1;
@@ -145,7 +145,7 @@ fn full_and_free_again(file_system: &str, kind: MediumKind) {
     assert!(!log.full());
     drop(log);
     let (log, recovered) = open_at(&place, kind);
-    assert_eq!(recovered.damaged, [], "{file_system}, {kind}");
+    assert_eq!(recovered.corrupted, [], "{file_system}, {kind}");
     let expected: Vec<_> = (1..until).map(|slot| entry(slot, 1, ENTRY_BYTES)).collect();
     assert!(read_all(&log, 1) == expected, "{file_system}, {kind}: everything is there");
 }
@@ -162,6 +162,6 @@ fn the_log_continues_when_a_full_disk_has_space_again() {
 /// short, and the next write fails.
 #[test]
 #[ignore = "needs root, for mounts"]
-fn a_short_write_on_a_full_disk_is_not_damage() {
+fn a_short_write_on_a_full_disk_is_not_corruption() {
     full_and_free_again("ext2", MediumKind::File);
 }

@@ -88,7 +88,7 @@ fn inspection_reports_the_contents_and_changes_nothing() {
 }
 
 #[test]
-fn verify_reports_the_file_and_offset_of_damage() {
+fn verify_reports_the_file_and_offset_of_corruption() {
     let directory = disk();
     write_history(directory.path(), MediumKind::Emulated);
     let file = directory.path().join("segment-0000000000000001");
@@ -97,13 +97,13 @@ fn verify_reports_the_file_and_offset_of_damage() {
     fs::write(&file, bytes).unwrap();
     let report = verify(directory.path()).unwrap();
     assert!(!report.is_whole());
-    assert_eq!(report.damaged[0].file, file);
-    assert_eq!(report.damaged[0].offset, 2 * HEADER as u64);
-    assert_eq!(report.damaged[0].slots, Some((Slot(1), Slot(1))));
+    assert_eq!(report.corrupted[0].file, file);
+    assert_eq!(report.corrupted[0].offset, 2 * HEADER as u64);
+    assert_eq!(report.corrupted[0].slots, Some((Slot(1), Slot(1))));
 }
 
 #[test]
-fn verify_distinguishes_damage_that_was_repaired() {
+fn verify_distinguishes_corruption_that_was_repaired() {
     // In the header and in the value of slot 1.
     for offset in [2 * HEADER + 8, 3 * HEADER + 100] {
         let directory = disk();
@@ -120,12 +120,12 @@ fn verify_distinguishes_damage_that_was_repaired() {
         }
         log.close().unwrap();
         let report = verify(directory.path()).unwrap();
-        assert!(report.is_whole() && !report.damaged.is_empty(), "{:?}", report.damaged);
+        assert!(report.is_whole() && !report.corrupted.is_empty(), "{:?}", report.corrupted);
     }
 }
 
 #[test]
-fn damage_is_not_reported_again_after_its_repair() {
+fn corruption_is_not_reported_again_after_its_repair() {
     let directory = disk();
     write_history(directory.path(), MediumKind::Emulated);
     let file = directory.path().join("segment-0000000000000001");
@@ -135,7 +135,7 @@ fn damage_is_not_reported_again_after_its_repair() {
     fs::write(&file, bytes).unwrap();
     let open = || open_in(directory.path(), MediumKind::Emulated, FIXTURE_BOOT);
     let (mut log, recovered) = open();
-    assert!(!recovered.damaged.is_empty());
+    assert!(!recovered.corrupted.is_empty());
     for slot in 1..=8 {
         log.append(&Record::Entry(entry(slot, 9, 40)), Slot::ZERO).unwrap();
     }
@@ -143,11 +143,11 @@ fn damage_is_not_reported_again_after_its_repair() {
 
     // The new entries do not prove that no others were lost.
     let (mut log, recovered) = open();
-    assert!(!recovered.damaged.is_empty());
+    assert!(!recovered.corrupted.is_empty());
     log.mark_repaired(Slot(8)).unwrap();
     drop(log);
     let (_, recovered) = open();
-    assert_eq!((recovered.damaged, recovered.end_lost), (Vec::new(), false));
+    assert_eq!((recovered.corrupted, recovered.end_lost), (Vec::new(), false));
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn inspection_rejects_a_log_in_use_and_other_directories() {
 }
 
 #[test]
-fn a_truncated_segment_file_is_reported_as_damage() {
+fn a_truncated_segment_file_is_reported_as_corruption() {
     for kind in directory_kinds() {
         for length in [0, 5, 64, 3001, 8200] {
             let directory = directory_for(kind);
@@ -177,7 +177,7 @@ fn a_truncated_segment_file_is_reported_as_damage() {
             let medium = open_medium(kind, directory.path()).unwrap();
             let (mut log, recovered) =
                 Log::open_on(medium, &options(), Incarnation(1), Arc::new(|| {})).unwrap();
-            assert!(!recovered.damaged.is_empty(), "{kind} cut to {length}");
+            assert!(!recovered.corrupted.is_empty(), "{kind} cut to {length}");
             let lsn = log.append(&Record::Entry(entry(9, 6, 1900)), Slot(5)).unwrap();
             log.wait_durable(lsn).unwrap();
             assert_eq!(read_all(&log, 9), [entry(9, 6, 1900)]);

@@ -4,7 +4,7 @@
 
 mod allocations;
 mod checkpoint;
-mod damage;
+mod corruption;
 mod dax;
 mod faults;
 mod full_disk;

@@ -78,7 +78,7 @@ fn records_are_readable_before_and_after_a_flush_and_after_reopening() {
         let (log, recovered) = place.open();
         assert_eq!((recovered.first_slot, recovered.last_slot), (Slot(1), Slot(20)));
         assert_eq!((recovered.promised, recovered.commit_slot), (ballot(7), Slot(19)));
-        assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+        assert_eq!((recovered.end, recovered.corrupted), (End::Clean, vec![]));
         assert!(!recovered.end_lost);
         assert_eq!(read_all(&log, 1), entries);
     }
@@ -170,7 +170,7 @@ fn segments_roll_over_and_reopen() {
         assert_eq!(read_all(&log, 1), entries);
         drop(log);
         let (mut log, recovered) = place.open();
-        assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+        assert_eq!((recovered.end, recovered.corrupted), (End::Clean, vec![]));
         assert_eq!(read_all(&log, 1), entries);
         append_durably(&mut log, Record::Entry(entry(61, 1, 3000)), 0);
         assert_eq!(read_all(&log, 60).len(), 2);
@@ -197,7 +197,7 @@ fn values_larger_than_a_segment_are_stored_and_trimmed() {
                 log.close().unwrap();
                 let recovered;
                 (log, recovered) = place.open();
-                assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+                assert_eq!((recovered.end, recovered.corrupted), (End::Clean, vec![]));
             }
         }
         assert_eq!(read_all(&log, 1), entries);
@@ -227,7 +227,7 @@ fn trimming_removes_whole_segments_and_keeps_the_promise() {
         drop(log);
         let (log, recovered) = place.open();
         assert_eq!((recovered.promised, recovered.commit_slot), (ballot(99), Slot(299)));
-        assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+        assert_eq!((recovered.end, recovered.corrupted), (End::Clean, vec![]));
         assert_eq!(recovered.last_slot, Slot(300));
         let first = recovered.first_slot.0;
         assert!((250..=295).contains(&first), "kept from {first}");
@@ -263,7 +263,7 @@ fn maintenance_removes_trimmed_segments_one_by_one() {
         let first = log.first_slot().0;
         drop((log, maintenance));
         let (log, recovered) = place.open();
-        assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+        assert_eq!((recovered.end, recovered.corrupted), (End::Clean, vec![]));
         assert_eq!(recovered.first_slot, Slot(first));
         assert_eq!(read_all(&log, first).len() as u64, 301 - first);
         assert!(place.files() <= 12, "{} files are left", place.files());
@@ -303,7 +303,7 @@ fn trimmed_segments_are_kept_for_reuse_until_the_limit_is_lowered() {
         let first = log.first_slot().0;
         drop((log, maintenance));
         let (log, recovered) = place.open();
-        assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+        assert_eq!((recovered.end, recovered.corrupted), (End::Clean, vec![]));
         assert_eq!(read_all(&log, first).len() as u64, slots.start - first);
     }
 }
@@ -336,7 +336,7 @@ fn maintenance_prepares_the_next_segment() {
 #[cfg(target_os = "linux")]
 fn faults() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
-    // proc(5): behind the name in parentheses, `minflt` is the eighth field and `majflt` the tenth.
+    // proc(5): after the name in parentheses, `minflt` is the eighth field and `majflt` the tenth.
     let (_, fields) = stat.rsplit_once(')').unwrap();
     let number = |at| fields.split_whitespace().nth(at).unwrap().parse::<u64>().unwrap();
     number(7) + number(9)
@@ -533,7 +533,7 @@ fn an_emulated_log_is_never_intact_after_a_reboot() {
     for boot in [2, 2, 3, 3] {
         let (log, recovered) = open_in_boot(directory.path(), boot);
         assert!(recovered.lost_by_reboot, "boot {boot}");
-        assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]), "it looks whole");
+        assert_eq!((recovered.end, recovered.corrupted), (End::Clean, vec![]), "it looks whole");
         assert_eq!(read_all(&log, 1), [entry(1, 1, 100)]);
         log.close().unwrap();
     }

@@ -25,13 +25,13 @@ fn one_lost_watermark_is_rewritten_and_two_make_the_end_unknown() {
         for copy in [0, 1] {
             lose_watermark(&disk, copy);
             let (_, recovered) = open(&disk).unwrap();
-            assert!(!recovered.end_lost && recovered.damaged.is_empty(), "{recovered:?}");
+            assert!(!recovered.end_lost && recovered.corrupted.is_empty(), "{recovered:?}");
         }
 
         lose_watermark(&disk, 0);
         lose_watermark(&disk, 1);
         let (mut log, recovered) = open(&disk).unwrap();
-        assert!(recovered.end_lost && recovered.damaged[0].what.contains("watermark"));
+        assert!(recovered.end_lost && recovered.corrupted[0].what.contains("watermark"));
         log.mark_repaired(Slot(1)).unwrap();
         log.append(&Record::Entry(entry(2, 1, 100)), Slot(1)).unwrap();
         log.close().unwrap();

@@ -43,8 +43,8 @@ fn check(log: &Log, recovered: &Recovered, what: &str) -> u64 {
             continue;
         }
         missing += 1;
-        let told = recovered.damaged.iter().any(|damage| match damage.slots {
-            Some((first, last)) => first.0 <= slot && (slot <= last.0 || !damage.exact),
+        let told = recovered.corrupted.iter().any(|corruption| match corruption.slots {
+            Some((first, last)) => first.0 <= slot && (slot <= last.0 || !corruption.exact),
             None => true,
         });
         assert!(told, "{what}: slot {slot} is missing without a word: {recovered:?}");
@@ -56,7 +56,7 @@ fn check(log: &Log, recovered: &Recovered, what: &str) -> u64 {
 
 #[test]
 #[ignore = "slow"]
-fn an_unreadable_range_is_damage_and_never_a_clean_end() {
+fn an_unreadable_range_is_corruption_and_never_a_clean_end() {
     for profile in PROFILES {
         let medium = Disk::new(profile);
         let log = written(&medium);
@@ -118,8 +118,9 @@ fn an_unreadable_tail_is_not_truncated_and_the_end_is_reported_lost() {
         let (log, recovered) = open(&device).unwrap();
         assert!(check(&log, &recovered, "the end") > 0);
         assert!(recovered.end_lost, "{recovered:?}");
-        let named = |damage: &quorate_pmem_log::Damage| damage.what.contains("cannot read");
-        assert!(recovered.damaged.iter().any(named), "{recovered:?}");
+        let named =
+            |corruption: &quorate_pmem_log::Corruption| corruption.what.contains("cannot read");
+        assert!(recovered.corrupted.iter().any(named), "{recovered:?}");
     }
 }
 
@@ -136,7 +137,7 @@ fn one_unreadable_superblock_copy_is_tolerated_and_two_are_not() {
     let device = medium.copy();
     device.area("superblock").lose(0..64 << 10);
     let refused = open(&device).map(|_| ()).unwrap_err();
-    assert!(matches!(refused, OpenError::SuperblockDamaged { .. }), "{refused}");
+    assert!(matches!(refused, OpenError::SuperblockCorrupt { .. }), "{refused}");
 }
 
 #[test]
@@ -179,10 +180,10 @@ fn child_with_a_truncated_mapping() {
     }
 }
 
-/// The kernel ends a process with a signal when a mapped page cannot be read, or when the mapped
-/// file was truncated. This happens before the process can acknowledge a record.
+/// The kernel kills a process with a signal if a mapped page cannot be read, or if the mapped file
+/// was truncated. This happens before the process can acknowledge a record.
 #[test]
-fn a_truncated_mapping_ends_the_process_before_it_acknowledges() {
+fn a_truncated_mapping_kills_the_process_before_it_acknowledges() {
     let directory = directory_for(MediumKind::Emulated);
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "--nocapture", "unreadable::child_with_a_truncated_mapping"])
@@ -203,7 +204,7 @@ fn a_truncated_mapping_ends_the_process_before_it_acknowledges() {
     let segment = directory.path().join("segment-0000000000000001");
     std::fs::OpenOptions::new().write(true).open(segment).unwrap().set_len(PAGE).unwrap();
 
-    // Records in the remaining part are accepted. Then the process ends.
+    // Records in the remaining part are accepted. After that the process is killed.
     for _ in 0..3 {
         let _ = writeln!(orders, "append");
     }

@@ -1,4 +1,4 @@
-//! [`Host`]: many replicated state machines in one process.
+//! [`Host`], which runs many replicated state machines in one process.
 
 use super::links::{Multiplexer, ShardId};
 use super::members_file::MembersFile;
@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Default limits of a shard, so that a process can have a thousand of them. [`Builder::options`]
-/// and [`Builder::adjust`] change them.
+/// Sets defaults that are small enough to run a thousand shards in one process.
+/// [`Builder::options`] and [`Builder::adjust`] override them.
 fn shard_options(options: &mut NodeOptions) {
     options.command_bytes_max = 256 << 10;
     options.batch_bytes_max = 64 << 10;
@@ -28,29 +28,32 @@ fn shard_options(options: &mut NodeOptions) {
     options.checkpoint_log_bytes = 8 << 20;
     options.log_tail_bytes = 2 << 20;
 
-    // When all shards are active, a heartbeat waits for the turns of all others, at both ends.
+    // When all shards are active, a heartbeat waits for every other shard to run, on both hosts.
     options.heartbeat_interval = Duration::from_millis(100);
     options.election_timeout_min = Duration::from_millis(500);
     options.election_timeout_max = Duration::from_millis(1_000);
-    // Otherwise one host would take over all shards of a host that has crashed.
+    // Randomize elections, or a single host would take over all the shards that a crashed host led.
     options.campaign_delay_max = Duration::from_millis(100);
     options.quiesce_after_heartbeats = 2;
 }
 
-/// Threads for the fsyncs of all shards.
+/// Number of threads that run fsyncs for all shards.
 const SYNC_THREADS: usize = 4;
 
-/// Default size of a shard's log segment. An empty log fills two of them with zeros.
+/// Default size of a shard's log segments. Even an empty log preallocates two of them.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Many replicated state machines in one process, called *shards*. Created by [`Host::start`].
-/// Dropping it stops all shards. Threads may share it, and open and close shards at the same time.
+/// Runs many replicated state machines, called shards, in one process.
 ///
-/// Each shard has its own log, leader, sessions and failures. The shards share one thread, a few
-/// threads for fsyncs, and the connections to the other processes.
+/// Each shard has its own log, leader and sessions, and fails independently. All shards share one
+/// event loop thread, a few fsync threads, and the connections to other hosts. It is up to your
+/// application to decide which keys go to which shard.
 ///
-/// The application assigns keys to shards. The initial members of a shard are those of the builder,
-/// or those of its [`ShardBuilder`]. [`Handle::change_members`] changes them for one shard.
+/// By default, a new shard has the members that were set on the builder. Use a [`ShardBuilder`] to
+/// give it different ones, and [`Handle::change_members`] to change them later.
+///
+/// Create a host with [`Host::start`]. You can share it between threads, and open and close shards
+/// concurrently. Dropping it stops all shards.
 #[derive(Debug)]
 pub struct Host {
     /// Dropped first, so that its clients are disconnected before the shards stop.
@@ -58,7 +61,7 @@ pub struct Host {
     runner: HostRunner,
     syncs: SyncPool,
     handles: Handles,
-    /// The lock only lets threads share the builder. It is not held while a log is opened.
+    /// The mutex is only there to make the host `Sync`. We don't hold it while opening a log.
     builder: Mutex<Template>,
 }
 
@@ -68,7 +71,7 @@ struct Handles(Arc<Mutex<BTreeMap<u16, Handle>>>);
 
 impl Handles {
     fn get(&self, id: u16) -> Option<Handle> {
-        // A shard may have ended without `Host::close`, by a panic.
+        // A shard that panicked has stopped without going through `Host::close`.
         self.0.lock().get(&id).filter(|handle| !handle.is_stopped()).cloned()
     }
 }
@@ -81,33 +84,34 @@ impl Router for Handles {
 }
 
 impl Host {
-    /// Starts a host instead of a single replica. The limits of `builder` apply to each shard, and
-    /// have much smaller defaults.
+    /// Starts a host with no open shards. The limits in `builder` apply to each shard separately,
+    /// and their defaults are much smaller than for a single replica.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Returns a [`StartError`] if the options are invalid or not supported for shards, or if the
+    /// transport, the client port or a thread cannot be started.
     pub fn start(builder: Builder) -> Result<Self, StartError> {
         let mut builder = Template::new(builder, shard_options, SEGMENT_BYTES)?;
         let options = builder.node_options(builder.members())?;
         if options.dedicated_core.is_some() {
-            let message = "a host has no dedicated core: omit `dedicated_core`";
+            let message = "shards do not support a dedicated core: remove `dedicated_core`";
             return Err(StartError::option("dedicated_core", message));
         }
         if options.passive {
             return Err(StartError::option(
                 "passive",
-                "the shards of a host share their connections, which passive followers do not \
-                 support: omit `passive`",
+                "shards do not support passive followers, because they share their connections: \
+                 turn off `passive`",
             ));
         }
 
-        // Otherwise the shards would start empty beside it.
+        // Otherwise the shards would silently ignore this log and start empty.
         if let Some(log) = builder.log_options().ok().filter(LogOptions::has_log) {
             return Err(StartError::option(
                 "directory",
                 format!(
-                    "{} has the log of a single replica, which a host does not read: move its files \
-                 into the subdirectory `shard-ID`, or choose another directory",
+                    "{} contains the log of a single replica, which a shard host would ignore: \
+                     move its files into the subdirectory `shard-ID`, or choose another directory",
                     log.directory.display()
                 ),
             ));
@@ -127,54 +131,61 @@ impl Host {
         })
     }
 
-    /// Starts this process's replica of shard `id` (0..=16383). Its log is in the subdirectory
-    /// `shard-ID`. Like a single replica, it waits without a log until it joins its shard, or until
-    /// [`Handle::init`] creates that. If the log was opened by a [`ShardBuilder`], its members
-    /// apply again.
+    /// Starts this host's replica of shard `id`, which must be in `0..=16383`.
+    ///
+    /// The shard's log is stored in the subdirectory `shard-ID`. If there is no log yet, the
+    /// replica waits until it joins the shard's existing members or until you create the shard with
+    /// [`Handle::init`], just like a single replica. If the log was previously opened with a
+    /// [`ShardBuilder`], the members given there are used again.
     ///
     /// # Errors
-    /// [`StartError`], also if the shard is open in this process.
+    /// Returns a [`StartError`] if the replica cannot start, or if the shard is already open on
+    /// this host.
     pub fn open(&self, id: u16, machine: impl AnyStateMachine) -> Result<Handle, StartError> {
         self.shard(id).open(machine)
     }
 
-    /// Configures this process's replica of shard `id` (0..=16383) with members of its own.
+    /// Returns a builder for opening shard `id` (`0..=16383`) with its own list of members.
     #[must_use]
     pub fn shard(&self, id: u16) -> ShardBuilder<'_> {
         ShardBuilder { host: self, id, members: Vec::new() }
     }
 
-    /// The handle of shard `id`, if it is open in this process.
+    /// Returns the handle for shard `id`, or `None` if it is not open on this host.
     #[must_use]
     pub fn handle(&self, id: u16) -> Option<Handle> {
         self.handles.get(id)
     }
 
-    /// Address of the port for [`quorate::Client`]s ([`Builder::clients`]), if there is one. It
-    /// serves all open shards: a client selects one with [`quorate::ClientOptions::shard`].
+    /// Returns the address that [`quorate::Client`]s connect to, if [`Builder::clients`] was set.
+    /// This one port serves all open shards, and each client selects its shard with
+    /// [`quorate::ClientOptions::shard`].
     #[must_use]
     pub fn clients_address(&self) -> Option<std::net::SocketAddr> {
         self.listener.as_ref().map(Listener::address)
     }
 
-    /// Stops this process's replica of a shard and notifies its peers. Requests in flight fail. The
-    /// log remains, and the shard can be opened again after it has stopped
-    /// ([`Handle::is_stopped`]), which includes a running call of its state machine. After the
-    /// replica was removed from the shard's members, close it and delete its directory.
+    /// Stops this host's replica of a shard and notifies its peers. Requests that are still in
+    /// flight fail.
+    ///
+    /// The log is kept, so you can open the shard again once [`Handle::is_stopped`] returns `true`.
+    /// That doesn't happen until the state machine has returned from its current call. If you have
+    /// removed this replica from the shard's members, close it and then delete its directory.
     pub fn close(&self, id: u16) {
         let mut handles = self.handles.0.lock();
         handles.remove(&id);
         self.runner.stop_shard(ShardId(id));
     }
 
-    /// Whether the host's thread is running. It ends with the host, or with a panic.
+    /// Returns `true` if the host's thread is running. The thread exits only when the host is
+    /// dropped or when it panics.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.runner.is_running()
     }
 }
 
-/// Options of a shard's replica. Created by [`Host::shard`].
+/// Opens a shard with its own list of members. Create one with [`Host::shard`].
 #[derive(Debug)]
 pub struct ShardBuilder<'a> {
     host: &'a Host,
@@ -183,22 +194,24 @@ pub struct ShardBuilder<'a> {
 }
 
 impl ShardBuilder<'_> {
-    /// Adds a member of this shard with the peer address of its process. Replaces the members of
-    /// the builder. This process is included automatically.
+    /// Adds a member to this shard, given its host's peer address. If you add any, they replace the
+    /// members from the host's builder. The local host is always included.
     #[must_use]
     pub fn member(mut self, node: impl Into<NodeId>, address: impl Into<String>) -> Self {
         self.members.push((node.into(), address.into()));
         self
     }
 
-    /// Starts the replica: see [`Host::open`].
+    /// Starts the replica. See [`Host::open`].
     ///
     /// # Errors
-    /// [`StartError`]; also if the shard is open in this process.
+    /// Returns a [`StartError`] if the replica cannot start, or if the shard is already open on
+    /// this host.
     pub fn open(self, machine: impl AnyStateMachine) -> Result<Handle, StartError> {
         let Self { host, id, members } = self;
         if !host.is_running() {
-            let message = "the host has ended by a panic: start it again";
+            let message =
+                "cannot open the shard, because the host's thread has panicked: start a new host";
             return Err(StartError::Thread(std::io::Error::other(message)));
         }
         let mut log = host.builder.lock().log_options()?;

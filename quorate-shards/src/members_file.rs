@@ -1,7 +1,8 @@
-//! The file `shard-ID.members` keeps what a [`super::ShardBuilder`] was given.
+//! Persists the members that were passed to a [`super::ShardBuilder`], in `shard-ID.members`.
 //!
-//! An application opens its shards after a restart by their IDs alone. Without this file, a replica
-//! with members of its own would not find them. Each line has the ID and the address of a member.
+//! After a restart, an application reopens its shards by ID alone. Without this file, a shard with
+//! its own member list would not be able to find its peers. Each line holds one member's ID and
+//! address.
 
 use quorate::StartError;
 use quorate_consensus::NodeId;
@@ -10,7 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// The members of a shard. Without any, they are those of the host's builder.
+/// A shard's members. If the list is empty, the host builder's members apply.
 type Members = Vec<(NodeId, String)>;
 
 fn parse(text: &str) -> Option<Members> {
@@ -24,19 +25,21 @@ fn parse(text: &str) -> Option<Members> {
 fn write_to(members: &Members, out: &mut impl Write) -> io::Result<()> {
     for (node, address) in members {
         if address.contains('\n') {
-            return Err(io::Error::other("the address of a member contains a line break"));
+            return Err(io::Error::other(
+                "a member's address contains a line break: remove it from the address",
+            ));
         }
         writeln!(out, "{} {address}", node.0)?;
     }
     Ok(())
 }
 
-/// The file of one shard, as it was found.
+/// A shard's members file, as we found it on disk.
 pub(super) struct MembersFile {
     /// `None` for a log in memory.
     path: Option<PathBuf>,
     found: Members,
-    /// The file of a deleted log does not apply to the next one.
+    /// Whether the log exists. A file left over from a deleted log must not apply to a new one.
     has_log: bool,
 }
 
@@ -48,7 +51,8 @@ impl MembersFile {
         let path = log.directory.with_extension("members");
         let found = match fs::read_to_string(&path) {
             Ok(text) => parse(&text).ok_or_else(|| {
-                let advice = "it is damaged: delete it, and open the shard with its members";
+                let advice = "the file is corrupt: delete it, then open the shard with `Host::shard` and \
+                     list its members";
                 failure(&path, io::Error::other(advice))
             })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Members::default(),
@@ -57,12 +61,12 @@ impl MembersFile {
         Ok(Self { path: Some(path), found, has_log: log.directory.exists() })
     }
 
-    /// `given`, or without any, the members at the last opening of the same log.
+    /// Returns `given` or, if that is empty, the members that this log was last opened with.
     pub(super) fn complete(&self, given: Members) -> Members {
         if self.has_log && given.is_empty() { self.found.clone() } else { given }
     }
 
-    /// Durable when this returns. It must precede the creation of the log.
+    /// Writes the file durably. This must happen before the log is created.
     pub(super) fn write(&self, members: &Members) -> Result<(), StartError> {
         match &self.path {
             Some(path) if *members != self.found => {

@@ -1,4 +1,4 @@
-//! [`SyncPool`]: a few threads that run the sync workers of many logs.
+//! [`SyncPool`], which lets many logs share a few fsync threads.
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_pmem_log::{SyncExecutor, SyncWorker};
@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-/// Threads that write and sync for all logs opened with the pool, instead of one thread per log.
+/// A thread pool that writes and fsyncs many logs, so that each log doesn't need its own thread.
 ///
-/// Logs take turns, one group at a time. A hung device occupies one thread for each log on it; the
-/// other threads continue. Clones share the threads, which end with the last clone and the last
-/// log.
+/// Logs are served round-robin, one group of records at a time. If a device hangs, it blocks one
+/// thread for each log stored on it, while the remaining threads carry on. Clones share the same
+/// threads, which exit once the last clone and the last log have been dropped.
 #[derive(Clone)]
 pub struct SyncPool(Arc<Pool>);
 
@@ -30,7 +30,7 @@ struct Queue {
 
 #[derive(Default)]
 struct QueueState {
-    /// Workers with tasks, each at most once.
+    /// The workers that have pending tasks. Each appears at most once.
     due: VecDeque<Arc<PooledWorker>>,
     stop: bool,
 }
@@ -48,10 +48,10 @@ impl fmt::Debug for SyncPool {
 }
 
 impl SyncPool {
-    /// Starts `threads` threads, at least one.
+    /// Starts a pool with `threads` threads, or one thread if `threads` is 0.
     ///
     /// # Errors
-    /// If a thread cannot be created.
+    /// Fails if a thread cannot be created.
     pub fn start(threads: usize) -> io::Result<Self> {
         let queue = Arc::<Queue>::default();
         let mut pool = Pool { queue: Arc::clone(&queue), threads: Vec::new() };
@@ -84,7 +84,9 @@ impl Drop for Pool {
         self.queue.changed.notify_all();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                tracing::error!("a sync thread of the log pool panicked");
+                tracing::error!(
+                    "a log sync thread panicked; this is a bug in Quorate, please report it"
+                );
             }
         }
     }

@@ -1,5 +1,4 @@
-//! [`HostRunner`]: many replicas on one thread, over one transport. Each is a shard: it has its own
-//! state machine, log and leader, and a failure does not affect the others.
+//! [`HostRunner`], which runs many replicas on one thread and over one transport.
 
 use super::links::{Multiplexer, ShardError, ShardId, ShardTransport};
 use super::scheduler::{Control, Scheduler};
@@ -8,7 +7,10 @@ use quorate_replica::threads::{Driver, Hosted, Polling};
 use quorate_replica::{Handle, Node};
 use std::time::{Duration, Instant};
 
-/// Many replicas on one thread. Dropping it stops them.
+/// Runs many replicas on one thread.
+///
+/// Each replica is a shard with its own state machine, log and leader, and a failure in one doesn't
+/// affect the others. Dropping the runner stops them all.
 #[derive(Debug)]
 pub struct HostRunner {
     control: Control,
@@ -18,11 +20,11 @@ pub struct HostRunner {
 }
 
 impl HostRunner {
-    /// Starts the thread over the links of `multiplexer`. For `spin`, see
+    /// Starts the thread, which uses `multiplexer` for its connections. `spin` works like
     /// [`quorate::options::NodeOptions::spin`].
     ///
     /// # Errors
-    /// When the system cannot create a thread.
+    /// Fails if the thread cannot be created.
     pub fn start(multiplexer: Multiplexer, spin: Duration) -> std::io::Result<Self> {
         let (mut shards, control) = Scheduler::new(multiplexer);
         shards.close_on_threads();
@@ -31,20 +33,21 @@ impl HostRunner {
         Ok(Self { control, start, driver })
     }
 
-    /// Creates the transport of a new shard, with the peers of the multiplexer.
-    /// [`HostRunner::run`] must follow with a [`Node`] that uses it.
+    /// Creates the transport for a new shard, with the multiplexer's initial peers. Next, build a
+    /// [`Node`] on that transport and pass it to [`HostRunner::run`].
     ///
     /// # Errors
-    /// [`ShardError`].
+    /// Returns a [`ShardError`] if the shard is already open or its ID is too large.
     pub fn open(&self, id: ShardId) -> Result<ShardTransport, ShardError> {
         self.control.open(id)
     }
 
-    /// The same with the given peers and their addresses, until the shard's own configurations
-    /// replace them.
+    /// Like [`HostRunner::open`], but with the given peers and addresses. They apply until the
+    /// shard's replicated configuration replaces them.
     ///
     /// # Errors
-    /// [`ShardError`].
+    /// Returns a [`ShardError`] if the shard is already open, its ID is too large, or a peer is
+    /// rejected.
     pub fn open_among(
         &self,
         id: ShardId,
@@ -53,8 +56,8 @@ impl HostRunner {
         self.control.open_among(id, peers)
     }
 
-    /// Runs a shard whose transport comes from [`HostRunner::open`]. Without that call the shard
-    /// does not run, and its requests fail.
+    /// Runs a shard. Its transport must come from [`HostRunner::open`], or the shard won't run and
+    /// its requests will fail.
     pub fn run(&self, id: ShardId, node: Node) -> Handle {
         let handle = node.handle();
         self.control.run(id, Hosted::new(node, self.start));
@@ -67,14 +70,15 @@ impl HostRunner {
         self.control.stop_shard(id);
     }
 
-    /// Whether the shards run. They end only by [`HostRunner::stop`] or by a panic of this library.
+    /// Returns `true` if the runner's thread is running. It exits only after [`HostRunner::stop`],
+    /// or if Quorate itself panics.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.driver.is_running()
     }
 
-    /// Stops all shards and releases their files. Waits for the end of the threads, and so for a
-    /// state machine that is still busy.
+    /// Stops all shards and releases their files. This waits for the threads to exit, so it blocks
+    /// while a state machine is still busy.
     pub fn stop(&mut self) {
         self.control.stop();
         self.driver.join();

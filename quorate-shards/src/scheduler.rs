@@ -1,19 +1,25 @@
-//! [`Scheduler`]: the order in which the shards of a host run. It needs no thread and reads no
-//! clock, so that [`super::HostRunner`] and the simulator drive the same code.
+//! [`Scheduler`] decides the order in which a host's shards run.
 //!
-//! A turn visits only the shards that their transport, log, clients or timers woke, so that an idle
-//! shard costs only its timers.
+//! It owns no thread and reads no clock, so [`super::HostRunner`] and the simulator can drive the
+//! same code. Each event loop iteration (a turn, in the code) visits only the shards that were
+//! woken by their transport, log, clients or timers. An idle shard costs nothing but its timers.
 //!
-//! # Why tasks have a share of each turn
+//! # Why state machines get a share of each iteration
 //!
-//! A turn first runs the protocol of all these shards, and then the tasks of their state machines.
-//! The first part grows with the number of active shards. If it could use up the turn, nothing
-//! would be applied, no shard would become quiescent, and the overload would sustain itself. The
-//! tasks therefore get as much time as the first part took, and 10 ms more.
+//! An iteration first runs the protocol for all woken shards, and then runs their state machine
+//! tasks. The protocol part grows with the number of active shards. If it could use up the whole
+//! iteration, nothing would be applied, no shard would become quiescent, and the overload would
+//! never end. Tasks therefore get as much time as the protocol took, plus 10 ms.
 //!
-//! The shards take turns, one task each. Those that still wait at the end of a turn keep their
-//! order and precede all others in the next one. A shard thus waits for at most one task of each
-//! other shard.
+//! Tasks are scheduled round-robin, one per shard. Shards that are still waiting at the end of an
+//! iteration keep their order and go first in the next one, so a shard waits for at most one task
+//! from each other shard.
+//!
+//! # Why there is no thread pool for state machines
+//!
+//! With a pool, every command would pay for two thread switches, and slow shards could still occupy
+//! all of its threads. The downside of one thread is that a slow command delays replies for every
+//! shard on the host. If you need isolation, run several hosts.
 
 use super::links::{Multiplexer, SHARDS_MAX, ShardError, ShardId, ShardTransport};
 use crossbeam_queue::ArrayQueue;
@@ -60,7 +66,7 @@ struct ShardWaker {
 impl Wake for ShardWaker {
     fn wake(&self) {
         if !self.queued.swap(true, Ordering::AcqRel) {
-            // The queue has room for all shards.
+            // The queue is large enough for all shards.
             let _ = self.ready.queue.push(self.id);
         }
         self.ready.wake();
@@ -72,9 +78,9 @@ impl Wake for ShardWaker {
 struct Shard {
     replica: Box<Hosted>,
     waker: Arc<ShardWaker>,
-    /// Time of the next turn.
+    /// When this shard must run next.
     due: Nanos,
-    /// Whether its turn has begun and not ended.
+    /// Whether the shard is in the middle of an iteration.
     in_turn: bool,
 }
 
@@ -92,14 +98,16 @@ pub struct Scheduler {
     orders: Receiver<Order>,
     shards: BTreeMap<ShardId, Shard>,
     timers: BTreeSet<(Nanos, ShardId)>,
-    /// The shards whose turn has begun, and whether they had work. The first has the next task.
+    /// The shards that are in the middle of an iteration, and whether each had work. The first one
+    /// runs the next task.
     turns: VecDeque<(ShardId, bool)>,
-    /// The shards whose tasks did not fit the last turn, in the order of `turns`.
+    /// The shards whose tasks did not fit into the last iteration, in the order of `turns`.
     deferred: Vec<ShardId>,
-    /// The shard whose task runs.
+    /// The shard whose task is running.
     executing: Option<ShardId>,
-    /// That shard, if it has ended meanwhile. It keeps its ID and its files until the task returns:
-    /// a successor would otherwise run beside the old state machine, and receive its task.
+    /// The executing shard, if it was stopped during its task. It keeps its ID and files until the
+    /// task returns. Otherwise a reopened shard could run concurrently with the old state machine,
+    /// and receive the old task's result.
     ended: Option<Shard>,
     /// The threads that drop shards; `None` in the simulator.
     closing: Option<Vec<Background>>,
@@ -180,7 +188,7 @@ impl Control {
         }
     }
 
-    /// Requests the end of all shards.
+    /// Asks all shards to stop.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         self.ready.multiplexer.wake();
@@ -196,16 +204,17 @@ impl Replicas for Scheduler {
 
     const IS_MANY: bool = true;
 
-    /// Begins a turn of each shard that has work.
+    /// Begins an iteration for each shard that has work.
     fn begin_turn(&mut self, clock: Clock) -> bool {
         self.now = clock.now;
-        // The standby thread finds the turn in which the main thread began its task.
+        // When the standby thread takes over, the main thread's iteration is still open. Finish it.
         self.end_shards();
         self.process_orders();
         let received = self.multiplexer.poll(clock.now);
 
-        // All wake-ups are taken before the first shard begins, so that its turn sees their causes.
-        // Shards that become ready meanwhile run in the next turn, after the links were polled.
+        // Collect all wake-ups before starting any shard, so that each shard sees whatever woke it.
+        // Shards that become ready in the meantime run in the next iteration, after we have polled
+        // the links.
         let mut ids = std::mem::take(&mut self.deferred);
         for _ in 0..self.ready.queue.len() {
             let Some(id) = self.ready.queue.pop() else { break };
@@ -247,13 +256,13 @@ impl Replicas for Scheduler {
     fn complete(&mut self, (id, task): (ShardId, Task)) {
         self.executing = None;
         if let Some(shard) = self.ended.take() {
-            // The state machine goes first: the shard counts as stopped once it is dropped.
+            // Drop the state machine first, because the shard counts as stopped once it is dropped.
             return self.release((task, shard));
         }
 
         self.with_node(id, |node| node.complete(task));
         if let Some(shard) = self.shards.get(&id) {
-            // The standby thread may have ended the turn in which the task began.
+            // The standby thread may have finished the iteration in which the task began.
             shard.waker.wake();
         }
     }
@@ -296,7 +305,7 @@ impl Replicas for Scheduler {
 }
 
 impl Scheduler {
-    /// Creates a scheduler without shards. From now on it polls and flushes `multiplexer`.
+    /// Creates a scheduler with no shards, which takes over polling and flushing `multiplexer`.
     #[must_use]
     pub fn new(multiplexer: Multiplexer) -> (Self, Control) {
         let ready = Arc::new(Ready {
@@ -325,12 +334,12 @@ impl Scheduler {
         (scheduler, Control { multiplexer, ready, orders, wakers: Mutex::default(), stopping })
     }
 
-    /// From now on each shard that ends is dropped on a thread of its own.
+    /// From now on, drop each stopped shard on a separate thread.
     pub(super) fn close_on_threads(&mut self) {
         self.closing = Some(Vec::new());
     }
 
-    /// Whether a shard was woken, so that the next turn is due at once.
+    /// Whether any shard was woken, in which case the next iteration should start immediately.
     #[must_use]
     pub fn has_ready_shards(&self) -> bool {
         !self.ready.queue.is_empty()
@@ -346,7 +355,8 @@ impl Scheduler {
         while let Ok(order) = self.orders.try_recv() {
             match order {
                 Order::Run(id, replica, waker) => {
-                    // A wake-up before the start found no shard: allow the next one.
+                    // A wake-up may have arrived before the shard existed. Clear the flag to allow
+                    // the next one.
                     waker.queued.store(false, Ordering::Release);
                     let due = Nanos(0);
                     self.timers.insert((due, id));
@@ -357,7 +367,7 @@ impl Scheduler {
         }
     }
 
-    /// Begins a turn of a shard, unless one has begun.
+    /// Begins an iteration for a shard, unless it is already in one.
     fn begin_shard(&mut self, id: ShardId, clock: Clock) {
         let Some(shard) = self.shards.get_mut(&id) else { return };
         shard.replica.end_park();
@@ -368,7 +378,7 @@ impl Scheduler {
         }
     }
 
-    /// Calls a replica. If it panics, only its shard ends.
+    /// Calls into a replica. If it panics, only that shard is stopped.
     fn with_node<R>(&mut self, id: ShardId, call: impl FnOnce(&mut Hosted) -> R) -> Option<R> {
         let shard = self.shards.get_mut(&id)?;
         // After a panic the node is dropped and not used again, so its state does not matter.
@@ -379,7 +389,7 @@ impl Scheduler {
         returned
     }
 
-    /// Ends all turns that have begun, without further tasks. Returns whether any had work.
+    /// Finishes all open iterations without running more tasks. Returns `true` if any had work.
     fn end_shards(&mut self) -> bool {
         let mut busy = false;
         while let Some((id, had_work)) = self.turns.pop_front() {
@@ -391,7 +401,7 @@ impl Scheduler {
         busy
     }
 
-    /// Ends the turn of a shard. Returns whether it had work.
+    /// Finishes a shard's iteration. Returns `true` if it had work.
     fn end_shard(&mut self, id: ShardId, busy: bool) -> bool {
         let turn = self.with_node(id, |node| node.end_turn(busy));
         let (Some(turn), Some(shard)) = (turn, self.shards.get_mut(&id)) else { return true };
@@ -412,7 +422,8 @@ impl Scheduler {
 
     /// Removes a shard that panicked.
     fn drop_shard(&mut self, id: ShardId) {
-        tracing::error!(shard = %id, "the shard panicked and is removed from this process");
+        tracing::error!(shard = %id, "the shard panicked and has been stopped on this host; the other shards keep running. \
+             Open it again to restart it");
         self.remove_shard(id);
     }
 
@@ -431,19 +442,20 @@ impl Scheduler {
         }
     }
 
-    /// Drops a shard. That waits for its checkpoint worker and for the destructor of its state
-    /// machine, which may take seconds. The other shards must vote meanwhile.
+    /// Drops a shard in the background. Dropping waits for the checkpoint worker and the state
+    /// machine's destructor, which can take seconds, and the other shards must keep voting
+    /// meanwhile.
     fn release(&mut self, shard: impl Send + 'static) {
         let ready = Arc::clone(&self.ready);
         let release = move || {
             // The destructors may panic.
             let _ = catch_unwind(AssertUnwindSafe(|| drop(shard)));
-            // The next turn notifies the peers.
+            // The next iteration notifies the peers.
             ready.multiplexer.wake();
         };
         let Some(threads) = &mut self.closing else { return release() };
         threads.retain(|thread| !thread.is_finished());
-        // Without a thread, the closure and its shard are dropped here.
+        // If the thread cannot be spawned, the closure and its shard are dropped here.
         threads.extend(quorate_ffi::thread::spawn_background("quorate-close", release));
     }
 }

@@ -1,4 +1,4 @@
-//! Many state machines per process, over TCP with logs in files.
+//! Tests many state machines per process, over TCP and with file logs.
 
 use quorate::members::{Address, Change};
 use quorate::status::RoleName;

@@ -1,4 +1,4 @@
-//! Clients in other processes, which address one shard each.
+//! Tests remote clients, each of which talks to one shard.
 
 use quorate::options::MediumKind;
 use quorate::{Builder, Client, ClientOptions, Consistency, Failure, Replica, Secret};
@@ -23,7 +23,7 @@ fn options(addresses: &[SocketAddr], shard: Option<u16>) -> ClientOptions {
     options
 }
 
-/// Why a command of this client is rejected.
+/// Returns the reason why a command from this client is rejected.
 fn rejection(mut options: ClientOptions) -> String {
     options.timeout = Duration::from_millis(500);
     match Client::with_options(options).unwrap().propose(b"+").wait() {
@@ -72,14 +72,14 @@ fn a_client_for_the_wrong_shard_gets_the_reason() {
         .unwrap();
     let at_host = [host.clients_address().unwrap()];
     let at_replica = [replica.clients_address().unwrap()];
-    let mut stranger = options(&at_host, Some(5));
-    stranger.secret = Some(Secret::new("another secret of enough bytes"));
+    let mut unauthorized = options(&at_host, Some(5));
+    unauthorized.secret = Some(Secret::new("another secret of enough bytes"));
 
     let cases = [
         (options(&at_host, Some(5)), "shard 5 is not open on this host"),
         (options(&at_host, None), "set `ClientOptions::shard`"),
-        (options(&at_replica, Some(5)), "omit `ClientOptions::shard`"),
-        (stranger, "another secret"),
+        (options(&at_replica, Some(5)), "remove `ClientOptions::shard`"),
+        (unauthorized, "different client secret"),
     ];
     for (options, expected) in cases {
         // On a busy machine, the first attempt may outlast the timeout.

@@ -1,4 +1,4 @@
-//! Three hosts of shards in this process.
+//! A helper that starts three shard hosts in this process.
 
 use quorate::NodeId;
 use quorate_rig::{members, peers_of, random};

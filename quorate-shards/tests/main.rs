@@ -1,4 +1,4 @@
-//! Many replicas in one process.
+//! Integration tests for running many replicas in one process.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,8 +1,11 @@
-//! Three hosts with a thousand shards each, over TCP, with the default options except for a longer
-//! request timeout and [`SLOWDOWN`]. This test is a program of its own, since it measures the
-//! memory and the processor time of its process. It prints the figures of `docs/shards.md`.
+//! Runs three hosts with a thousand shards each over TCP, and prints the figures that
+//! `docs/library/shards.md` reports.
 //!
-//! The logs are in memory unless `SHARDS_ON_DISK` is set. That takes 6 GiB and 15,000 descriptors.
+//! The options are the defaults, except for a longer request timeout and [`SLOWDOWN`]. This is a
+//! separate test binary because it measures its process's memory and CPU time.
+//!
+//! The logs are kept in memory unless `SHARDS_ON_DISK` is set. On disk, the test needs 6 GiB and
+//! 15,000 file descriptors.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -20,10 +23,11 @@ use std::time::{Duration, Instant};
 
 const SHARDS: u16 = 1_000;
 const REPLY_TIME_MAX: Duration = Duration::from_secs(5);
-/// For a step that takes a few seconds, since the machine may be busy and the build slow.
+/// The timeout for a step that normally takes seconds. It allows for a busy host and a debug build.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The factor for the timers. Without optimization, the heartbeats of all shards at the default
-/// rate take about two cores, and then no shard becomes quiescent (`docs/shards.md`).
+/// How much to slow down the timers. In a debug build, sending all shards' heartbeats at the
+/// default rate takes about two cores, and then no shard ever becomes quiescent
+/// (`docs/library/shards.md`).
 const SLOWDOWN: u32 = if cfg!(debug_assertions) { 5 } else { 1 };
 
 fn adjust(options: &mut NodeOptions) {
@@ -39,24 +43,24 @@ fn resident_kib() -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// Processor time of this process, in ticks of 10 ms.
-fn processor_ticks() -> u64 {
+/// Returns this process's CPU time, in ticks of 10 ms.
+fn cpu_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let after_name = stat.rsplit_once(')').unwrap().1;
     let field = |index: usize| after_name.split_whitespace().nth(index).unwrap();
     field(11).parse::<u64>().unwrap() + field(12).parse::<u64>().unwrap()
 }
 
-/// Waits for two seconds in which no replica runs a turn, and the process uses at most 0.5 % of a
-/// core (rule E11).
+/// Waits for a two-second period in which no replica runs its event loop and the process uses at
+/// most 0.5 % of a core (rule E11).
 fn until_idle(handles: &[Vec<Handle>]) {
     let turns = || handles.iter().flatten().map(|one| one.status().counters.steps).sum::<u64>();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let turns_before = turns();
-        let ticks_before = processor_ticks();
+        let ticks_before = cpu_ticks();
         std::thread::park_timeout(Duration::from_secs(2));
-        let ticks = processor_ticks() - ticks_before;
+        let ticks = cpu_ticks() - ticks_before;
         let turns = turns() - turns_before;
         if ticks <= 1 && turns == 0 {
             return;
@@ -100,7 +104,7 @@ fn long_a_thousand_shards_reply_are_small_and_idle_and_survive_a_host() {
         for (host, handles) in hosts.iter().zip(&mut handles) {
             handles.push(host.open(shard, Counter::default()).inspect(quorate_rig::init).unwrap());
         }
-        // Early, so that a failure does not exhaust the memory of the machine.
+        // Check as we go, so that a regression does not exhaust the host's memory.
         assert!(resident_kib() - before < 1 << 20, "more than 1 GiB after shard {shard}");
     }
     println!("all shards are open after {:.2?}", opening.elapsed());
@@ -158,7 +162,7 @@ impl DurableStateMachine for Appender {
 }
 
 #[test]
-#[ignore = "a measurement for docs/shards.md: it needs an optimized build, and 6 GiB of the disk"]
+#[ignore = "a measurement for docs/library/shards.md: it needs an optimized build, and 6 GiB of the disk"]
 fn active_durable_shards_reply_in_time() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: String| directory.path().join(name);
@@ -179,7 +183,7 @@ fn active_durable_shards_reply_in_time() {
     for handle in &handles {
         handle.with_timeout(TIMEOUT).propose(b"").wait().unwrap();
     }
-    // With all of them active, two cores do not keep up: the page states that limit.
+    // Two cores cannot keep up if all shards are active. The documentation states that limit.
     for active in [100, 300, 600] {
         for _ in 0..20 {
             increment_all(&format!("{active} active"), &handles[..active], "");

@@ -1,4 +1,4 @@
-//! Membership changes of a shard during writes to it and to other shards.
+//! Tests changing a shard's members while it and other shards are being written to.
 
 use bytes::BytesMut;
 use quorate_consensus::{Address, Change, NodeId, RoleName};

@@ -1,4 +1,4 @@
-//! Many shards on one thread per process: each has its own leader, and each fails alone.
+//! Tests that shards on one thread elect their leaders and fail independently.
 
 use super::hosts::hosts;
 use quorate::status::Problem;

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Records the commands of all shards. `slow…` takes longer than the tasks of a turn may, and
-/// `block` lasts until the release.
+/// Records all shards' commands. A `slow…` command exceeds an iteration's time budget for tasks,
+/// and `block` blocks until it is released.
 #[derive(Clone, Default)]
 struct Journal {
     entries: Arc<Mutex<Vec<(String, Slot)>>>,
@@ -79,7 +79,7 @@ fn propose_to_all(handles: &[Handle]) {
 #[test]
 fn commands_are_applied_although_the_protocol_takes_longer_than_a_turn() {
     const SHARDS: u16 = 30;
-    // Each visit of a shard then takes a millisecond, as the visits of many shards would.
+    // Make each visit to a shard take a millisecond, to simulate visiting many shards.
     let visits = Arc::new(AtomicU64::new(0));
     let is_slow = Arc::new(AtomicBool::new(false));
     let is_eligible = {
@@ -102,14 +102,14 @@ fn commands_are_applied_although_the_protocol_takes_longer_than_a_turn() {
 
     let before = turns();
     propose_to_all(&handles);
-    // With one task per turn, there would be as many turns as shards.
+    // With only one task per iteration, there would be as many iterations as shards.
     let turns = turns() - before;
     assert!(turns < u64::from(SHARDS) / 2, "{turns} turns");
 }
 
 #[test]
 fn shards_take_turns_with_their_commands() {
-    // Fast commands share a turn, and each slow one ends its turn.
+    // Fast commands share an iteration, while each slow one ends its iteration.
     for speed in ["fast", "slow"] {
         let journal = Journal::default();
         let host = Host::start(builder()).unwrap();
@@ -131,8 +131,8 @@ fn shards_take_turns_with_their_commands() {
         }
         assert_eq!(journal.commands(), ["block"], "the state machines share one thread");
 
-        // No shard applies its next slot before each other one has applied as many. Slots count,
-        // not commands: a session that waits long adds slots without commands.
+        // No shard may get more than one slot ahead of the others. We count slots instead of
+        // commands, because a session that waits for long adds slots without commands.
         journal.release();
         pending.into_iter().for_each(|pending| drop(pending.wait().unwrap()));
         let round = |(command, slot): &(String, Slot)| {
@@ -177,7 +177,7 @@ fn a_shard_that_is_closed_during_a_command_stops_after_it() {
     assert_eq!(successor.commands(), ["fast"]);
 }
 
-/// Its destructor lasts until the release.
+/// A state machine whose destructor blocks until it is released.
 struct Large(Journal);
 
 impl StateMachine for Large {
@@ -214,7 +214,7 @@ fn a_slow_destructor_stalls_no_other_shard() {
 }
 
 #[test]
-fn options_are_checked_beside_the_defaults_of_shards() {
+fn options_are_validated_together_with_the_shard_defaults() {
     let host = Host::start(builder().adjust(|options| options.ring_bytes = 1 << 20)).unwrap();
     open(&host, 1, &Journal::default());
 }

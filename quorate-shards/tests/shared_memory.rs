@@ -1,4 +1,4 @@
-//! Idle shards next to an active one, over one-sided writes.
+//! Tests that an active shard doesn't wake idle ones when the transport uses one-sided writes.
 
 use quorate::options::MediumKind;
 use quorate::{Handle, Replica};
@@ -26,17 +26,17 @@ fn start(device: &Path, count: u16) -> (Vec<Host>, Vec<Vec<Handle>>) {
     }
     until("all links use shared memory", || {
         let mut peers = shards[0].iter().flat_map(|handle| handle.status().peers);
-        peers.all(|peer| peer.link.data_up && peer.link.carrier == "shm")
+        peers.all(|peer| peer.link.data_up && peer.link.transport == "shm")
     });
     (hosts, shards)
 }
 
-/// Commits in the first shard until a while passes in which none of the others runs a turn.
+/// Keeps committing in the first shard until none of the others has run for a while.
 fn until_others_are_left_alone(shards: &[Vec<Handle>]) {
     let turns = || shards[1..].iter().flatten().map(|it| it.status().counters.steps).sum::<u64>();
     until("the idle shards run no turn while one is active", || {
         let before = turns();
-        // A shard that runs turns publishes its status every 50 ms.
+        // A shard that is running publishes its status every 50 ms.
         let start = Instant::now();
         while start.elapsed() < Duration::from_millis(300) {
             shards[0][0].propose(b"+").wait().unwrap();

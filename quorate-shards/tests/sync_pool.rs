@@ -1,5 +1,5 @@
-//! Many logs that share a few sync threads. A program of its own, since it counts the threads of
-//! its process.
+//! Tests many logs that share a few sync threads. This is a separate test binary because it counts
+//! its process's threads.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -72,7 +72,7 @@ fn forty_logs_share_two_threads() {
     drop(logs);
     for number in 0..40 {
         let (log, recovered) = open(number);
-        assert_eq!((recovered.last_slot, recovered.damaged.len()), (Slot(60), 0), "{number}");
+        assert_eq!((recovered.last_slot, recovered.corrupted.len()), (Slot(60), 0), "{number}");
         assert!(recovered.first_slot > Slot(1), "it was trimmed");
         let mut entries = Vec::new();
         log.read(Slot(60), 1 << 20, &mut entries).unwrap();

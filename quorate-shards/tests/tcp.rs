@@ -1,4 +1,4 @@
-//! Shards over sockets.
+//! Tests shards over real TCP sockets.
 
 use quorate::NodeId;
 use quorate_rig::{loopback_addresses, until};
@@ -41,7 +41,7 @@ fn shard(multiplexer: &Multiplexer, id: u16, peers: &[(NodeId, String)]) -> Shar
 
 #[test]
 #[ignore = "very slow"]
-fn long_conformance_of_a_shard_beside_another() {
+fn long_conformance_of_a_shard_that_shares_links() {
     let mut others = Vec::new();
     let mut build = |count| {
         let mut ends = Vec::new();

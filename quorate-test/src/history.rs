@@ -1,8 +1,9 @@
-//! [`History`]: many commands on one replica without a cluster, which other replicas then replay.
+//! Records a long [`History`] of commands on a single replica, for other replicas to replay.
 //!
-//! A simulated cluster executes a few hundred commands in a few seconds of simulated time, and
-//! serializes each state after each command. A history has no network and compares states only at
-//! some steps, so it reaches many more commands, and months of replicated time.
+//! A simulated cluster only gets through a few hundred commands and a few seconds of simulated
+//! time, because it serializes every state after every command. For a growing state, that cost is
+//! quadratic in the number of commands. A history has no network and compares states only at a few
+//! steps, so it can cover far more commands and months of replicated time.
 
 use crate::Rng;
 use crate::host::{DAY_MS, START_MS, any_magnitude, hash};
@@ -12,13 +13,13 @@ use quorate::{BytesMut, Context, Slot};
 use quorate_replica::REPLY_BYTES_MAX;
 use quorate_sim::Requests;
 
-/// A history ends early when its requests, replies and checkpoints have this size.
+/// A history ends early once its requests, replies and checkpoints add up to this size.
 const HISTORY_BYTES_MAX: usize = 64 << 20;
 /// Mean number of commands between two queries.
 const COMMANDS_PER_QUERY: u8 = 8;
-/// Limits of a leap of replicated time. With the first one, entries that expire accumulate.
+/// Upper limits for a jump in replicated time. With the smallest one, expiring entries pile up.
 const LEAPS_MS: [u64; 3] = [10, 120_000, 40 * DAY_MS];
-/// Number of times that a command of a suppressed kind is drawn again.
+/// How many times we regenerate a command whose kind is currently suppressed.
 const REDRAWS_MAX: usize = 8;
 
 /// The parameters of a history.
@@ -31,8 +32,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// The length depends on the last digits of the seed and not on chance, so that every range of
-    /// ten seeds has long histories.
+    /// The length depends on the seed's last digits instead of being random, so that any ten
+    /// consecutive seeds include long histories.
     pub(crate) fn new(seed: u64, commands_max: usize, trace: bool) -> Self {
         let divisor = match (seed % 100, seed % 10) {
             (42, _) => 1,
@@ -43,15 +44,15 @@ impl Plan {
         Self { seed, commands: commands_max.div_ceil(divisor), trace }
     }
 
-    /// Whether the history suppresses some kinds of commands: in every second ten seeds.
+    /// Whether the history suppresses some kinds of commands. This alternates every ten seeds.
     fn is_biased(self) -> bool {
         self.seed / 10 % 2 == 1
     }
 }
 
-/// A state machine at the replica that records a history.
+/// The state machine on the replica that records a history.
 pub(crate) trait Recorder {
-    /// Mean number of save points in a history. Its last command is always one.
+    /// Mean number of save points in a history. The last command is always a save point.
     const SAVES: usize;
     /// Number of queries that follow each save point.
     const QUERIES_PER_SAVE: usize;
@@ -64,15 +65,16 @@ pub(crate) trait Recorder {
     /// What `next_deadline_ms` returns.
     fn deadline_ms(&self) -> Result<Option<u64>, String>;
 
-    /// The bytes of the state, if they are equal for equal states. Unlike `save` it has no effect.
+    /// Returns the serialized state, if equal states serialize identically. Unlike `save`, this has
+    /// no side effects.
     fn state(&self) -> Result<Option<Vec<u8>>, String>;
 
-    /// Saves the state after the step with this index. Returns its bytes, if these are equal for
-    /// equal states.
+    /// Saves the state after the step with this index. Returns the serialized state, if equal
+    /// states serialize identically.
     fn save(&mut self, index: usize) -> Result<Option<Vec<u8>>, String>;
 }
 
-/// A call of a state machine.
+/// A call into a state machine.
 pub(crate) enum Call {
     Advance,
     /// A batch without commands.
@@ -83,13 +85,13 @@ pub(crate) enum Call {
     Query(Vec<u8>),
 }
 
-/// A call, and what it did at the first replica.
+/// A call, and its result on the first replica.
 pub(crate) struct Step {
     pub(crate) context: Context,
     pub(crate) call: Call,
     pub(crate) reply: BytesMut,
-    /// The next deadline after the call. One that is kept beside the state is easily lost in a
-    /// restart.
+    /// The next deadline after the call. We check it because a deadline that is stored outside the
+    /// state is easily lost in a restart.
     deadline_ms: Option<u64>,
     /// Whether this is a save point: a checkpoint or a commit followed the call.
     pub(crate) saves: bool,
@@ -102,12 +104,13 @@ impl Step {
         matches!(self.call, Call::Query(_))
     }
 
-    /// Checks another replica after this step. A deadline may be earlier than necessary, so the
-    /// times need not be equal.
+    /// Checks another replica's deadline after this step. A deadline is allowed to be earlier than
+    /// necessary, so the two times don't have to be equal.
     pub(crate) fn check_deadline(&self, machine: &impl Recorder) -> Result<(), String> {
         match (self.deadline_ms, machine.deadline_ms()?) {
             (Some(at), None) => Err(format!(
-                "a deadline never fires: one replica has it at {at} ms, another one has none"
+                "a deadline never fires: `next_deadline_ms` returned {at} ms on one replica, but \
+                 `None` on another"
             )),
             _ => Ok(()),
         }
@@ -127,12 +130,14 @@ impl Step {
     }
 }
 
-/// A part of a history with its own mix of commands and its own pace of time.
+/// A stretch of a history with its own command mix and its own rate of time.
 ///
-/// With a fixed mix, a queue from which commands take as often as they add stays short. A phase
-/// that suppresses one kind lets it grow or drain (swarm testing).
+/// With a fixed mix, a queue that is popped as often as it is pushed always stays short.
+/// Suppressing one kind of command for a while lets it grow or drain. This is known as swarm
+/// testing.
 struct Phase {
-    /// Determines the suppressed kinds of commands, a third of all. `None` suppresses none.
+    /// Selects which third of the command kinds is suppressed. With `None`, all kinds are
+    /// generated.
     bias: Option<u64>,
     leap_max_ms: u64,
 }
@@ -174,7 +179,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Draws commands and queries, and runs them at the first replica.
+    /// Generates commands and queries, and runs them on the first replica.
     pub(crate) fn record<M: Recorder>(
         workload: &Workload,
         machine: &mut M,
@@ -239,7 +244,7 @@ impl History {
         Ok(history)
     }
 
-    /// Makes a call at the first replica. With `saves`, saves the state after it.
+    /// Makes a call on the first replica. If `saves` is set, saves the state afterwards.
     fn append(
         &mut self,
         machine: &mut impl Recorder,
@@ -269,7 +274,7 @@ impl History {
         Ok(self.steps.push_mut(step))
     }
 
-    /// The slot and the call, for a message.
+    /// Describes a step's slot and call for an error message.
     pub(crate) fn name(&self, step: &Step) -> String {
         let Context { slot, time_ms, .. } = step.context;
         match &step.call {

@@ -1,4 +1,16 @@
-//! [`Host`]: the clocks, environment variables, process ID and random bytes of one replica.
+//! Gives each replica a simulated [`Host`] with its own clocks, environment variables, process ID
+//! and random bytes.
+//!
+//! The replicas in a test run in one process, within milliseconds of each other. If they shared the
+//! real clock and environment, a state machine that depends on them would pass, including the
+//! classic bug of comparing the real clock with a replicated deadline. We therefore override the
+//! relevant glibc functions (see `ffi/interpose`) to return values derived from the seed. Reading
+//! them is not an error, because a correct state machine may time itself or write logs. Only a
+//! different reply or state fails a seed.
+//!
+//! Child processes would avoid the unsafe code, but they see the same date as their parent, a 30 s
+//! deadline would really take 30 s, and we would not know which variables to change. libfaketime
+//! has to be installed and preloaded, and doesn't cover environment variables.
 
 use crate::Rng;
 use quorate::{BytesMut, CheckpointView, Context, Describer, StateMachine};
@@ -11,17 +23,19 @@ use std::num::NonZeroU64;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Start of replicated time, in milliseconds since 1970. The simulated clusters start there too.
+/// The initial replicated time, in milliseconds since the Unix epoch. Simulated clusters use the
+/// same.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 pub(crate) const DAY_MS: u64 = 86_400_000;
 
-/// Limits of the error of a wall clock. Small ones fall between two deadlines of the state, large
-/// ones change the date.
+/// Upper limits for a wall clock's error. Small errors fall between two of the state's deadlines,
+/// and large ones change the date.
 const OFFSETS_MS: [u64; 5] = [2_000, 120_000, 2 * DAY_MS, 400 * DAY_MS, 3_650 * DAY_MS];
-/// Times between two readings of a clock. None is zero, so that a loop that waits for a time ends.
+/// How far a clock advances between two readings. This is never zero, so that a loop that waits for
+/// a certain time terminates.
 const TICKS_US: [u64; 3] = [1, 3_000, 2_000_000];
 
-/// Stack size of the threads that run state machines: that of a main thread.
+/// Stack size of the threads that run state machines, the same as for a main thread.
 const STACK_BYTES: usize = 8 << 20;
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -48,7 +62,8 @@ struct Reads {
     clock: bool,
     process_id: bool,
     variables: BTreeSet<String>,
-    /// The newest replaced variable of the first state machine that panicked after it read one.
+    /// If a state machine panicked after reading a simulated variable, the last one that it read.
+    /// Only the first such panic is recorded.
     rejected: Option<String>,
 }
 
@@ -57,7 +72,8 @@ impl Hosts {
         Self { same_variables: Arc::new(same_variables), reads: Arc::default() }
     }
 
-    /// A host with the real environment variables, whose clock shows replicated time.
+    /// Returns a host that has the real environment variables, and whose clock shows replicated
+    /// time.
     pub(crate) fn reference(&self, seed: u64) -> Host {
         let settings = Settings {
             boot_time_ms: START_MS,
@@ -88,12 +104,13 @@ impl Hosts {
         Host { hosts: self.clone(), system: System::new(settings), pace }
     }
 
-    /// A variable whose replaced value may have caused a panic.
+    /// Returns a variable whose simulated value may have caused a panic.
     pub(crate) fn rejected_variable(&self) -> Option<String> {
         lock(&self.reads).rejected.clone()
     }
 
-    /// Lists what the state machines have read, for a message. `None` if they read nothing.
+    /// Lists what the state machines have read, for an error message. Returns `None` if they read
+    /// nothing.
     pub(crate) fn describe_reads(&self) -> Option<String> {
         let reads = lock(&self.reads);
         let mut names = Vec::new();
@@ -108,7 +125,7 @@ impl Hosts {
     }
 }
 
-/// How the clocks of a host advance between two calls of its state machine.
+/// How a host's clocks advance between two calls into its state machine.
 enum Pace {
     /// With replicated time, as in a replica that is up to date.
     Live,
@@ -136,7 +153,7 @@ impl Drop for Host {
 }
 
 impl Host {
-    /// Calls code of the application on this host.
+    /// Runs application code on this host.
     pub(crate) fn enter<R>(&self, run: impl FnOnce() -> R) -> R {
         let outcome = catch_unwind(AssertUnwindSafe(|| self.system.enter(run)));
         outcome.unwrap_or_else(|panic| {
@@ -145,7 +162,7 @@ impl Host {
         })
     }
 
-    /// Records that the application has failed, possibly at the value of a replaced variable.
+    /// Records that the application failed, possibly because of a simulated variable's value.
     pub(crate) fn reject_newest_variable(&self) {
         if let Some(newest) = self.system.reads().variables.pop() {
             lock(&self.hosts.reads).rejected.get_or_insert(newest);
@@ -161,7 +178,7 @@ impl Host {
         self.system.with_failing_sync(number, run)
     }
 
-    /// Advances the clocks to a call at replicated time `time_ms`, and makes it.
+    /// Advances the clocks to replicated time `time_ms`, then calls `run` on this host.
     pub(crate) fn enter_at<R>(&self, time_ms: u64, run: impl FnOnce() -> R) -> R {
         match &self.pace {
             Pace::Live => self.system.advance_to(time_ms.saturating_sub(START_MS)),
@@ -183,16 +200,16 @@ impl Host {
     }
 }
 
-/// A number up to `max` for which each order of magnitude is equally likely.
+/// Returns a random number up to `max`, with each order of magnitude equally likely.
 pub(crate) fn any_magnitude(random: &mut Rng, max: u64) -> u64 {
     let shift = random.u32(..=max.ilog2());
     random.u64(..=max >> shift)
 }
 
-/// Calls `run` on a new thread, whose hash keys derive from `seed`.
+/// Calls `run` on a new thread, whose hash keys are derived from `seed`.
 ///
-/// The standard library draws the keys of `HashMap` once per thread. On a new thread, neither they
-/// nor the thread-local variables of the application depend on earlier seeds.
+/// The standard library generates `HashMap` keys once per thread. Using a new thread keeps both
+/// those keys and the application's thread-locals independent of earlier seeds.
 pub(crate) fn on_new_thread<R: Send>(seed: u64, run: impl FnOnce() -> R + Send) -> R {
     let seeded = move || {
         System::new(Settings { seed, ..Settings::default() }).enter(RandomState::new);
@@ -200,7 +217,8 @@ pub(crate) fn on_new_thread<R: Send>(seed: u64, run: impl FnOnce() -> R + Send) 
     };
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().stack_size(STACK_BYTES);
-        let thread = builder.spawn_scoped(scope, seeded).expect("the system starts a thread");
+        let thread =
+            builder.spawn_scoped(scope, seeded).expect("cannot start a thread for the simulation");
         thread.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
 }

@@ -1,4 +1,5 @@
-//! [`Replays`] of a history for a state machine in memory, whose checkpoints are compared.
+//! Tests an in-memory state machine by replaying a history and comparing checkpoints. See
+//! [`Replays`].
 
 use crate::Rng;
 use crate::history::{Call, History, Plan, Recorder};
@@ -52,21 +53,21 @@ impl Recorder for HostedMachine {
 /// The serialized state. `None` if the state machine has no checkpoints.
 fn checkpoint(machine: &HostedMachine) -> Result<Option<Vec<u8>>, String> {
     attempt(|| machine.checkpoint().map(serialize))
-        .map_err(|panic| format!("checkpoint after it: panic: {panic}"))
+        .map_err(|panic| format!("in the checkpoint taken after this step: panic: {panic}"))
 }
 
 /// The replicas that run a history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Replica {
-    /// It recorded the history.
+    /// The replica that recorded the history.
     First,
-    /// It applies all commands on one host.
+    /// A replica that applies all commands on one host.
     Steady,
-    /// It restarts from every checkpoint, each time on another host.
+    /// A replica that restarts from every checkpoint, each time on a different host.
     Restarting,
 }
 
-/// A history, and the means to start replicas that replay it.
+/// A history, and everything needed to start replicas that replay it.
 pub(crate) struct Replays<'a> {
     create: &'a Create,
     hosts: &'a Hosts,
@@ -74,7 +75,7 @@ pub(crate) struct Replays<'a> {
 }
 
 impl<'a> Replays<'a> {
-    /// Records a history, and compares it with its replay at two other replicas.
+    /// Records a history, replays it on two other replicas, and compares the results.
     pub(crate) fn check(
         workload: &Workload,
         create: &'a Create,
@@ -128,8 +129,8 @@ impl<'a> Replays<'a> {
         Err(self.history.at(&self.history.steps[different], STATES_DIFFER))
     }
 
-    /// Runs the steps up to index `last` at a new replica, and returns its state. `inspect`
-    /// receives the index of each step, the state machine after it, and its reply.
+    /// Runs the steps up to index `last` on a new replica, and returns its state. After each step,
+    /// `inspect` receives the step's index, the state machine and the reply.
     fn replay(
         &self,
         replica: Replica,
@@ -145,7 +146,7 @@ impl<'a> Replays<'a> {
             };
             let mut machine = host.start(self.create);
             for (index, step) in self.history.steps[..=last].iter().enumerate() {
-                // Each replica of a cluster receives other queries.
+                // In a real cluster, each replica receives different queries.
                 if step.is_query() && replica != Replica::First && random.bool() {
                     continue;
                 }
@@ -158,7 +159,9 @@ impl<'a> Replays<'a> {
                 {
                     let host = self.hosts.draw(random.u64(..));
                     let restored = self.restore(host, image);
-                    machine = restored.map_err(|why| at(format!("checkpoint after it: {why}")))?;
+                    machine = restored.map_err(|why| {
+                        at(format!("in the checkpoint taken after this step: {why}"))
+                    })?;
                 }
             }
             checkpoint(&machine)
@@ -171,17 +174,22 @@ impl<'a> Replays<'a> {
         let restored = attempt(|| machine.restore(&mut &*image));
         restored.map_err(|panic| format!("panic: {panic}"))?.map_err(|error| error.to_string())?;
         if checkpoint(&machine)?.is_some_and(|again| again != image) {
-            return Err("the restored state serializes to other bytes".into());
+            return Err(
+                "the restored state serializes to different bytes than the original; check that \
+                 `restore` reads back everything, and that serialization does not depend on hash \
+                 order"
+                    .into(),
+            );
         }
         Ok(machine)
     }
 }
 
-const STATES_DIFFER: &str = "not deterministic: the states of two replicas differ after it";
+const STATES_DIFFER: &str = "not deterministic: the states of two replicas differ after this step";
 
 fn replies_differ(there: &[u8], here: &[u8]) -> String {
     format!(
-        "not deterministic: one replica replies \"{}\", another one \"{}\"",
+        "not deterministic: one replica replied \"{}\", another \"{}\"",
         there.escape_ascii(),
         here.escape_ascii()
     )

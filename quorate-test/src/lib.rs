@@ -1,12 +1,15 @@
-//! Tests your state machine in simulated clusters: crashes, partitions, lost disks, membership
-//! changes, wrong clocks and restarts, all derived from a seed.
+//! Deterministic simulation testing for your state machine.
+//!
+//! This crate runs your state machine in simulated clusters that suffer crashes, restarts, network
+//! partitions, lost disks, membership changes and wrong clocks. Everything is derived from a seed,
+//! so you can reproduce any failure exactly.
 //!
 //! ```
 //! use quorate::{TypedContext, TypedStateMachine};
 //! use quorate_test::{Rng, Simulation};
 //! use serde::{Deserialize, Serialize};
 //!
-//! /// The token of the holder.
+//! /// The holder's token, if the lock is held.
 //! #[derive(Clone, Default, Serialize, Deserialize)]
 //! struct Lock(Option<u64>);
 //!
@@ -42,92 +45,101 @@
 //! Simulation::typed(Lock::default, command, |_, _| ()).run(0..2);
 //! ```
 //!
-//! The generators of commands and queries receive random numbers and `done`: the newest
-//! acknowledged commands with their replies, at most [`REPLIES_MAX`], the newest last. Take tokens,
-//! leases and IDs from there: a random number never matches one. A generated command may be lost or
-//! discarded.
+//! You supply generators for commands and queries. Each receives a random number generator and
+//! `done`, which holds up to [`REPLIES_MAX`] recently acknowledged commands with their replies,
+//! newest last. Take tokens, leases and IDs from `done`, because a random number would never match
+//! a real one. Don't assume that a generated command is applied, since it may be lost or discarded.
 //!
-//! For a state machine with its own storage, see [`Simulation::durable`].
+//! If your state machine has its own storage, see [`Simulation::durable`].
 //!
 //! # What a seed runs
 //!
-//! 1. **A history.** One replica executes many commands, and two replay them; one of these restarts
-//!    from checkpoints. Replicated time leaps by up to 40 days. In half of the seeds, some kinds of
-//!    commands become rare for a while, so that the state grows or drains. A history has 500
-//!    commands; 5,000 if the seed ends in 7, 20,000 if it ends in 2, and 100,000 if it ends in 42.
-//! 2. **A cluster** of 1 to 7 replicas with up to several hundred commands: the code of production
-//!    on simulated time, network and disks, under faults.
+//! 1. **A history.** One replica executes a long sequence of commands. Two others replay it, and
+//!    one of those keeps restarting from checkpoints. Replicated time jumps ahead by up to 40 days
+//!    at once. In half of the seeds, some kinds of commands become rare for a while, so that the
+//!    state grows or drains. A history normally has 500 commands, but it has 5,000 if the seed ends
+//!    in 7, 20,000 if it ends in 2, and 100,000 if it ends in 42.
+//! 2. **A cluster** of 1 to 7 replicas that executes up to several hundred commands. It runs
+//!    Quorate's production code with a simulated clock, network and disks, and injects faults into
+//!    them.
 //!
-//! Each replica has its own wall clock (up to ten years wrong), monotonic clock, environment
-//! variables, process ID and random bytes. `SystemTime::now`, `Instant::now`, `std::env::var` and
-//! `std::process::id` return these inside the state machine and the function that creates it.
-//! Reading them is allowed, for example for a log line. A seed fails if
+//! Each replica has its own wall clock (off by up to ten years), monotonic clock, environment
+//! variables, process ID and random bytes. Inside your state machine and the function that creates
+//! it, `SystemTime::now`, `Instant::now`, `std::env::var` and `std::process::id` return these
+//! simulated values. It is fine to read them, for example to write a log line.
 //!
-//! - two replicas reply differently to a command, or have different states after it. They apply it
-//!   at different times, some after a restart, from the log or on top of a checkpoint;
-//! - a checkpoint does not restore the state that it was taken from;
-//! - an answer to a query differs from that of the same state in another replica;
-//! - a query changes the state, or a deadline never fires: `next_deadline_ms` omits it, or
-//!   `advance` never removes it;
-//! - the requests are not linearizable: an acknowledged command is missing, was applied twice, or
-//!   is not visible to a later query;
-//! - the state machine panics, or the cluster does not recover when the faults end. An assertion in
-//!   `apply` is thus an invariant.
+//! A seed fails if any of the following happens:
 //!
-//! The message names the seed, the slot and the command. The same seed repeats the same run, with
-//! the same faults, clocks and hash order: `QUORATE_SEED=17 cargo test NAME` runs only this one and
-//! prints each event. Only memory addresses and the statics of your program can differ.
+//! - Two replicas reply differently to a command, or end up in different states. They apply the
+//!   command at different times, and some do so after restarting from the log or from a checkpoint.
+//! - Restoring a checkpoint doesn't reproduce the state that it was taken from.
+//! - Two replicas in the same state give different answers to a query.
+//! - A query changes the state.
+//! - A deadline never fires, because `next_deadline_ms` omits it or `advance` never removes it.
+//! - The requests are not linearizable: an acknowledged command is missing, was applied twice, or
+//!   is not visible to a later query.
+//! - The state machine panics. This means that you can check invariants with assertions in `apply`.
+//! - The cluster doesn't recover once the faults stop.
+//!
+//! The failure message includes the seed, the slot and the command. To reproduce it, run
+//! `QUORATE_SEED=17 cargo test NAME`, which runs only that seed and prints every event. A seed
+//! always produces the same faults, clocks and hash order. Only memory addresses and your own
+//! statics can differ between runs.
 //!
 //! # What it cannot find
 //!
-//! - **A wrong reply that every replica gives.** State your invariants as assertions.
-//! - **What the generators never reach:** a rare value, a request above [`REQUEST_BYTES_MAX`], more
-//!   commands than [`Simulation::history_commands_max`]. A history also ends when its replies and
-//!   checkpoints reach 64 MiB.
-//! - **A defect in `StateMachine::resolve`.** It is not called: commands are applied as generated.
-//! - **Other properties of a machine:** files, the working directory, the network, the host name,
-//!   the number of cores, the processor type and its time stamp counter, `std::env::vars`, and
+//! - **A wrong reply that every replica agrees on.** Use assertions to check your invariants.
+//! - **Anything that your generators never reach,** such as a rare value, a request larger than
+//!   [`REQUEST_BYTES_MAX`], or a bug that takes more commands than
+//!   [`Simulation::history_commands_max`]. A history also ends once its replies and checkpoints add
+//!   up to 64 MiB.
+//! - **Bugs in `view`, `resolve`, `privileged_commands` and `enter_new_cluster`.** These methods
+//!   are never called, and commands are applied exactly as generated.
+//! - **Dependence on other properties of the host:** files, the working directory, the network, the
+//!   host name, the number of cores, the CPU type and its time stamp counter, `std::env::vars`, and
 //!   system calls that bypass the C library.
-//! - **A variable that matters only with a certain text.** A replica reads a number, `true`,
-//!   `false` or nothing. If the state machine panics after it has read such a value, the seed runs
-//!   again with the real one. The variables `RUST_*`, `CARGO_*` and `TMPDIR`, and those of the
-//!   loader and of allocators, are always real.
-//! - **A static that is initialized once,** such as a `LazyLock` with a setting or a start time.
-//!   All replicas share one process. Read settings in the function that creates the state machine.
-//! - **A thread-local variable** that matters only after more commands than a cluster executes.
-//! - **Threads.** One that the state machine starts reads the real clock and environment, and races
-//!   are not explored.
-//! - **Growth and slowness.** No seed fails because a command takes long or the state is large.
-//! - **Differences between two versions** of your program or its dependencies.
-//! - **Data that a [`StateMachine`] stores itself.** No crash affects its files. Implement
-//!   [`DurableStateMachine`], and use [`Simulation::durable`].
-//! - **Defects in `view`, `resolve`, `privileged_commands` and `enter_new_cluster`,**
-//!   which are not called.
-//! - **Clocks, variables and the process ID on other targets** than x86-64 and AArch64 with a
-//!   dynamically linked glibc. With musl, for example, all replicas read the real values, hash
-//!   order does not repeat from the seed, and the test prints a warning. Everything else works.
+//! - **An environment variable that only matters when it has one particular value.** A simulated
+//!   variable is a number, `true`, `false` or unset. If the state machine panics after reading one,
+//!   the seed is run again with the real value. `RUST_*`, `CARGO_*`, `TMPDIR` and the variables
+//!   that configure the dynamic loader and allocators always have their real values.
+//! - **A static that is initialized once,** such as a `LazyLock` that holds a setting or a start
+//!   time. All replicas share one process, so they all see the same value. Read your settings in
+//!   the function that creates the state machine instead.
+//! - **A thread-local variable** that only matters after more commands than a cluster executes.
+//! - **Bugs in threads that the state machine spawns.** They see the real clock and environment,
+//!   and the simulation doesn't explore races.
+//! - **Performance problems.** A seed never fails because a command is slow or the state is large.
+//! - **Differences between two versions** of your application or its dependencies.
+//! - **Bugs in data that a [`StateMachine`] stores on its own.** Simulated crashes don't affect its
+//!   files. Implement [`DurableStateMachine`] and use [`Simulation::durable`] instead.
+//! - **Dependence on clocks, variables and the process ID on unsupported targets.** Simulating them
+//!   requires x86-64 or AArch64 with a dynamically linked glibc. With musl, for example, all
+//!   replicas see the real values, hash order is not reproducible, and the test prints a warning.
+//!   Everything else still works.
 //!
-//! # Effects on the test program
+//! # Effects on your test binary
 //!
-//! - The program defines `clock_gettime`, `getenv`, `fsync` and five other functions of glibc,
-//!   which work as usual outside of a state machine. It cannot link another crate that defines
+//! - This crate overrides `clock_gettime`, `getenv`, `fsync` and five other glibc functions. They
+//!   behave normally outside a state machine, but you cannot link another crate that also overrides
 //!   them, such as `madsim`.
-//! - A variable that holds a path is replaced too, also `HOME`. Pass its name to
-//!   [`Simulation::same_variable`], or the state machine uses a path such as `0`, or its default.
-//! - A static that the state machine initializes keeps the simulated value for later tests.
-//! - A wait with a timeout inside the state machine ends at another time than requested.
+//! - Variables that hold paths are simulated too, including `HOME`. Pass their names to
+//!   [`Simulation::same_variable`], or your state machine will use a path like `0` or fall back to
+//!   its default.
+//! - If the state machine initializes a static from a simulated value, later tests see that value
+//!   too.
+//! - A timed wait inside the state machine may be shorter or longer than you asked for.
 //!
 //! # Speed
 //!
-//! By default, Cargo does not optimize dependencies in tests. Add these lines to the `Cargo.toml`
-//! of your workspace:
+//! By default, Cargo doesn't optimize dependencies in tests. To speed up the simulation, add these
+//! lines to your workspace's `Cargo.toml`:
 //!
 //! ```toml
 //! [profile.dev.package."*"]
 //! opt-level = 2
 //! ```
 //!
-//! If the time of a command grows with the state, lower [`Simulation::history_commands_max`].
+//! If commands get slower as the state grows, lower [`Simulation::history_commands_max`].
 #![forbid(unsafe_code)]
 
 mod durable;
@@ -153,16 +165,18 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Once};
 use workload::{Create, Decoder, Deployment, Generator, Generators, Machine, Workload};
 
-/// Maximum size of a command or query.
+/// The maximum size of a generated command or query, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1024;
 
-/// Maximum number of commands with their replies that a generator receives.
+/// The maximum number of recent commands and replies that a generator receives.
 pub const REPLIES_MAX: usize = 16;
 
-/// The environment variable with the only seed to run.
+/// The environment variable that selects a single seed to run.
 const SEED_VARIABLE: &str = "QUORATE_SEED";
 
-/// A state machine, with generators of its commands and queries.
+/// A state machine to test, together with generators for its commands and queries.
+///
+/// See the [crate documentation](crate) for an example.
 #[derive(Clone)]
 pub struct Simulation {
     machine: Machine,
@@ -171,27 +185,30 @@ pub struct Simulation {
     same_variables: BTreeSet<String>,
 }
 
-/// A seed that failed.
+/// The error returned when a seed fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("seed {seed}: {problem}\nRepeat this run with {SEED_VARIABLE}={seed}")]
+#[error("seed {seed}: {problem}\nReproduce this run with {SEED_VARIABLE}={seed}")]
 #[non_exhaustive]
 pub struct Violation {
-    /// The seed.
+    /// The seed that failed.
     pub seed: u64,
-    /// What is wrong, with the slot and the command.
+    /// A description of what went wrong, including the slot and the command.
     pub problem: String,
 }
 
 impl Simulation {
-    /// Tests a typed state machine. `machine` creates the initial state of a replica. The other
-    /// arguments return a random command and a random query; they receive the newest acknowledged
-    /// commands with their replies.
+    /// Creates a simulation for a typed state machine.
+    ///
+    /// `machine` returns a replica's initial state. The other two arguments generate a random
+    /// command and a random query. Both receive a random number generator and the most recently
+    /// acknowledged commands with their replies.
     pub fn typed<M: TypedStateMachine>(
         machine: impl Fn() -> M + Send + Sync + 'static,
         command: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Command + Send + Sync + 'static,
         query: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Query + Send + Sync + 'static,
     ) -> Self {
-        let encoded = "postcard supports the type of the request";
+        let encoded =
+            "cannot encode a generated request, because postcard does not support its type";
         // Generated commands contain no secrets, and a failure report needs their contents.
         let show = |bytes: &[u8]| match Typed::<M>::decode_command(bytes) {
             Some(command) => format!("{command:?}"),
@@ -208,13 +225,15 @@ impl Simulation {
             |command, reply| {
                 Some((Typed::<M>::decode_command(command)?, Typed::<M>::decode_reply(reply).ok()?))
             },
-            // The tag of `Typed`, and the variant of an enum.
+            // One byte for the tag that `Typed` adds, and one for the enum variant.
             2,
         )
     }
 
-    /// Tests a state machine with bytes. The arguments are those of [`Simulation::typed`]. The
-    /// first byte of a command counts as its kind.
+    /// Creates a simulation for a state machine that works with raw bytes.
+    ///
+    /// The arguments are the same as for [`Simulation::typed`]. When the simulation varies the mix
+    /// of commands, it treats a command's first byte as its kind.
     pub fn new<S: StateMachine>(
         machine: impl Fn() -> S + Send + Sync + 'static,
         command: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
@@ -223,51 +242,61 @@ impl Simulation {
         Self::with_bytes(Machine::in_memory(machine), Arc::new(command), Arc::new(query))
     }
 
-    /// Tests a state machine with its own storage. `open` opens it in a directory, which is empty
-    /// at the first start of a replica and must hold all of its files. The generators are those of
-    /// [`Simulation::new`]. `examples/sqlite_simulation.rs` is an example.
+    /// Creates a simulation for a state machine that has its own storage.
     ///
-    /// Equal states may have different bytes, so replicas are compared by their replies alone.
-    /// **The queries must reveal the whole state,** for example with a checksum of each table.
+    /// `open` opens the state machine in the given directory, which is empty when a replica first
+    /// starts. All of the state machine's files must be inside it. The generators are the same as
+    /// for [`Simulation::new`]. See `examples/sqlite_simulation.rs` for an example.
+    ///
+    /// Two databases with the same contents can differ byte for byte, so replicas are compared only
+    /// by their replies. **Your queries must therefore reveal the whole state,** for example by
+    /// returning a checksum of each table.
     ///
     /// # What a seed runs
     ///
-    /// One replica records a [history](crate#what-a-seed-runs). It commits about 24 times, and
-    /// answers 16 queries after each commit. Other replicas replay the history, each with its own
-    /// directory under `TMPDIR`, clocks and environment. They must give the same replies.
+    /// One replica records a [history](crate#what-a-seed-runs), in which it commits about 24 times
+    /// and answers 16 queries after each commit. Other replicas then replay that history and must
+    /// give the same replies. Each has its own clocks, environment and directory under `TMPDIR`,
+    /// and each looks for a different kind of bug:
     ///
-    /// | a replica that | finds |
-    /// | --- | --- |
-    /// | commits at the same slots | a state machine that is not deterministic |
-    /// | commits at other slots | a query that misses the open transaction; a commit that changes the state |
-    /// | restarts between commits, or after a failed sync in `commit` | changes that survive without their commit; a commit that is not atomic, or loses data or the position; state that is only in memory |
-    /// | takes snapshots, and continues | a file that changes before its snapshot is dropped; four failures of `snapshot` or `files` in a row |
-    /// | installs these, also with a failed read or sync | a snapshot of another state or without the position; an `install` that leaves old state or the open transaction, or is not atomic |
+    /// - Committing at the same slots finds nondeterminism.
+    /// - Committing at different slots finds queries that don't see the open transaction, and
+    ///   commits that change the state.
+    /// - Restarting between commits, or after a failed fsync in `commit`, finds uncommitted changes
+    ///   that survive, commits that are not atomic or that lose data or the position, and state
+    ///   that is kept only in memory.
+    /// - Taking snapshots while commands continue finds files that change before their snapshot is
+    ///   dropped. The seed also fails if `snapshot` or `files` fails four times in a row.
+    /// - Installing those snapshots, sometimes with a failed read or fsync, finds snapshots that
+    ///   have the wrong state or lack the position. It also finds an `install` that is not atomic,
+    ///   or that leaves old state or the open transaction behind.
     ///
-    /// A restart is a crash or a stop. A crash keeps the directory as it is while the state machine
-    /// is open, like `kill -9`. A stop only drops the state machine. Any error or panic fails the
-    /// seed, unless a method returns it after an injected fault.
+    /// A restart follows either a crash or a clean stop. A crash preserves the directory as it was
+    /// while the state machine was still open, like `kill -9`. A clean stop just drops the state
+    /// machine. Any error or panic fails the seed, except for an error that a method returns after
+    /// an injected fault.
     ///
-    /// No cluster runs. `fsync` and `fdatasync` return at once; the state machine must not abort
-    /// the process if one fails.
+    /// This mode doesn't simulate a cluster. `fsync` and `fdatasync` return immediately, and your
+    /// state machine must not abort the process when one of them fails.
     ///
     /// # What it cannot find
     ///
-    /// The [general limits](crate#what-it-cannot-find) apply, and these:
+    /// In addition to the [general limitations](crate#what-it-cannot-find), this mode cannot find:
     ///
-    /// - **What only a power failure shows:** a missing sync of a file or a directory, a torn
-    ///   write, a wrong order of writes. A crash here keeps everything that was written.
-    /// - **A crash inside a method,** except at a sync in `commit` or `install`. Two writes
-    ///   without a sync between them appear to be atomic. The method still handles the error, so
-    ///   its cleanup can hide a defect. Syncs never fail on other targets than those with glibc,
-    ///   on threads of the storage, or through `msync` and `O_SYNC`.
-    /// - **The handling of other I/O errors,** such as a full disk or a damaged file.
-    /// - **State that no query or reply shows,** and state outside of the directory.
-    /// - **The loss of several commits.** With a `syncer`, a sync follows each commit here.
-    /// - **Defects with positions above 128 KiB.**
-    /// - **Races.** `files` and `install` run on the thread of the commands. A crash copies the
-    ///   files one by one, so turn off background threads that change them, such as compaction:
-    ///   they can fail a seed although the storage is correct.
+    /// - **Bugs that need a power failure,** such as a missing fsync of a file or directory, a torn
+    ///   write, or writes in the wrong order. A simulated crash keeps everything that was written.
+    /// - **Bugs that need a crash in the middle of a method,** except at an fsync in `commit` or
+    ///   `install`. Two writes with no fsync between them look atomic. The method also gets to
+    ///   handle the injected error, so its cleanup can hide a bug. Failures are only injected on
+    ///   glibc targets, and never on the storage's own threads or into `msync` and `O_SYNC` writes.
+    /// - **Bugs in handling other I/O errors,** such as a full disk or a corrupt file.
+    /// - **State that no query or reply reveals,** and state outside the directory.
+    /// - **Bugs that need several commits to be lost.** If you have a `syncer`, the simulation runs
+    ///   it after every commit.
+    /// - **Bugs with positions larger than 128 KiB.**
+    /// - **Races.** `files` and `install` run on the same thread as commands. A simulated crash
+    ///   copies the files one at a time, so disable background threads that modify them, such as
+    ///   compaction. They can fail a seed even though your storage is correct.
     pub fn durable<D: DurableStateMachine>(
         open: impl Fn(&Path) -> io::Result<D> + Send + Sync + 'static,
         command: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
@@ -309,30 +338,34 @@ impl Simulation {
         }
     }
 
-    /// Number of commands in the longest history, by default 100,000. The other histories change in
-    /// proportion.
+    /// Sets the number of commands in the longest history. The default is 100,000, and shorter
+    /// histories are scaled proportionally.
     #[must_use]
     pub fn history_commands_max(mut self, commands: usize) -> Self {
         self.history_commands_max = commands;
         self
     }
 
-    /// All replicas read the real value of this environment variable. Use it for a setting that
-    /// your deployment keeps equal everywhere.
+    /// Lets all replicas read the real value of this environment variable. Use it for a setting
+    /// that your deployment keeps the same everywhere.
     #[must_use]
     pub fn same_variable(mut self, name: impl Into<String>) -> Self {
         self.same_variables.insert(name.into());
         self
     }
 
-    /// Runs the seeds, or only that of the environment variable `QUORATE_SEED`.
+    /// Runs the given seeds. If the `QUORATE_SEED` environment variable is set, runs only that
+    /// seed.
     ///
     /// # Panics
-    /// At the first seed that fails, with a message that names the seed, the slot and the command.
+    /// Panics at the first seed that fails. The message includes the seed, the slot and the
+    /// command.
     #[track_caller]
     pub fn run(&self, seeds: impl IntoIterator<Item = u64>) {
         let outcome = match std::env::var(SEED_VARIABLE) {
-            Ok(seed) => self.check_seeds([seed.parse().expect("QUORATE_SEED is a number")], true),
+            Ok(seed) => {
+                self.check_seeds([seed.parse().expect("QUORATE_SEED must be a number")], true)
+            }
             Err(_) => self.check(seeds),
         };
         if let Err(violation) = outcome {
@@ -340,13 +373,13 @@ impl Simulation {
         }
     }
 
-    /// Runs the seeds up to the first one that fails.
+    /// Like [`Simulation::run`], but returns the first failure instead of panicking.
     ///
     /// # Errors
-    /// The seed that failed.
+    /// Returns a [`Violation`] for the first seed that fails.
     ///
     /// # Panics
-    /// If there is no seed, a generator panics, or a temporary directory cannot be written.
+    /// Panics if `seeds` is empty, a generator panics, or a temporary directory cannot be written.
     pub fn check(&self, seeds: impl IntoIterator<Item = u64>) -> Result<(), Violation> {
         self.check_seeds(seeds, false)
     }
@@ -357,7 +390,7 @@ impl Simulation {
         trace: bool,
     ) -> Result<(), Violation> {
         let mut seeds = seeds.into_iter().peekable();
-        assert!(seeds.peek().is_some(), "the range of seeds is empty");
+        assert!(seeds.peek().is_some(), "the range of seeds is empty: pass at least one seed");
 
         warn_of_real_hosts();
 
@@ -383,8 +416,8 @@ impl Simulation {
                 }
             }));
 
-            // A correct program may panic at an invalid setting. The loop ends, because each
-            // repetition replaces fewer variables.
+            // A correct application may panic on an invalid setting, so retry with the real value.
+            // The loop terminates because each retry simulates fewer variables.
             if let Some(rejected) = hosts.rejected_variable() {
                 same_variables.insert(rejected);
                 continue;
@@ -414,16 +447,17 @@ impl Simulation {
     }
 }
 
-/// Warns once per program if the replicas share the real clock and environment.
+/// Warns once per process if the replicas share the real clock and environment.
 fn warn_of_real_hosts() {
     static CHECKED: Once = Once::new();
     CHECKED.call_once(|| {
         if !quorate_interpose::is_available() {
-            // The test harness would capture `eprintln!`, and hide it for a test that passes.
+            // The test harness would capture `eprintln!` and hide it if the test passes.
             let _ = writeln!(
                 io::stderr(),
-                "quorate-test: all replicas read the real clock and environment. To give each its \
-                 own, test on x86-64 or AArch64 with a dynamically linked glibc"
+                "quorate-test: all replicas read the real clock and environment on this target, \
+                 so bugs that depend on them may go unnoticed. To simulate them, test on x86-64 \
+                 or AArch64 with a dynamically linked glibc"
             );
         }
     });

@@ -1,19 +1,20 @@
-//! Checks for mistakes that all replicas make alike, so that no comparison of replicas finds them.
+//! Checks for bugs that affect all replicas in the same way, which comparing replicas cannot find.
 //!
-//! They use the moments at which time leaps. An idle cluster commits nothing then, unless the state
-//! machine has named a deadline, and its queries run at a time that the state has not reached.
+//! The checks run whenever time jumps forward. This models an idle cluster, which commits nothing
+//! unless the state machine has reported a deadline, and whose queries run at a later time than the
+//! state has seen.
 
 use crate::history::{Call, Recorder};
 use crate::host::hash;
 use quorate::{BytesMut, Context};
 use quorate_sim::Requests;
 
-/// Number of leaps that a history examines. Each serializes the state twice.
+/// Maximum number of time jumps that we check per history. Each check serializes the state twice.
 const PROBES_MAX: usize = 48;
 const QUERIES_PER_PROBE: u64 = 4;
-/// Shorter steps of the time are frequent, and rarely pass a deadline.
+/// We skip shorter jumps, which are frequent and rarely cross a deadline.
 const LEAP_MS_MIN: u64 = 3;
-/// Number of ticks in which `advance` must get past a deadline, and the time between two.
+/// How many ticks `advance` gets to clear a deadline, and the time between ticks.
 const TICKS_MAX: usize = 100_000;
 const TICK_MS: u64 = 4;
 
@@ -48,20 +49,25 @@ impl Probes {
         let state = machine.state()?;
         for number in 0..QUERIES_PER_PROBE {
             let query = Call::Query(requests.query(hash((context.time_ms, number))));
-            let mut ask = || machine.call(context, &query).map_err(|it| format!("a query: {it}"));
-            // An answer that does not repeat is another mistake, which the replays describe.
+            let mut ask =
+                || machine.call(context, &query).map_err(|it| format!("in a query: {it}"));
+            // An answer that isn't repeatable is a different bug, which the replays report.
             let answer = ask()?;
             if !is_announced && ask()? == answer {
                 answers.0.push((query, answer));
             }
         }
 
-        // The same holds for a checkpoint.
+        // The same goes for a checkpoint that isn't repeatable.
         let after = machine.state()?;
         let has_changed =
             state.is_some() && after.is_some() && after != state && machine.state()? == after;
         if has_changed || machine.deadline_ms()? != deadline_ms {
-            return Err("a query changes the state, which only this replica would then have".into());
+            return Err(
+                "a query changes the state, which would make this replica diverge from the \
+                 others: queries must be read-only"
+                    .into(),
+            );
         }
         Ok(answers)
     }
@@ -77,10 +83,11 @@ impl Answers {
             let after = machine.call(context, &query)?;
             if after != before {
                 return Err(format!(
-                    "a deadline fires late or never: `advance` changes the answer \"{}\" to \"{}\", \
-                     but `next_deadline_ms` has not named this time or an earlier one. In an idle \
-                     cluster the old answer would stay. A query that shows a remaining time must \
-                     take the present from its `Context`",
+                    "a deadline fires late or never: `advance` changed a query's answer from \
+                     \"{}\" to \"{}\", but `next_deadline_ms` had not returned this time or an \
+                     earlier one, so an idle cluster would keep giving the old answer. Report the \
+                     deadline or, if the query shows a remaining time, take the current time from \
+                     its `Context`",
                     before.escape_ascii(),
                     after.escape_ascii()
                 ));
@@ -90,12 +97,13 @@ impl Answers {
     }
 }
 
-/// Lets the next deadline pass without a command. The state is not used afterwards.
+/// Checks that the next deadline is cleared when it passes without a command. The state is not used
+/// afterwards.
 pub(crate) fn check_deadline_ends(
     machine: &mut impl Recorder,
     mut context: Context,
 ) -> Result<(), String> {
-    // A deadline near the end of the numbers stands for none.
+    // A deadline close to `u64::MAX` means that there is none.
     let Some(deadline_ms) = machine.deadline_ms()?.filter(|at| *at < u64::MAX / 4) else {
         return Ok(());
     };
@@ -110,6 +118,7 @@ pub(crate) fn check_deadline_ends(
     }
     Err(format!(
         "a deadline never fires: `next_deadline_ms` still returns {deadline_ms} after {TICKS_MAX} \
-         calls of `advance` beyond it. The leader would commit ticks for ever"
+         calls to `advance` with a later time, so the leader would commit ticks forever. \
+         `advance` must remove deadlines that have passed"
     ))
 }

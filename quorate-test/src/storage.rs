@@ -1,4 +1,4 @@
-//! [`Storage`]: a durable state machine in a temporary directory, which can crash and restart.
+//! [`Storage`] runs a durable state machine in a temporary directory, and can crash and restart it.
 
 use crate::Rng;
 use crate::history::{Call, Recorder};
@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 use std::{fs, iter};
 use tempfile::TempDir;
 
-const TEMPORARY: &str = "the directory of a replica, under TMPDIR, can be written and copied";
+const TEMPORARY: &str = "cannot write or copy a replica's temporary directory; check that TMPDIR is writable and has \
+     free space";
 
-/// The position that a replica commits after the step with this index: random bytes, usually some
-/// hundred.
+/// Returns the position that a replica commits after the step with this index. It consists of
+/// random bytes, usually a few hundred.
 pub(crate) fn position_after(index: usize) -> Vec<u8> {
     let mut random = Rng::with_seed(hash(index));
     let bytes_max = if random.u8(..16) == 0 { 128 << 10 } else { 400 };
@@ -25,16 +26,16 @@ pub(crate) fn position_after(index: usize) -> Vec<u8> {
     iter::repeat_with(|| random.u8(..)).take(length).collect()
 }
 
-/// How the run of a replica ends.
+/// How a replica goes down before a restart.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// No destructor has an effect on the files, as with `kill -9`.
+    /// Destructors have no effect on the files, as with `kill -9`.
     Crash,
     /// The state machine is dropped, as after a shutdown or an error.
     Stop,
 }
 
-/// What goes wrong inside a method.
+/// A fault to inject into a method.
 #[derive(Clone, Copy)]
 pub(crate) enum Fault {
     /// The sync with this number fails, if the method has that many.
@@ -53,12 +54,13 @@ pub(crate) enum Outcome {
 
 /// The open snapshot of a state machine.
 struct Frozen {
-    /// `None` before [`Snapshot::files`]. They are dropped before the snapshot, as in a replica.
+    /// `None` until [`Snapshot::files`] is called. As in a real replica, the files are dropped
+    /// before the snapshot.
     files: Option<Vec<SnapshotFile>>,
     snapshot: Box<dyn Snapshot>,
 }
 
-/// The state machine of one replica, with its files. An error of a method is the text for the user.
+/// One replica's state machine and its files. Methods return errors as messages for the user.
 pub(crate) struct Storage<'a> {
     open: &'a Open,
     host: Host,
@@ -101,13 +103,13 @@ impl<'a> Storage<'a> {
         attempt(|| self.host.enter(|| drop(machine))).map_err(panicked("drop"))
     }
 
-    /// Ends this run without a commit, and opens the directory again on `host`.
+    /// Takes the replica down without a commit, and reopens its directory on `host`.
     pub(crate) fn restart(&mut self, ending: Ending, host: Host) -> Result<(), String> {
         match ending {
             Ending::Stop => self.close()?,
             Ending::Crash => {
-                // A leaked state machine would keep its descriptors and locks. So it is dropped,
-                // and a copy from before takes the place of its directory.
+                // Leaking the state machine would keep its descriptors and locks. Instead we copy
+                // the directory, drop the state machine, and then put the copy in its place.
                 let copy = self.root.path().join("copy");
                 copy_directory(&self.directory(), &copy).expect(TEMPORARY);
                 self.close()?;
@@ -155,7 +157,7 @@ impl<'a> Storage<'a> {
     /// Commits the state after the step with this index.
     pub(crate) fn commit(&mut self, index: usize, fault: Option<Fault>) -> Result<Outcome, String> {
         let position = position_after(index);
-        // Without its sync a commit may be lost in a crash, and the replays expect to find it.
+        // The replays expect every commit to survive a crash, which requires a sync.
         let syncer = self.syncer.clone();
         self.method_with_fault("commit", fault, |machine| {
             machine.commit(&position)?;
@@ -168,25 +170,26 @@ impl<'a> Storage<'a> {
         image: &[u8],
         fault: Option<Fault>,
     ) -> Result<Outcome, String> {
-        let (readable, is_damaged) = match fault {
+        let (readable, is_corrupt) = match fault {
             Some(Fault::Read(offset)) => (&image[..offset], true),
             _ => (image, false),
         };
-        let mut reader = ImageReader { readable, is_damaged, has_failed: false };
+        let mut reader = ImageReader { readable, is_corrupt, has_failed: false };
         let installed = self.method_with_fault("install", fault, |machine| {
             machine.install(&mut unpack_files(&mut reader))
         });
         if installed.is_err() && reader.has_failed { Ok(Outcome::Interrupted) } else { installed }
     }
 
-    /// Calls `snapshot`. The inner error is its refusal, which leaves a replica in service.
+    /// Calls `snapshot`. The inner error is one that `snapshot` returned, which would not take a
+    /// real replica out of service.
     pub(crate) fn take_snapshot(&mut self) -> Result<io::Result<()>, String> {
         let taken = self.method("snapshot", |machine| Ok(machine.snapshot()))?;
         Ok(taken.map(|snapshot| self.frozen = Some(Frozen { files: None, snapshot })))
     }
 
-    /// Reads the files of the open snapshot; the first call requests them. The inner error is that
-    /// of [`Self::take_snapshot`].
+    /// Reads the open snapshot's files, requesting them on the first call. The inner error means
+    /// the same as for [`Self::take_snapshot`].
     pub(crate) fn read_snapshot(&mut self) -> Result<io::Result<Vec<u8>>, String> {
         let Frozen { files, snapshot } = self.frozen.as_mut().expect("a snapshot is open");
         let read = || match files {
@@ -206,7 +209,7 @@ const IS_OPEN: &str = "a seed ends when a restart fails";
 
 impl Drop for Storage<'_> {
     fn drop(&mut self) {
-        // A panic here must not hide the result of the seed. Restarts report it.
+        // Don't let a panic here hide the seed's result. Restarts already report such panics.
         let _ = self.close();
     }
 }
@@ -257,11 +260,12 @@ impl Recorder for Storage<'_> {
     }
 }
 
-/// Runs the function of the application with this name, and describes its error or its panic.
+/// Runs the application's method `name`, and turns an error or a panic into a message.
 fn checked<R>(name: &str, run: impl FnOnce() -> io::Result<R>) -> Result<R, String> {
     let returned = attempt(run).map_err(panicked(name))?;
-    returned
-        .map_err(|error| format!("`{name}` fails, which takes a replica out of service: {error}"))
+    returned.map_err(|error| {
+        format!("`{name}` failed, which would take a real replica out of service: {error}")
+    })
 }
 
 fn panicked(name: &str) -> impl FnOnce(String) -> String {
@@ -271,16 +275,16 @@ fn panicked(name: &str) -> impl FnOnce(String) -> String {
 /// A received snapshot on the disk of a replica.
 struct ImageReader<'a> {
     readable: &'a [u8],
-    /// Whether an error follows `readable`, instead of the end.
-    is_damaged: bool,
+    /// Whether reading past `readable` returns an error instead of end of file.
+    is_corrupt: bool,
     has_failed: bool,
 }
 
 impl Read for ImageReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if self.is_damaged && self.readable.is_empty() {
+        if self.is_corrupt && self.readable.is_empty() {
             self.has_failed = true;
-            return Err(io::Error::other("injected failure of a read"));
+            return Err(io::Error::other("read failure injected by the simulation"));
         }
         self.readable.read(into)
     }

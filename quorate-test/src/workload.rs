@@ -1,4 +1,4 @@
-//! [`Machine`] and [`Workload`]: the state machine and the generators of a test, without types.
+//! Type-erased forms of a test's state machine ([`Machine`]) and generators ([`Workload`]).
 
 use crate::host::{Hosts, lock};
 use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
@@ -32,13 +32,13 @@ impl Machine {
 
 /// The generators of a [`Simulation`](crate::Simulation).
 pub(crate) struct Workload {
-    /// Creates generators that have seen no reply.
+    /// Creates fresh generators that have not seen any replies.
     pub(crate) requests: Box<dyn Fn() -> Box<dyn Requests> + Send + Sync>,
     /// Length of the prefix of a command that determines its kind, for example its enum variant.
     pub(crate) kind_bytes: usize,
 }
 
-/// Draws an encoded request, given the newest commands with their replies.
+/// Generates an encoded request, given the most recent commands and their replies.
 pub(crate) type Generator<C, R> = Arc<dyn Fn(&mut Rng, &[(C, R)]) -> Vec<u8> + Send + Sync>;
 
 /// Decodes a command and its reply. `None` if the command was rejected.
@@ -59,7 +59,8 @@ impl<C, R> Generators<C, R> {
         let length = request.len();
         assert!(
             length <= REQUEST_BYTES_MAX,
-            "a simulated request has {length} bytes, the limit is {REQUEST_BYTES_MAX}"
+            "a generated request has {length} bytes, but the limit is {REQUEST_BYTES_MAX}: make \
+             your generators produce smaller requests"
         );
         request
     }
@@ -82,7 +83,8 @@ impl<C, R> Requests for Generators<C, R> {
     }
 }
 
-/// A state machine in a simulated cluster. Each start of a replica gets another host.
+/// Runs a state machine in a simulated cluster. A replica gets a different host each time it
+/// starts.
 pub(crate) struct Deployment {
     pub(crate) create: Arc<Create>,
     pub(crate) hosts: Hosts,

@@ -1,4 +1,4 @@
-//! A state that changes with time alone.
+//! Tests state machines whose state changes as time passes.
 
 use quorate::{TypedContext, TypedStateMachine};
 use quorate_test::Simulation;
@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
 
-/// Sessions by their end, in milliseconds since 1970, and their number.
+/// Sessions, ordered by their expiry time in milliseconds since the Unix epoch and by their number.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Sessions {
     open: BTreeSet<(u64, u64)>,
@@ -109,8 +109,8 @@ fn a_deadline_that_never_fires_and_a_query_that_changes_the_state_are_found() {
     };
     assert_eq!(check(Mistake::None), Ok(()));
     for (mistake, text) in [
-        (Mistake::NoDeadline, "has not named this time"),
-        (Mistake::NeverRemoved, "ticks for ever"),
+        (Mistake::NoDeadline, "had not returned this time"),
+        (Mistake::NeverRemoved, "ticks forever"),
         (Mistake::QueryExpires, "a query changes the state"),
     ] {
         let problem = check(mistake).expect_err(text).problem;

@@ -1,4 +1,4 @@
-//! Planted defects of a state machine with its own storage.
+//! Checks that the simulation finds bugs planted in a durable state machine.
 
 use quorate::durable::{DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 use quorate::{BytesMut, Context};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Defect {
+enum Bug {
     None,
     ApplyWritesThrough,
     DropWritesTheTransaction,
@@ -45,7 +45,7 @@ const TOTAL: usize = KEYS;
 
 /// Counters in one file: 8 bytes that differ between replicas, the data, and the position.
 struct Counters {
-    defect: Defect,
+    bug: Bug,
     directory: PathBuf,
     committed: Data,
     position: Vec<u8>,
@@ -74,19 +74,19 @@ fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
 }
 
 impl Counters {
-    fn open(directory: &Path, defect: Defect) -> io::Result<Self> {
+    fn open(directory: &Path, bug: Bug) -> io::Result<Self> {
         let (mut committed, mut position) = match fs::read(directory.join("state")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => ([0; _], Vec::new()),
             file => decode(&file?)?,
         };
-        match defect {
-            Defect::TotalOnlyInMemory => committed[TOTAL] = 0,
-            Defect::PositionInItsOwnFile => {
+        match bug {
+            Bug::TotalOnlyInMemory => committed[TOTAL] = 0,
+            Bug::PositionInItsOwnFile => {
                 position = fs::read(directory.join("position")).unwrap_or_default();
             }
             _ => {}
         }
-        Ok(Self { defect, directory: directory.into(), committed, position, changes: Vec::new() })
+        Ok(Self { bug, directory: directory.into(), committed, position, changes: Vec::new() })
     }
 
     fn file(&self) -> PathBuf {
@@ -108,9 +108,9 @@ impl Counters {
 
 impl Drop for Counters {
     fn drop(&mut self) {
-        match self.defect {
-            Defect::DropWritesTheTransaction => self.write_transaction().unwrap(),
-            Defect::CommitIsOnlyBuffered => {
+        match self.bug {
+            Bug::DropWritesTheTransaction => self.write_transaction().unwrap(),
+            Bug::CommitIsOnlyBuffered => {
                 replace(&self.file(), &encode(&self.committed, &self.position)).unwrap();
             }
             _ => {}
@@ -127,15 +127,15 @@ impl DurableStateMachine for Counters {
     fn apply(&mut self, context: &Context, command: &[u8], _: &mut BytesMut) -> io::Result<()> {
         let key = usize::from(command[1]);
         if key >= KEYS {
-            let is_error = self.defect == Defect::InvalidCommandIsAnError;
+            let is_error = self.bug == Bug::InvalidCommandIsAnError;
             return if is_error { Err(io::Error::other("no such key")) } else { Ok(()) };
         }
 
-        let is_doubled = match self.defect {
-            Defect::ReadsTheClock => {
+        let is_doubled = match self.bug {
+            Bug::ReadsTheClock => {
                 UNIX_EPOCH.elapsed().unwrap().as_millis() > u128::from(context.time_ms + 60_000)
             }
-            Defect::ReadsAVariable => std::env::var_os("COUNTERS_DOUBLE").is_some(),
+            Bug::ReadsAVariable => std::env::var_os("COUNTERS_DOUBLE").is_some(),
             _ => false,
         };
         let amount = command[0] << u8::from(is_doubled);
@@ -144,15 +144,15 @@ impl DurableStateMachine for Counters {
         self.changes.push((TOTAL, data[TOTAL].wrapping_add(1)));
         self.changes.push((key, if amount == 0 { 0 } else { data[key].wrapping_add(amount) }));
 
-        if self.defect == Defect::ApplyWritesThrough { self.write_transaction() } else { Ok(()) }
+        if self.bug == Bug::ApplyWritesThrough { self.write_transaction() } else { Ok(()) }
     }
 
     fn query(&self, _: &Context, query: &[u8], reply: &mut BytesMut) -> io::Result<()> {
-        let misses = self.defect == Defect::QueryMissesTheTransaction;
+        let misses = self.bug == Bug::QueryMissesTheTransaction;
         let data = if misses { self.committed } else { self.current() };
         reply.extend_from_slice(&[data[usize::from(query[0])], data[TOTAL]]);
 
-        if self.defect == Defect::QueryChangesTheState {
+        if self.bug == Bug::QueryChangesTheState {
             let mut log =
                 File::options().append(true).create(true).open(self.directory.join("log"))?;
             log.write_all(query)?;
@@ -162,7 +162,7 @@ impl DurableStateMachine for Counters {
     }
 
     fn commit(&mut self, position: &[u8]) -> io::Result<()> {
-        if self.defect == Defect::CommitDiscardsAChange {
+        if self.bug == Bug::CommitDiscardsAChange {
             self.changes.pop();
         }
         self.committed = self.current();
@@ -171,13 +171,13 @@ impl DurableStateMachine for Counters {
 
         let mut data = self.committed;
         let mut stored = position;
-        match self.defect {
-            Defect::CommitOmitsAKey => data[KEYS - 1] = 0,
-            Defect::CommitOmitsThePosition => stored = &[],
-            Defect::CommitTruncatesThePosition => stored = &position[..position.len().min(65_535)],
-            Defect::CommitIsOnlyBuffered => return Ok(()),
-            Defect::PositionInItsOwnFile => replace(&self.directory.join("position"), position)?,
-            Defect::CommitOverwritesInPlace => {
+        match self.bug {
+            Bug::CommitOmitsAKey => data[KEYS - 1] = 0,
+            Bug::CommitOmitsThePosition => stored = &[],
+            Bug::CommitTruncatesThePosition => stored = &position[..position.len().min(65_535)],
+            Bug::CommitIsOnlyBuffered => return Ok(()),
+            Bug::PositionInItsOwnFile => replace(&self.directory.join("position"), position)?,
+            Bug::CommitOverwritesInPlace => {
                 let mut file = File::create(self.file())?;
                 file.write_all(&encode(&data, &[]))?;
                 file.sync_data()?;
@@ -186,7 +186,7 @@ impl DurableStateMachine for Counters {
             _ => {}
         }
         replace(&self.file(), &encode(&data, stored))?;
-        if self.defect == Defect::SnapshotFileChanges {
+        if self.bug == Bug::SnapshotFileChanges {
             fs::copy(self.file(), self.directory.join("export"))?;
         }
         Ok(())
@@ -194,13 +194,13 @@ impl DurableStateMachine for Counters {
 
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
         let export = self.directory.join("export");
-        match self.defect {
-            Defect::SnapshotFileChanges => return Ok(Box::new(Opened(File::open(export)?))),
-            Defect::SnapshotIsFrozenLate => return Ok(Box::new(Late(self.file()))),
-            Defect::SnapshotFailsAfterACrash => drop(File::create_new(&export)?),
+        match self.bug {
+            Bug::SnapshotFileChanges => return Ok(Box::new(Opened(File::open(export)?))),
+            Bug::SnapshotIsFrozenLate => return Ok(Box::new(Late(self.file()))),
+            Bug::SnapshotFailsAfterACrash => drop(File::create_new(&export)?),
             _ => drop(File::create(&export)?),
         }
-        let lacks = self.defect == Defect::SnapshotLacksThePosition;
+        let lacks = self.bug == Bug::SnapshotLacksThePosition;
         fs::write(&export, encode(&self.committed, if lacks { &[] } else { &self.position }))?;
         Ok(Box::new(Exported(export)))
     }
@@ -208,28 +208,28 @@ impl DurableStateMachine for Counters {
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
         let mut received = Vec::new();
         files.next_file()?;
-        match self.defect {
-            Defect::InstallOverwritesInPlace => {
+        match self.bug {
+            Bug::InstallOverwritesInPlace => {
                 io::copy(files, &mut File::create(self.file())?)?;
                 received = fs::read(self.file())?;
             }
-            Defect::InstallIgnoresAFailedRead => drop(files.read_to_end(&mut received)),
+            Bug::InstallIgnoresAFailedRead => drop(files.read_to_end(&mut received)),
             _ => drop(files.read_to_end(&mut received)?),
         }
 
         let (mut data, position) = decode(&received)?;
-        if self.defect == Defect::InstallMerges {
+        if self.bug == Bug::InstallMerges {
             for (new, old) in data.iter_mut().zip(self.committed).filter(|(new, _)| **new == 0) {
                 *new = old;
             }
         }
-        if self.defect == Defect::InstallRemovesFirst && fs::exists(self.file())? {
+        if self.bug == Bug::InstallRemovesFirst && fs::exists(self.file())? {
             fs::remove_file(self.file())?;
         }
-        if self.defect != Defect::InstallIsOnlyInMemory {
+        if self.bug != Bug::InstallIsOnlyInMemory {
             replace(&self.file(), &encode(&data, &position))?;
         }
-        if self.defect != Defect::InstallKeepsTheTransaction {
+        if self.bug != Bug::InstallKeepsTheTransaction {
             self.changes.clear();
         }
         self.committed = data;
@@ -242,7 +242,7 @@ impl DurableStateMachine for Counters {
     }
 }
 
-/// A file of its own, which ends with the snapshot.
+/// A separate file that is deleted along with the snapshot.
 struct Exported(PathBuf);
 
 impl Snapshot for Exported {
@@ -275,86 +275,92 @@ impl Snapshot for Late {
     }
 }
 
-fn simulation(defect: Defect) -> Simulation {
+fn simulation(bug: Bug) -> Simulation {
     let command = |random: &mut Rng, _: &[_]| vec![random.u8(..4), random.u8(..=KEYS as u8)];
     let query = |random: &mut Rng, _: &[_]| vec![random.u8(..KEYS as u8)];
-    Simulation::durable(move |directory| Counters::open(directory, defect), command, query)
+    Simulation::durable(move |directory| Counters::open(directory, bug), command, query)
 }
 
-/// Asserts that one of ten seeds finds each defect, with a message that contains the text.
+/// Asserts that each bug is found within ten seeds, with a message that contains the given text.
 #[track_caller]
-fn assert_found(defects: &[(Defect, &str)]) {
-    for &(defect, text) in defects {
-        let Err(violation) = simulation(defect).check(0..10) else { panic!("missed: {defect:?}") };
-        println!("{defect:?}: {violation}");
-        assert!(violation.problem.contains(text), "{defect:?}: {violation}");
+fn assert_found(bugs: &[(Bug, &str)]) {
+    for &(bug, text) in bugs {
+        let Err(violation) = simulation(bug).check(0..10) else { panic!("missed: {bug:?}") };
+        println!("{bug:?}: {violation}");
+        assert!(violation.problem.contains(text), "{bug:?}: {violation}");
     }
 }
 
 #[test]
 fn a_correct_storage_passes_although_its_bytes_differ() {
-    simulation(Defect::None).run(0..2);
+    simulation(Bug::None).run(0..2);
 }
 
 #[test]
 #[ignore = "very slow"]
 fn long_a_correct_storage_passes_fifty_seeds() {
-    simulation(Defect::None).run(0..50);
+    simulation(Bug::None).run(0..50);
 }
 
 #[test]
 #[ignore = "slow"]
-fn defects_of_commits_are_found() {
-    let restart = "a restart must find all of the last commit";
+fn bugs_in_commits_are_found() {
+    let restart = "must contain everything up to the last commit";
     assert_found(&[
-        (Defect::ApplyWritesThrough, restart),
-        (Defect::DropWritesTheTransaction, "then a stop"),
-        (Defect::PositionInItsOwnFile, "the data and the position atomically"),
-        (Defect::CommitOverwritesInPlace, "the data and the position atomically"),
-        (Defect::CommitOmitsAKey, restart),
-        (Defect::CommitOmitsThePosition, "`position` returns `None`"),
-        (Defect::CommitTruncatesThePosition, "`position` returns 65535 other bytes"),
-        (Defect::CommitIsOnlyBuffered, restart),
-        (Defect::CommitDiscardsAChange, "a commit must not change the state"),
-        (Defect::TotalOnlyInMemory, restart),
+        (Bug::ApplyWritesThrough, restart),
+        (Bug::DropWritesTheTransaction, "then a stop"),
+        (Bug::PositionInItsOwnFile, "the data and the position atomically"),
+        (Bug::CommitOverwritesInPlace, "the data and the position atomically"),
+        (Bug::CommitOmitsAKey, restart),
+        (Bug::CommitOmitsThePosition, "`position` returned `None`"),
+        (Bug::CommitTruncatesThePosition, "`position` returned 65535 unrecognized bytes"),
+        (Bug::CommitIsOnlyBuffered, restart),
+        (Bug::CommitDiscardsAChange, "a commit must not change the state"),
+        (Bug::TotalOnlyInMemory, restart),
     ]);
 }
 
 #[test]
-fn defects_of_commands_and_queries_are_found() {
+fn bugs_in_commands_and_queries_are_found() {
     assert_found(&[
-        (Defect::QueryMissesTheTransaction, "a query must see the open transaction"),
-        (Defect::QueryChangesTheState, "not deterministic"),
-        (Defect::InvalidCommandIsAnError, "`apply` fails, which takes a replica out of service"),
-        (Defect::ReadsTheClock, "has read a clock"),
-        (Defect::ReadsAVariable, "the environment variable COUNTERS_DOUBLE"),
+        (Bug::QueryMissesTheTransaction, "a query must see the open transaction"),
+        (Bug::QueryChangesTheState, "not deterministic"),
+        (
+            Bug::InvalidCommandIsAnError,
+            "`apply` failed, which would take a real replica out of service",
+        ),
+        (Bug::ReadsTheClock, "has read a clock"),
+        (Bug::ReadsAVariable, "the environment variable COUNTERS_DOUBLE"),
     ]);
 }
 
 #[test]
-fn defects_of_snapshots_are_found() {
+fn bugs_in_snapshots_are_found() {
     assert_found(&[
-        (Defect::SnapshotFileChanges, "its files change"),
-        (Defect::SnapshotIsFrozenLate, "the state and the position of its commit"),
-        (Defect::SnapshotLacksThePosition, "`position` returns `None`"),
-        (Defect::SnapshotFailsAfterACrash, "4 snapshots in a row fail"),
+        (Bug::SnapshotFileChanges, "its files change"),
+        (Bug::SnapshotIsFrozenLate, "the state and the position of its commit"),
+        (Bug::SnapshotLacksThePosition, "`position` returned `None`"),
+        (Bug::SnapshotFailsAfterACrash, "4 snapshots in a row fail"),
     ]);
 }
 
 #[test]
-fn defects_of_install_are_found() {
+fn bugs_in_install_are_found() {
     assert_found(&[
-        (Defect::InstallMerges, "`install` must replace the whole state"),
-        (Defect::InstallKeepsTheTransaction, "`install` must replace the whole state"),
-        (Defect::InstallIsOnlyInMemory, "instead of the committed one"),
-        (Defect::InstallOverwritesInPlace, "failed read in the `install`"),
-        (Defect::InstallRemovesFirst, "failed sync in the `install`"),
-        (Defect::InstallIgnoresAFailedRead, "other bytes instead of the committed one"),
+        (Bug::InstallMerges, "`install` must replace the whole state"),
+        (Bug::InstallKeepsTheTransaction, "`install` must replace the whole state"),
+        (Bug::InstallIsOnlyInMemory, "instead of the last committed position"),
+        (Bug::InstallOverwritesInPlace, "failed read in the `install`"),
+        (Bug::InstallRemovesFirst, "failed sync in the `install`"),
+        (
+            Bug::InstallIgnoresAFailedRead,
+            "unrecognized bytes instead of the last committed position",
+        ),
     ]);
 }
 
 #[test]
 fn a_seed_repeats_its_violation() {
-    let violation = simulation(Defect::PositionInItsOwnFile).check(0..10).unwrap_err();
-    assert_eq!(simulation(Defect::PositionInItsOwnFile).check([violation.seed]), Err(violation));
+    let violation = simulation(Bug::PositionInItsOwnFile).check(0..10).unwrap_err();
+    assert_eq!(simulation(Bug::PositionInItsOwnFile).check([violation.seed]), Err(violation));
 }

@@ -1,4 +1,4 @@
-//! What the generators receive.
+//! Tests the arguments that generators receive.
 
 use quorate::{BytesMut, Context, StateMachine};
 use quorate_test::{REPLIES_MAX, Rng, Simulation};

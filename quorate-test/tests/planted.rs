@@ -1,5 +1,5 @@
-//! A table of leases with one planted defect at a time. Each must be found, with its slot and its
-//! call, and again from its seed alone. The correct variants must pass.
+//! Plants one bug at a time in a lease table. The simulation must find each bug, report its slot
+//! and call, and reproduce it from the seed alone. The correct variants must pass.
 
 use quorate::{Context, TypedContext, TypedStateMachine};
 use quorate_test::{Rng, Simulation, Violation};
@@ -18,7 +18,7 @@ enum Variant {
     Correct,
     /// Correct: reads clocks, a variable and the process ID, as for a log line.
     Logs,
-    /// Correct: panics at a setting that is not valid.
+    /// Correct: panics if a setting is invalid.
     ValidatesSetting,
     /// Not found, as the documentation states.
     StaticVariable,
@@ -49,7 +49,7 @@ enum Variant {
     CapacityInReply,
     Variable,
     VariableAtCreation,
-    VariableBesideValidatedSetting,
+    VariableWithValidatedSetting,
     ProcessId,
 
     PanicAfterThousands,
@@ -58,17 +58,17 @@ enum Variant {
     OverflowOfSixteenBits,
     PanicAtLongBacklog,
     PanicAfter50Days,
-    PanicBehindToken,
+    PanicNeedingToken,
 }
 use Variant::*;
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Leases {
     variant: Variant,
-    /// The end of each lease, which is also its token.
+    /// Each lease's expiry time, which is also its token.
     ends: BTreeMap<u8, u64>,
     grants: u64,
-    /// Grants minus inspections, of which the generator draws more.
+    /// Grants minus inspections. The generator produces more inspections than grants.
     backlog: u64,
     stamp: u64,
     journal: Vec<u8>,
@@ -155,7 +155,7 @@ impl Leases {
         if self.ends.get(&key) != Some(&token) {
             return 0;
         }
-        assert!(self.variant != PanicBehindToken, "the token is valid");
+        assert!(self.variant != PanicNeedingToken, "the token is valid");
         self.ends.remove(&key);
         self.local.index.remove(&key);
         1
@@ -215,7 +215,7 @@ impl Leases {
             CapacityInReply => self.journal.capacity() as u64,
             Variable => (self.ends.len() as u64 > limit()).into(),
             ProcessId => std::process::id().into(),
-            VariableBesideValidatedSetting => {
+            VariableWithValidatedSetting => {
                 let limit = limit();
                 validate_setting();
                 limit
@@ -292,7 +292,8 @@ fn has_hosts() -> bool {
     is_available
 }
 
-/// Returns the first violation in 100 seeds, which must name its slot and repeat from its seed.
+/// Returns the first violation in 100 seeds. It must report its slot and be reproducible from its
+/// seed.
 fn find(variant: Variant) -> Violation {
     let Err(violation) = simulation(variant).check(0..100) else {
         panic!("{variant:?} is not found");
@@ -380,7 +381,7 @@ fn a_panic_at_one_variable_does_not_hide_another() {
     if !has_hosts() {
         return;
     }
-    let violation = simulation(VariableBesideValidatedSetting).check([0]).unwrap_err();
+    let violation = simulation(VariableWithValidatedSetting).check([0]).unwrap_err();
     assert!(violation.problem.contains(REPLY), "{violation}");
     assert!(violation.problem.ends_with("has read the environment variable LEASES_MAX."));
 }
@@ -393,14 +394,14 @@ fn a_static_that_is_initialized_once_is_not_found() {
 
 #[test]
 #[ignore = "slow"]
-fn defects_after_thousands_of_commands_are_found() {
+fn bugs_after_thousands_of_commands_are_found() {
     assert_found(&[PanicAfterThousands], "): panic: too many grants");
     simulation(PanicAfterThousands).history_commands_max(5000).check([2]).unwrap();
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_defect_after_months_is_found() {
+fn a_bug_after_months_is_found() {
     assert_found(&[PanicAfter50Days], "): panic: too old");
 }
 
@@ -410,7 +411,7 @@ fn a_difference_between_two_checkpoints_is_traced_to_its_command() {
     if !has_hosts() {
         return;
     }
-    // The same seed draws the same commands, so both defects are in the same slot.
+    // The same seed generates the same commands, so both bugs show up in the same slot.
     let late = find(ClockInStateAfterThousands);
     let marker = simulation(PanicAtGrant3000).check([late.seed]).unwrap_err();
     let call = |violation: &Violation| violation.problem.split(':').next().unwrap().to_owned();
@@ -418,13 +419,13 @@ fn a_difference_between_two_checkpoints_is_traced_to_its_command() {
 }
 
 #[test]
-fn a_defect_behind_a_token_is_found() {
-    assert_found(&[PanicBehindToken], "}: panic: the token is valid");
+fn a_bug_that_needs_a_token_is_found() {
+    assert_found(&[PanicNeedingToken], "}: panic: the token is valid");
 }
 
 #[test]
 #[ignore = "very slow"]
-fn long_defects_of_large_states_are_found() {
+fn long_bugs_in_large_states_are_found() {
     assert_found(&[OverflowOfSixteenBits], "TryFromIntError");
     assert_found(&[PanicAtLongBacklog], "panic: the backlog is too long");
 }

@@ -1,25 +1,28 @@
-//! What can be done with the file of [`crate::Handle::backup`] while no replica runs.
+//! Verifying, loading and restoring backups.
+//!
+//! A running replica writes a backup with [`crate::Handle::backup`]. The functions in this module
+//! work on the resulting file and don't need a running replica.
 
-use crate::builder::{Builder, StartError};
-use crate::random;
+use crate::{Builder, StartError, random};
 use quorate_pmem_log::{CheckpointId, LogOptions};
 use quorate_replica::{AnyStateMachine, CheckpointView};
 pub use quorate_replica::{BackupError, CheckpointTaken, RestoreError, RestoredBackup};
 use std::io::{self, Read};
 
-/// Reads a backup to its end, and checks that it is complete and undamaged. Returns where it is
-/// from.
+/// Reads a whole backup and checks that it is complete and not corrupt. Returns the cluster and the
+/// point in time that it was taken from.
 ///
 /// # Errors
-/// The error of `backup`, or one that describes the damage.
+/// Fails if reading from `backup` fails, or if the backup is truncated or corrupt.
 pub fn verify(backup: impl Read) -> io::Result<Source> {
     verify_with(backup, |_| Ok(()))
 }
 
-/// As [`verify`], and lets `inspect` read the state machine's bytes without restoring them.
+/// Like [`verify`], but also passes the serialized state to `inspect`, so that you can examine it
+/// without restoring it.
 ///
 /// # Errors
-/// As [`verify`], and those of `inspect`.
+/// Fails for the same reasons as [`verify`], or if `inspect` returns an error.
 #[doc(hidden)]
 pub fn verify_with(
     backup: impl Read,
@@ -28,28 +31,35 @@ pub fn verify_with(
     quorate_replica::verify_backup(backup, inspect).map(Source::of)
 }
 
-/// Restores `machine` from a backup, and creates no replica. Unlike [`verify`], this shows that
-/// this version of a program can read the state.
+/// Loads a backup into `machine` without creating a replica.
+///
+/// This is a stronger check than [`verify`], because it also shows that the current version of your
+/// application can decode the state.
 ///
 /// # Errors
-/// [`RestoreError::Backup`].
+/// Returns [`RestoreError::Backup`] if the backup cannot be read or `machine` cannot restore it.
 pub fn load(backup: impl Read, machine: &mut impl AnyStateMachine) -> Result<Source, RestoreError> {
     quorate_replica::check_backup(backup, machine).map(Source::of)
 }
 
-/// As [`Builder::restore`], for several replicas of one machine. It reads the backup only once.
+/// Like [`Builder::restore`], but restores several replicas on the same host while reading the
+/// backup only once.
 ///
 /// # Errors
-/// If the backup is damaged, or a directory cannot be used. All are empty again then.
+/// Fails if the backup is corrupt or one of the directories cannot be used. In that case, all the
+/// directories are left empty.
 pub fn restore(backup: impl Read, replicas: &[Builder]) -> Result<RestoredBackup, StartError> {
     Ok(quorate_replica::restore(backup, &directories(replicas)?, random)?)
 }
 
-/// As [`restore`], for a state from another source than a cluster. `digest` identifies the state:
-/// replicas that import equal digests must have equal bytes in `view`.
+/// Like [`restore`], but for state that comes from somewhere other than a Quorate backup.
+///
+/// `digest` identifies the state. If two replicas import the same digest, their `view`s must
+/// produce the same bytes.
 ///
 /// # Errors
-/// If a directory cannot be used. All are empty again then.
+/// Fails if one of the directories cannot be used. In that case, all the directories are left
+/// empty.
 pub fn import(
     view: CheckpointView,
     digest: u64,
@@ -60,18 +70,21 @@ pub fn import(
 
 fn directories(replicas: &[Builder]) -> Result<Vec<LogOptions>, StartError> {
     if replicas.iter().any(|replica| replica.directory.is_none()) {
-        return Err(StartError::option("directory", "a backup is restored into a `directory`"));
+        return Err(StartError::option(
+            "directory",
+            "cannot restore the backup because the replica has no data directory: set `directory`",
+        ));
     }
     let logs = replicas.iter().map(Builder::log_options).collect::<Result<Vec<_>, _>>()?;
     if logs.iter().any(|log| log.medium == crate::options::MediumKind::Memory) {
-        let why =
-            "a replica with the medium `memory` always starts empty: restore to `file` instead";
+        let why = "cannot restore a backup to the `memory` storage backend, which always starts empty: \
+             use `file` instead";
         return Err(StartError::option("medium", why));
     }
     Ok(logs)
 }
 
-/// Where a backup is from.
+/// The cluster and the point in time that a backup was taken from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Source {
@@ -79,7 +92,7 @@ pub struct Source {
     pub cluster: u64,
     /// The last slot that the backup contains.
     pub slot: crate::Slot,
-    /// Replicated time at that slot, in milliseconds since 1970.
+    /// The replicated time at that slot, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 

@@ -1,14 +1,12 @@
-//! [`Builder`] and [`Replica`]: configures and runs a replica.
+//! Configuring a replica with [`Builder`], and running it as a [`Replica`].
 
 use crate::options::{Durability, MediumKind, NodeOptions};
 use crate::status::Status;
-use crate::{AnyStateMachine, Handle, NodeId, Pending};
+use crate::{AnyStateMachine, Handle, NodeId, Pending, StartError};
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
-use quorate_pmem_log::{Log, LogOptions, OpenError};
-use quorate_replica::{
-    LeaderEligibility, Node, NodeError, OptionError, RestoreError, RestoredBackup, Runner,
-};
+use quorate_pmem_log::{Log, LogOptions};
+use quorate_replica::{LeaderEligibility, Node, RestoredBackup, Runner};
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
 use std::io;
@@ -18,79 +16,11 @@ use std::sync::Arc;
 /// Default size of a log segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// Why a replica could not start.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StartError {
-    /// The options are invalid or inconsistent.
-    #[error(transparent)]
-    Options(#[from] OptionError),
-    /// The medium does not provide the required durability.
-    #[error(
-        "the medium `{medium}` survives {provided}, but {required} is required: choose another \
-         medium, or require less"
-    )]
-    Durability {
-        /// The medium.
-        medium: MediumKind,
-        /// Its durability.
-        provided: Durability,
-        /// The required durability.
-        required: Durability,
-    },
-    /// The log could not be opened.
-    #[error("the log cannot be opened: {0}")]
-    Log(#[from] OpenError),
-    /// A backup was not restored.
-    #[error(transparent)]
-    Restore(#[from] RestoreError),
-    /// The transport could not start. The kind is [`io::ErrorKind::AddrInUse`] for a port that is
-    /// taken, for example, and the error contains its cause.
-    #[error(transparent)]
-    Transport(io::Error),
-    /// The port for clients could not be opened.
-    #[error("cannot listen for clients at {address}: {source}")]
-    ClientPort {
-        /// The address of [`Builder::clients`].
-        address: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A file beside the log, or that of shared memory, cannot be used.
-    #[error("{}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The log does not match the options, or its state cannot be restored.
-    #[error(transparent)]
-    Node(#[from] NodeError),
-    /// The system could not create a thread.
-    #[error("cannot start the replica's thread: {0}")]
-    Thread(#[from] io::Error),
-}
-
-impl StartError {
-    #[doc(hidden)]
-    pub fn option(option: &'static str, message: impl Into<String>) -> Self {
-        Self::Options(OptionError::new(option, message))
-    }
-
-    #[cfg(feature = "tcp")]
-    pub(crate) fn of_bind(error: quorate_transport_tcp::BindError) -> Self {
-        use quorate_transport_tcp::BindError;
-        let kind = match &error {
-            BindError::InUse { .. } => io::ErrorKind::AddrInUse,
-            BindError::Listen { source, .. } | BindError::Poll(source) => source.kind(),
-            BindError::Options(_) => io::ErrorKind::InvalidInput,
-        };
-        Self::Transport(io::Error::new(kind, error))
-    }
-}
-
-/// Options of a replica. Created by [`Replica::builder`].
+/// Configures and starts a [`Replica`]. Create one with [`Replica::builder`].
+///
+/// Most replicas need only [`members`](Self::members), a [`directory`](Self::directory) for the log
+/// and, unless they listen on loopback, a [`secret`](Self::secret). Then call
+/// [`start`](Self::start) with your state machine.
 #[derive(Debug)]
 pub struct Builder {
     pub(crate) node: NodeId,
@@ -114,38 +44,38 @@ pub struct Builder {
     pub(crate) adjustments: Adjustments,
     pub(crate) options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
-    /// The lock only lets threads share a builder.
+    /// The mutex is only there to make the builder `Sync`.
     pub(crate) front_end: Option<Mutex<Box<dyn crate::front_end::FrontEnd>>>,
 }
 
-/// What carries the log between the replicas. The last choice of the caller counts.
+/// The transport between replicas. If the caller selects several, the last one wins.
 #[derive(Debug, Default)]
 pub(crate) enum Network {
     #[default]
     Tcp,
     #[cfg(feature = "rdma")]
     Rdma(Device, quorate_transport_rdma::AdapterOptions),
-    /// The lock only lets threads share a builder.
+    /// The mutex is only there to make the builder `Sync`.
     #[cfg(feature = "tcp")]
     Streams(Mutex<Box<dyn crate::streams::Connector>>),
     Custom(Box<dyn Transport>),
 }
 
-/// What carries one-sided writes.
+/// The device that performs one-sided writes.
 #[cfg(feature = "rdma")]
 #[derive(Debug)]
 pub(crate) enum Device {
-    Card,
+    Nic,
     #[cfg(feature = "shm")]
     SharedMemory(PathBuf),
 }
 
 #[cfg(feature = "rdma")]
 impl Device {
-    /// The functions of the device: libibverbs, or shared memory.
+    /// Loads the verbs implementation for this device: libibverbs, or our shared memory emulation.
     pub(crate) fn verbs(&self) -> Result<quorate_transport_rdma::verbs::Library, StartError> {
         match self {
-            Self::Card => quorate_transport_rdma::verbs::Library::load()
+            Self::Nic => quorate_transport_rdma::verbs::Library::load()
                 .map_err(|error| StartError::Transport(io::Error::other(error))),
             #[cfg(feature = "shm")]
             Self::SharedMemory(file) => quorate_transport_rdma::shm::library(file)
@@ -156,7 +86,8 @@ impl Device {
 
 type Adjustment = Box<dyn Fn(&mut NodeOptions) + Send + Sync>;
 
-/// Changes of the default options, in order. Each shard of a host repeats them.
+/// Changes to the default options, in order. We keep the closures because a host applies them again
+/// for each shard.
 #[derive(Default)]
 pub(crate) struct Adjustments(pub(crate) Vec<Adjustment>);
 
@@ -166,7 +97,10 @@ impl std::fmt::Debug for Adjustments {
     }
 }
 
-/// A running replica. Dropping it stops it.
+/// A running replica.
+///
+/// Start one with [`Replica::builder`], and send it requests through [`Replica::handle`]. Dropping
+/// a `Replica` stops it.
 #[derive(Debug)]
 pub struct Replica {
     /// Dropped first, so that its clients are disconnected before the replica stops.
@@ -176,7 +110,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Configures the replica with the ID `node`, 1..=65535.
+    /// Returns a builder for the replica with ID `node`, which must be in `1..=65535`.
     #[must_use]
     pub fn builder(node: impl Into<NodeId>) -> Builder {
         Builder {
@@ -205,65 +139,70 @@ impl Replica {
         }
     }
 
-    /// A handle for proposals and queries.
+    /// Returns a handle for proposing commands and running queries.
     #[must_use]
     pub fn handle(&self) -> Handle {
         self.runner.handle()
     }
 
-    /// The current status, up to 50 ms old.
+    /// Returns the replica's status, which may be up to 50 ms old.
     #[must_use]
     pub fn status(&self) -> Status {
         self.runner.handle().status()
     }
 
-    /// The metrics for Prometheus: see [`Handle::metrics`].
+    /// Returns the replica's metrics in the Prometheus text format. See [`Handle::metrics`].
     #[must_use]
     pub fn metrics(&self) -> String {
         self.runner.handle().metrics()
     }
 
-    /// Address of the port for [`crate::Client`]s, if there is one.
+    /// Returns the address that [`crate::Client`]s connect to, or `None` if the replica has no
+    /// client port.
     #[cfg(feature = "client")]
     #[must_use]
     pub fn clients_address(&self) -> Option<std::net::SocketAddr> {
         self.listener.as_ref().map(crate::remote::Listener::address)
     }
 
-    /// Whether the replica's thread is running. It ends with [`Replica::stop`], or with a panic.
+    /// Returns `true` if the replica's thread is running. The thread exits only when you call
+    /// [`Replica::stop`] or when it panics.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.runner.is_running()
     }
 
-    /// Resolves when this replica serves requests, however long that takes: see [`Handle::ready`].
+    /// Waits, without a timeout, until this replica can serve requests. See [`Handle::ready`].
     #[must_use]
     pub fn ready(&self) -> Pending<()> {
         self.handle().ready()
     }
 
-    /// Stops the replica and blocks until its state machine has returned from its last call and
-    /// is dropped. Requests in flight fail.
+    /// Stops the replica. Requests that are still in flight fail.
+    ///
+    /// This blocks until the state machine has returned from its current call and has been dropped.
+    /// In async code, use [`Replica::shutdown`] instead.
     pub fn stop(mut self) {
         self.runner.stop();
     }
 
-    /// The same as [`Replica::stop`] for async code. The replica also stops if the future is
-    /// dropped.
+    /// Stops the replica like [`Replica::stop`], but without blocking the calling thread. The
+    /// replica stops even if you drop the future.
     pub fn shutdown(self) -> impl Future<Output = ()> + Send {
         let (ended, pending) = Pending::channel();
         let stop = move || {
             self.stop();
             drop(ended);
         };
-        // Without a thread, the closure is dropped here, and the replica with it.
+        // If the thread cannot be spawned, the closure is dropped here, which also stops the
+        // replica.
         drop(quorate_ffi::thread::spawn("quorate-stop", stop));
         async move { drop(pending.await) }
     }
 }
 
 impl Builder {
-    /// Peer addresses of the members, which get the IDs 1, 2, …
+    /// Sets the members' peer addresses. The members get the IDs 1, 2, 3 and so on, in this order.
     #[must_use]
     pub fn members(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let numbered = (1..).zip(addresses);
@@ -271,62 +210,73 @@ impl Builder {
         self
     }
 
-    /// Adds a member with its peer address. [`Handle::init`] creates a cluster of these members. A
-    /// replica for an existing cluster needs itself and some members of that cluster.
+    /// Adds a member with its peer address.
+    ///
+    /// For a new cluster, list every member, because [`Handle::init`] creates the cluster from this
+    /// list. A replica that joins an existing cluster only needs to list itself and some of the
+    /// current members.
     #[must_use]
     pub fn member(mut self, node: impl Into<NodeId>, address: impl Into<String>) -> Self {
         self.members.push((node.into(), address.into()));
         self
     }
 
-    /// Sets what the application wants to find out about a member, usually its address for clients.
-    /// [`Status::addresses`] shows it as `client`, from the first configuration on. Pass the same
-    /// values to all initial members, as with their peer addresses; later ones get them replicated.
-    /// [`Handle::change_member`] sets that of a new member, or changes one.
+    /// Attaches application data to a member, usually the address that its clients connect to.
+    ///
+    /// Every replica can look up the data in the `client` field of [`Status::addresses`], starting
+    /// with the cluster's first configuration. As with peer addresses, pass the same values to all
+    /// initial members. Members that join later receive them through replication. To set the data
+    /// for a new member, or to change it, use [`Handle::change_member`].
     #[must_use]
     pub fn member_data(mut self, node: impl Into<NodeId>, data: impl Into<String>) -> Self {
         self.member_data.insert(node.into(), data.into());
         self
     }
 
-    /// Directory of the log. Not necessary for [`MediumKind::Memory`].
+    /// Sets the directory that holds the log. This is required unless you use
+    /// [`MediumKind::Memory`].
     #[must_use]
     pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
         self
     }
 
-    /// Medium of the log. [`MediumKind::File`] by default.
+    /// Sets the log's storage backend. The default is [`MediumKind::File`].
     #[must_use]
     pub fn medium(mut self, medium: MediumKind) -> Self {
         self.medium = medium;
         self
     }
 
-    /// Required durability: [`Builder::start`] fails if the medium does not provide it.
+    /// Makes [`Builder::start`] fail if the storage backend provides less than this durability.
     #[must_use]
     pub fn min_durability(mut self, durability: Durability) -> Self {
         self.min_durability = Some(durability);
         self
     }
 
-    /// Size of a log segment. 64 MiB by default. A larger command gets a file of its own.
+    /// Sets the size of each log segment file. The default is 64 MiB. A command that doesn't fit in
+    /// a segment gets a file of its own.
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.segment_bytes = Some(bytes);
         self
     }
 
-    /// Listen address for peers, if it differs from the member's address.
+    /// Sets the address to listen on for peers. You only need this if it differs from the replica's
+    /// address in the member list.
     #[must_use]
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
         self
     }
 
-    /// Sets the secret with which the replicas of the cluster authenticate each other: the same for
-    /// all, with at least 16 random bytes. Beyond loopback a replica needs a secret, TLS, or
-    /// [`Builder::trusted_network`]. [`crate::Secret::or`] changes it without an outage.
+    /// Sets the secret that replicas use to authenticate each other.
+    ///
+    /// The secret must be the same on all replicas and contain at least 16 random bytes. A replica
+    /// that listens on anything other than loopback needs a secret, TLS or
+    /// [`Builder::trusted_network`]. To rotate the secret without downtime, see
+    /// [`crate::Secret::or`].
     #[cfg(feature = "tcp")]
     #[must_use]
     pub fn secret(mut self, secret: impl Into<crate::Secret>) -> Self {
@@ -334,16 +284,18 @@ impl Builder {
         self
     }
 
-    /// Allows a replica without a secret and without TLS to listen on other addresses than
-    /// loopback. Any process that reaches its ports can then act as a member or a client.
+    /// Allows the replica to listen on a non-loopback address without a secret or TLS.
+    ///
+    /// Any process that can reach the replica's ports can then act as a member or a client, so use
+    /// this only on a network that you fully control.
     #[must_use]
     pub fn trusted_network(mut self) -> Self {
         self.is_network_trusted = true;
         self
     }
 
-    /// Encrypts the connections between replicas, and those of `Client`s. All replicas of the
-    /// cluster must do so.
+    /// Enables TLS for connections between replicas and from `Client`s. If one replica in a cluster
+    /// uses TLS, all of them must.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn tls(mut self, tls: crate::tls::Tls) -> Self {
@@ -351,10 +303,13 @@ impl Builder {
         self
     }
 
-    /// Opens a port for [`crate::Client`]s in other processes. With port 0 the system chooses one:
-    /// see [`Replica::clients_address`]. Beyond loopback, and at a replica with a secret, it needs
-    /// [`Builder::client_secret`] or TLS. A replica with `rdma` or `shared_memory` also serves
-    /// clients that way: see [`crate::client::ClientNetwork`].
+    /// Opens a port for [`crate::Client`]s in other processes.
+    ///
+    /// If you pass port 0, the operating system picks a free port, which
+    /// [`Replica::clients_address`] returns. The port requires [`Builder::client_secret`] or TLS if
+    /// it listens on a non-loopback address, or if the replica has a secret. A replica that uses
+    /// `rdma` or `shared_memory` offers the same transport to its clients (see
+    /// [`crate::client::ClientNetwork`]).
     ///
     /// The replica announces this address to its peers, so a client that reaches one member learns
     /// about the others and can fail over. A wildcard such as `0.0.0.0` is replaced by the host of
@@ -367,40 +322,46 @@ impl Builder {
         self
     }
 
-    /// Transport to use instead of TCP. Of this method, `connector`, `rdma` and `shared_memory`,
-    /// the last call counts. The transport authenticates its peers itself: [`Builder::start`] fails
-    /// if `secret`, `tls` or `listen` is set.
+    /// Uses a custom transport instead of TCP.
+    ///
+    /// The transport is responsible for authenticating its peers, so [`Builder::start`] fails if
+    /// you also set `secret`, `tls` or `listen`. If you call more than one of `transport`,
+    /// `connector`, `rdma` and `shared_memory`, the last call wins.
     #[must_use]
     pub fn transport(mut self, transport: Box<dyn Transport>) -> Self {
         self.network = Network::Custom(transport);
         self
     }
 
-    /// Replicates over RDMA, with the device of the listening address. The setup of connections,
-    /// and peers without RDMA, use TCP. So does a replica without a device, until it has one.
-    /// Its status reports that.
+    /// Replicates over RDMA, using the device that owns the listen address.
+    ///
+    /// TCP is still used to set up connections, and to talk to peers that don't have RDMA. If this
+    /// host has no RDMA device, the replica falls back to TCP until one appears, and reports the
+    /// fallback in its status.
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma(self) -> Self {
         self.rdma_with(quorate_transport_rdma::AdapterOptions::default())
     }
 
-    /// [`Builder::rdma`] with another device, port or class of service, or with registered memory
-    /// for [`crate::Handle::propose_with`].
+    /// Like [`Builder::rdma`], but lets you choose the device, port and class of service, or
+    /// register memory for [`crate::Handle::propose_with`].
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma_with(mut self, adapter: quorate_transport_rdma::AdapterOptions) -> Self {
-        self.network = Network::Rdma(Device::Card, adapter);
+        self.network = Network::Rdma(Device::Nic, adapter);
         self
     }
 
-    /// Replicates the log by one-sided writes between processes of this machine. They run as the
-    /// same user, in the same PID and network namespaces, and pass the same `file`, preferably on
-    /// tmpfs (`/dev/shm`), which is created if it is missing. Messages use it, too. The setup, and
-    /// all other peers, use TCP.
+    /// Replicates through shared memory, using one-sided writes between processes on the same host.
     ///
-    /// Processes of this user may access each other's memory then, also where the kernel restricts
-    /// it by default (`kernel.yama.ptrace_scope` 1).
+    /// The processes must run as the same user, in the same PID and network namespaces, and pass
+    /// the same `file`. The file is created if it doesn't exist, and is best placed on a tmpfs such
+    /// as `/dev/shm`. Both the log and protocol messages go through shared memory. TCP is still
+    /// used to set up connections and to reach all other peers.
+    ///
+    /// This allows the user's processes to access each other's memory, even if the kernel would
+    /// restrict that by default (`kernel.yama.ptrace_scope` set to 1).
     #[cfg(feature = "shm")]
     #[must_use]
     pub fn shared_memory(mut self, file: impl Into<PathBuf>) -> Self {
@@ -408,7 +369,7 @@ impl Builder {
         self
     }
 
-    /// Changes limits and timers.
+    /// Changes individual limits and timeouts, and leaves the others as they are.
     ///
     /// ```
     /// # use quorate::Replica;
@@ -422,9 +383,11 @@ impl Builder {
         self
     }
 
-    /// Whether this replica is eligible as leader. `is_eligible` runs about fifty times per second
-    /// on the replica's thread. While it returns false, the replica does not campaign, and
-    /// transfers leadership if it is the leader. A panic counts as true.
+    /// Sets a callback that decides whether this replica may be the leader.
+    ///
+    /// `is_eligible` is called about fifty times per second on the replica's thread. While it
+    /// returns `false`, the replica doesn't start elections, and it hands over leadership if it is
+    /// the leader. If the callback panics, the replica is treated as eligible.
     #[must_use]
     pub fn leader_eligible(
         mut self,
@@ -434,22 +397,22 @@ impl Builder {
         self
     }
 
-    /// Runs your service on the replica's thread, which saves two thread switches per command. Not
-    /// available for shards.
+    /// Runs your service's event loop on the replica's thread, which saves two thread switches per
+    /// command. This is not available for shards.
     #[must_use]
     pub fn front_end(mut self, front_end: impl crate::front_end::FrontEnd) -> Self {
         self.front_end = Some(Mutex::new(Box::new(front_end)));
         self
     }
 
-    /// Pins the replica's thread to this processor, where it polls without a pause: see
-    /// [`NodeOptions::dedicated_core`]. Not available for shards.
+    /// Pins the replica's thread to the given CPU core, where it busy-polls instead of sleeping.
+    /// See [`NodeOptions::dedicated_core`]. This is not available for shards.
     #[must_use]
     pub fn dedicated_core(self, core: usize) -> Self {
         self.adjust(move |options| options.dedicated_core = Some(core))
     }
 
-    /// Sets all limits and timers at once; [`Builder::adjust`] changes some of them.
+    /// Replaces all limits and timeouts at once. To change only a few, use [`Builder::adjust`].
     #[must_use]
     pub fn options(mut self, options: NodeOptions) -> Self {
         self.options = Some(options);
@@ -458,17 +421,22 @@ impl Builder {
 
     /// Starts the replica on its own thread.
     ///
-    /// A replica with an empty directory belongs to no cluster, and creates none by itself. It
-    /// waits until a member of its cluster reaches it, or until [`Handle::init`] creates a new one.
+    /// A replica with an empty directory doesn't belong to a cluster yet, and never creates one
+    /// automatically. It waits until a member of an existing cluster contacts it, or until you
+    /// create a new cluster with [`Handle::init`].
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Returns a [`StartError`] if the options are invalid, the log cannot be opened or restored,
+    /// or the transport or the client port cannot be set up.
     pub fn start(mut self, machine: impl AnyStateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
         if let Some(node) =
             self.member_data.keys().find(|it| !options.internal.contacts.contains(it))
         {
-            let message = format!("replica {node} has data, but is not among the members");
+            let message = format!(
+                "`member_data` is set for replica {node}, which is not among the members: add it \
+                 as a member, or remove its data"
+            );
             return Err(StartError::option("member_data", message));
         }
         if options.passive {
@@ -498,18 +466,20 @@ impl Builder {
         })
     }
 
-    /// Writes a backup of [`Handle::backup`] into the empty directory of this replica, before its
-    /// first start. [`Handle::init`] then creates a new cluster with that state. The other members
-    /// may have restored the same backup, or be empty. The storage of a durable state
-    /// machine must be empty at every member.
+    /// Restores a backup from [`Handle::backup`] into this replica's empty directory.
+    ///
+    /// Call this before the replica's first start. [`Handle::init`] then creates a new cluster with
+    /// the restored state. The other members can either restore the same backup or start empty. If
+    /// you use a durable state machine, its storage must be empty on every member.
     ///
     /// # Errors
-    /// If the backup is damaged, or the directory cannot be used. That is empty again then.
+    /// Fails if the backup is corrupt or the directory cannot be used. In that case, the directory
+    /// is left empty.
     pub fn restore(&self, backup: impl io::Read) -> Result<RestoredBackup, StartError> {
         crate::backup::restore(backup, std::slice::from_ref(self))
     }
 
-    /// Whether connections prove a secret or a certificate.
+    /// Whether connections are authenticated with a secret or a certificate.
     pub(crate) fn is_authenticated(&self) -> bool {
         let mut settings = std::iter::empty::<bool>().chain([
             #[cfg(feature = "tcp")]
@@ -520,7 +490,7 @@ impl Builder {
         settings.any(|is_set| is_set)
     }
 
-    /// Refuses a port beyond loopback that anything could use.
+    /// Fails if `address` would expose an unauthenticated port beyond loopback.
     #[cfg(feature = "tcp")]
     fn check_exposure(&self, address: std::net::SocketAddr) -> Result<(), StartError> {
         let is_local = address.ip().to_canonical().is_loopback();
@@ -530,14 +500,15 @@ impl Builder {
         Err(StartError::option(
             "secret",
             format!(
-                "anything that reaches {address} could change the replicated state: set \
-             `Builder::secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, or call \
-             `Builder::trusted_network`"
+                "refusing to listen on {address} without authentication, because anyone who can \
+                 connect could change the replicated state: set `Builder::secret` (generate one \
+                 with `openssl rand -hex 32`) or `Builder::tls`, or call \
+                 `Builder::trusted_network`"
             ),
         ))
     }
 
-    /// The transport for a replica or a host.
+    /// Builds the transport for a replica or for a host of shards.
     pub(crate) fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
         match self.network {
             Network::Custom(_) => {}
@@ -551,11 +522,11 @@ impl Builder {
         self.open_transport()
     }
 
-    /// The transport that [`Builder::start`] would use, to measure it or to run the conformance
-    /// suite on it.
+    /// Builds the transport that [`Builder::start`] would use, so that you can benchmark it or run
+    /// the conformance suite against it.
     ///
     /// # Errors
-    /// Invalid options, no device, or the address cannot be bound.
+    /// Fails if the options are invalid, the device is missing, or the address cannot be bound.
     pub fn build_transport(mut self) -> Result<Box<dyn Transport>, StartError> {
         self.open_transport()
     }
@@ -565,8 +536,9 @@ impl Builder {
             Network::Custom(_) if self.is_authenticated() || self.listen.is_some() => {
                 Err(StartError::option(
                     "transport",
-                    "`secret`, `tls` and `listen` have no effect on the transport that `transport` \
-                     sets: configure them there, or use `connector` for a byte stream",
+                    "`secret`, `tls` and `listen` have no effect on a custom `transport`: \
+                     configure them in the transport itself, or use `connector` if it is a byte \
+                     stream",
                 ))
             }
             Network::Custom(transport) => Ok(transport),
@@ -590,7 +562,10 @@ impl Builder {
         let mut members: Vec<NodeId> = named.iter().map(|(node, _)| *node).collect();
         members.sort_unstable();
         if members.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(StartError::option("members", "two members have the same ID"));
+            return Err(StartError::option(
+                "members",
+                "two members have the same ID: give each member a unique ID",
+            ));
         }
 
         let mut options = self.options.clone().unwrap_or_default();
@@ -600,7 +575,8 @@ impl Builder {
 
         let limit = crate::members::Configuration::ADDRESS_BYTES_MAX;
         if self.member_data.values().any(|data| data.len() > limit) {
-            let message = format!("the data of a member must have at most {limit} bytes");
+            let message =
+                format!("`member_data` is too long: the limit is {limit} bytes per member");
             return Err(StartError::option("member_data", message));
         }
         let address = |(node, peer): &(NodeId, String)| crate::members::Address {
@@ -631,7 +607,9 @@ impl Builder {
             (Some(directory), _) => directory.clone(),
             (None, MediumKind::Memory) => PathBuf::new(),
             (None, medium) => {
-                let text = format!("the medium `{medium}` needs a directory");
+                let text = format!(
+                    "the `{medium}` storage backend needs a directory for the log: set `directory`"
+                );
                 return Err(StartError::option("directory", text));
             }
         };
@@ -644,16 +622,18 @@ impl Builder {
         let own = self.members.iter().find(|(node, _)| *node == self.node);
         let listen = self.listen.as_ref().or(own.map(|(_, address)| address));
         let listen = listen.ok_or_else(|| {
-            StartError::option("members", format!("replica {} is not among the members", self.node))
+            StartError::option("members", format!("replica {} is not among the members: add it to the member list, or correct its ID", self.node))
         })?;
         resolve(if self.listen.is_some() { "listen" } else { "members" }, listen)
     }
 
-    /// The selection of the RDMA device: by the listen address, or by the address of the member if
-    /// the replica listens on all addresses. `None` without RDMA.
+    /// Returns the options that select the RDMA device, or `None` if RDMA is not enabled.
+    ///
+    /// The device is chosen by the listen address. If the replica listens on all interfaces, its
+    /// address in the member list is used instead.
     ///
     /// # Errors
-    /// [`StartError::Options`] if the listen address is invalid.
+    /// Returns [`StartError::Options`] if the listen address is invalid.
     #[cfg(feature = "rdma")]
     pub fn rdma_options(
         &self,
@@ -667,7 +647,7 @@ impl Builder {
         Ok(Some(quorate_transport_rdma::AdapterOptions { address, ..adapter.clone() }))
     }
 
-    /// Binds TCP, with RDMA if it is selected.
+    /// Binds the TCP transport, and adds RDMA on top if it is enabled.
     #[cfg(feature = "tcp")]
     fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
         use quorate_transport_tcp::TcpTransport;
@@ -691,8 +671,8 @@ impl Builder {
         Ok(Box::new(TcpTransport::bind(options).map_err(StartError::of_bind)?))
     }
 
-    /// Checks that this replica can be a passive follower (decision 23, B6): its log is in memory.
-    /// The transport then proves the fence of its device.
+    /// Checks that this replica can be a passive follower, which requires an in-memory log
+    /// (decision 23, B6). The transport later verifies that fencing works on its device.
     #[cfg(feature = "rdma")]
     fn check_passive(&mut self) -> Result<(), StartError> {
         use quorate_transport_rdma::proof::FenceProof;
@@ -700,21 +680,22 @@ impl Builder {
             return Err(StartError::option(
                 "passive",
                 format!(
-                    "passive followers vote with their memory alone, and the medium `{}` is more \
-                 durable: use `memory`, or omit `passive`",
+                    "passive followers acknowledge writes that are only in memory, which would \
+                     weaken the durability of the `{}` storage backend: use `memory`, or turn off \
+                     `passive`",
                     self.medium
                 ),
             ));
         }
 
-        // The provider of a custom transport is responsible for its fence.
+        // Whoever supplies a custom transport is responsible for its fencing.
         if let Network::Custom(_) = self.network {
             return Ok(());
         }
         let Network::Rdma(_, adapter) = &mut self.network else {
             return Err(StartError::option(
                 "passive",
-                "passive followers require RDMA: select a device (`Builder::rdma`), or omit \
+                "passive followers require RDMA: enable it (`Builder::rdma`), or turn off \
                  `passive`",
             ));
         };
@@ -728,16 +709,18 @@ impl Builder {
     fn check_passive(&self) -> Result<(), StartError> {
         Err(StartError::option(
             "passive",
-            "passive followers require RDMA: omit `passive`, or build with the feature `rdma`",
+            "passive followers require RDMA, which this build does not include: build with the \
+             `rdma` feature, or turn off `passive`",
         ))
     }
 
-    /// Fails: this build has no transport.
+    /// Always fails, because this build has no built-in transport.
     #[cfg(not(feature = "tcp"))]
     fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
         Err(StartError::option(
             "transport",
-            "this build does not include TCP: set a transport, or build with the feature `tcp`",
+            "this build does not include TCP: supply your own transport, or build with the `tcp` \
+             feature",
         ))
     }
 }

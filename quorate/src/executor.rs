@@ -1,4 +1,4 @@
-//! [`Executor`]: async tasks on a thread that belongs to something else.
+//! A minimal [`Executor`] that runs async tasks on a borrowed thread.
 
 use async_task::Runnable;
 use parking_lot::{Mutex, MutexGuard};
@@ -8,12 +8,12 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// Async tasks that run on whichever thread calls [`Executor::run_for`]. Clones share them.
+/// Runs async tasks on whichever thread calls [`Executor::run_for`]. Clones share the same tasks.
 ///
-/// A [`crate::front_end::FrontEnd`] serves its connections with it on the replica's thread. They
-/// are ordinary async functions that use a [`crate::Handle`], and neither a request nor its reply
-/// needs a thread switch. The executor has no timers and watches no sockets: enter a runtime for
-/// those.
+/// Use this in a [`crate::front_end::FrontEnd`] to serve connections on the replica's thread. Each
+/// connection can be an ordinary async function that uses a [`crate::Handle`], yet neither requests
+/// nor replies need a thread switch. The executor has no timers or I/O driver, so enter a tokio
+/// runtime if your tasks need them.
 ///
 /// ```
 /// use quorate::front_end::Executor;
@@ -30,20 +30,23 @@ pub struct Executor(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// Tasks that can continue, each at most once; `None` after [`Executor::close`].
+    /// The run queue, which holds each task at most once. `None` after [`Executor::close`].
     ready: Mutex<Option<VecDeque<Runnable>>>,
     on_ready: Waker,
 }
 
 impl Executor {
-    /// `on_ready` is woken whenever a task can continue, by the thread that has caused that.
+    /// Creates an executor. Whenever a task becomes runnable, the thread that woke it also wakes
+    /// `on_ready`.
     #[must_use]
     pub fn new(on_ready: Waker) -> Self {
         Self(Arc::new(Shared { ready: Mutex::new(Some(VecDeque::new())), on_ready }))
     }
 
-    /// Runs `future` until it ends, or the result is dropped. Its panic goes to the result, and not
-    /// to the thread that runs it.
+    /// Spawns a task, and returns a future that resolves to its output.
+    ///
+    /// Dropping the returned future cancels the task. If the task panics, the panic is propagated
+    /// to whoever awaits the output, not to the thread that ran the task.
     pub fn spawn<F>(&self, future: F) -> impl Future<Output = F::Output> + Send + Unpin + use<F>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -51,7 +54,8 @@ impl Executor {
         self.start(future)
     }
 
-    /// Runs `future` until it ends. Its panic ends nothing else.
+    /// Spawns a task that runs to completion in the background. If it panics, other tasks are not
+    /// affected.
     pub fn spawn_detached(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.start(future).detach();
     }
@@ -67,13 +71,14 @@ impl Executor {
         task
     }
 
-    /// Whether a task can continue.
+    /// Returns `true` if any task is ready to run.
     #[must_use]
     pub fn has_tasks(&self) -> bool {
         self.ready().as_ref().is_some_and(|tasks| !tasks.is_empty())
     }
 
-    /// Runs tasks until none can continue, or `slice` is over. A single task is not interrupted.
+    /// Runs tasks until none is ready or `slice` has elapsed. Tasks are never preempted, so a slow
+    /// task can overrun the slice.
     pub fn run_for(&self, slice: Duration) {
         let mut start = None;
         while let Some(task) = self.next_task() {
@@ -85,8 +90,8 @@ impl Executor {
         }
     }
 
-    /// Lets `runtime` run the tasks that can continue, each until it waits again. This is for the
-    /// time in which the usual thread is occupied.
+    /// Hands the tasks that are ready to `runtime`, which runs each of them until it next waits.
+    /// Use this while the thread that normally runs them is busy.
     pub fn pass_to(&self, runtime: &Handle) {
         let count = self.ready().as_ref().map_or(0, VecDeque::len);
         for task in (0..count).map_while(|_| self.next_task()) {
@@ -94,10 +99,10 @@ impl Executor {
         }
     }
 
-    /// No task runs any more. Each is dropped as soon as it could continue, and whoever awaits its
-    /// result then panics.
+    /// Shuts the executor down. Each remaining task is dropped the next time it would run, and
+    /// anyone awaiting its output panics.
     pub fn close(&self) {
-        // A future that is dropped may wake other tasks, which takes the lock.
+        // Drop the tasks outside the lock, because dropping a future may wake other tasks.
         let tasks = self.ready().take();
         drop(tasks);
     }

@@ -1,4 +1,4 @@
-//! What the crate `quorate-shards` needs of a [`Builder`], to start many replicas from one.
+//! Gives `quorate-shards` the access it needs to start many replicas from one [`Builder`].
 
 use crate::options::{NodeOptions, OptionError};
 pub use crate::remote::{Listener, RouteError, Router};
@@ -11,7 +11,7 @@ use quorate_transport::Transport;
 pub struct Template(Builder);
 
 impl Template {
-    /// `defaults` and `segment_bytes` apply where the builder has no settings of its own.
+    /// Creates a template. `defaults` and `segment_bytes` apply unless the builder overrides them.
     pub fn new(
         mut builder: Builder,
         defaults: fn(&mut NodeOptions),
@@ -20,7 +20,7 @@ impl Template {
         if builder.front_end.is_some() {
             return Err(OptionError::new(
                 "front_end",
-                "a host runs no front end: omit `front_end`",
+                "shards do not support a front end: remove the call to `front_end`",
             ));
         }
         if builder.options.is_none() {
@@ -35,17 +35,17 @@ impl Template {
         self.0.node
     }
 
-    /// The members of a shard that names none.
+    /// The default members, for shards that don't specify their own.
     pub fn members(&self) -> &[(NodeId, String)] {
         &self.0.members
     }
 
-    /// The options of a shard with these members, with a new seed.
+    /// Returns the options for a shard with these members, with a fresh random seed.
     pub fn node_options(&self, members: &[(NodeId, String)]) -> Result<NodeOptions, StartError> {
         self.0.node_options_among(members)
     }
 
-    /// The options of a log in the directory of the host.
+    /// Returns the options for a log in the host's directory.
     pub fn log_options(&self) -> Result<LogOptions, StartError> {
         self.0.log_options()
     }
@@ -55,7 +55,7 @@ impl Template {
         self.0.take_transport()
     }
 
-    /// Opens the port for clients, if the builder has one.
+    /// Opens the client port, if the builder configures one.
     pub fn listen(&self, router: impl Router) -> Result<Option<Listener>, StartError> {
         self.0
             .clients

@@ -1,9 +1,14 @@
-//! State machine replication: describe your state, start three [`Replica`]s, and get a replicated
-//! service with a durable log.
+//! State machine replication, over TCP or RDMA.
 //!
-//! With the feature `typed`, the state, commands and queries are serde types. Run this on three
-//! machines, with the numbers 1, 2 and 3. To create the cluster, start the last one with `3 init`,
-//! only this once:
+//! You write a deterministic state machine and run it in a [`Replica`] on each of several hosts,
+//! usually three. Quorate stores every command in a durable, replicated log and applies it on all
+//! replicas in the same order. Your service keeps working as long as a majority of them is up.
+//!
+//! # Example
+//!
+//! With the `typed` feature, your state, commands and queries are ordinary serde types. The
+//! following program is a replicated counter. Run it on three hosts, passing `1`, `2` and `3` as
+//! the argument. The very first time, start the last one with `3 init` to create the cluster.
 //!
 #![cfg_attr(feature = "typed", doc = "```no_run")]
 #![cfg_attr(not(feature = "typed"), doc = "```ignore")]
@@ -65,54 +70,70 @@
 //! }
 //! ```
 //!
-//! Outside async code, call `wait()` instead of `await`.
+//! Outside async code, call `wait()` on a request instead of awaiting it.
 //!
-//! The crate `quorate-test` runs the state machine in simulated clusters with crashes and
-//! partitions, and finds what is not deterministic.
+//! To check that your state machine is deterministic, use the `quorate-test` crate. It runs your
+//! code in simulated clusters with crashes and network partitions.
 //!
-//! # Types to know
+//! # A tour of the crate
 //!
-//! | type | purpose |
-//! | --- | --- |
-#![cfg_attr(feature = "typed", doc = "| [`TypedStateMachine`] | your service, with serde types |")]
-//! | [`StateMachine`] | your service, with bytes; without checkpoints its log is never trimmed |
-//! | [`Builder`] | options of a replica: members, medium of the log, transport, limits, timers |
-//! | [`Handle`] | proposes commands and executes queries in the replica's process |
-//! | [`Client`] | the same from another process, through the port of [`Builder::clients`] |
-//! | [`durable::DurableStateMachine`] | your service, with its state in a database or in files |
-//! | [`members::Leadership`] | work that only the leader may do, and commands tied to its ballot |
-//! | [`front_end`] | your event loop on the replica's thread, for low latency |
-//! | [`status::Status`] | role, progress, peers, latencies, and what is wrong |
-//! | `streams::Connector` | your own network: Unix sockets, QUIC, a port of the application |
-//! | the crate `quorate-shards` | many replicated state machines in one process |
+//! Start by implementing one of the state machine traits:
+//!
+#![cfg_attr(feature = "typed", doc = "- [`TypedStateMachine`] works with serde types, as above.")]
+//! - [`StateMachine`] works with raw bytes. Implement its checkpoint methods too, or the log can
+//!   never be trimmed.
+//! - [`durable::DurableStateMachine`] is for state that you keep in a database or in files.
+//!
+//! Then run it and talk to it:
+//!
+//! - [`Builder`] configures a replica's members, storage backend, transport, limits and timeouts.
+//! - [`Handle`] proposes commands and runs queries from within the replica's process.
+//! - [`Client`] does the same from another process, through the port that [`Builder::clients`]
+//!   opens.
+//! - [`status::Status`] reports a replica's role, progress, peers, latencies and problems.
+//!
+//! For more advanced needs:
+//!
+//! - [`members::Leadership`] is for work that only the leader may do. It ties commands to the
+//!   current leader's ballot.
+//! - [`front_end`] runs your event loop on the replica's thread for lower latency.
+//! - `streams::Connector` replicates over your own network, such as Unix sockets, QUIC or a port
+//!   that your application already listens on.
+//! - The `quorate-shards` crate runs many replicated state machines in one process.
 //!
 //! # Guarantees
 //!
-//! A reply means that the command is durable at a majority of the replicas, and applied exactly
-//! once, in the same order everywhere. [`Replica::status`] shows the [`options::Durability`].
-//! Without a reply there is a [`Failure`]: the command was not executed ([`Failure::Rejected`]) or
-//! may have been ([`Failure::Unknown`]). Either arrives within the timeout of the request: 5 s, or
-//! that of [`Handle::with_timeout`]. An unknown command may still take effect, but never behind one
-//! that is sent after its timeout.
+//! When you get a reply, the command is durable on a majority of the replicas, and every replica
+//! applies it exactly once and in the same order. [`Replica::status`] shows which level of
+//! [`options::Durability`] you have.
 //!
-//! [`Handle::availability`] states whether this replica can serve. While it cannot, a request waits
-//! for its timeout in case the outage ends; one of [`Handle::for_relay`] is rejected soon.
+//! If there is no reply, you get a [`Failure`] instead. [`Failure::Rejected`] means that the
+//! command was not executed, and [`Failure::Unknown`] means that it may have been. A command with
+//! an unknown outcome can still take effect later, but never after a command that was sent once it
+//! had timed out. The reply or failure arrives within the request timeout, which is 5 s unless you
+//! change it with [`Handle::with_timeout`].
 //!
-//! # Operation
+//! [`Handle::availability`] tells you whether this replica can currently serve requests. While it
+//! cannot, requests wait until their timeout in case the outage ends. If you would rather fail fast
+//! and try another replica, use [`Handle::for_relay`].
 //!
-//! [`Handle::init`] creates a cluster, once. Members change while it runs: see
-//! [`Handle::add_member`]. [`Handle::backup`] writes a backup, and [`Builder::restore`] reads it.
+//! # Operating a cluster
 //!
-//! Replicas authenticate each other with [`Builder::secret`], and encrypt their connections with
-//! `Builder::tls` (feature `tls`). The port of [`Builder::clients`] uses both, too.
+//! Create the cluster once, with [`Handle::init`]. You can change its members while it is running,
+//! starting with [`Handle::add_member`]. Take backups with [`Handle::backup`], and restore them
+//! with [`Builder::restore`].
 //!
-//! # What is public
+//! Replicas authenticate each other with [`Builder::secret`], and clients authenticate with
+//! [`Builder::client_secret`]. `Builder::tls`, which requires the `tls` feature, encrypts both
+//! kinds of connection.
 //!
-//! The interface is what these pages show, and every type of Quorate in it has a name in this
-//! crate. The crates below it, and items that are hidden from these pages, may change in any
-//! release.
+//! # API stability
+//!
+//! The public API is what this documentation shows, and every Quorate type that appears in it is
+//! exported from this crate. The lower-level crates, and any items hidden from the documentation,
+//! may change in any release.
 #![forbid(unsafe_code)]
-// On docs.rs, an item shows the feature that it needs.
+// On docs.rs, show which feature each item requires.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod backup;
@@ -122,16 +143,17 @@ mod executor;
 #[cfg(feature = "client")]
 #[doc(hidden)]
 pub mod hosting;
+#[cfg(feature = "tokio")]
+mod pending_logins;
 #[cfg(feature = "client")]
 mod remote;
-#[cfg(feature = "tokio")]
-mod strangers;
+mod start_error;
 #[cfg(feature = "tcp")]
 pub mod streams;
 #[cfg(feature = "typed")]
 pub mod typed;
 
-pub use builder::{Builder, Replica, StartError};
+pub use builder::{Builder, Replica};
 pub use bytes::{Bytes, BytesMut};
 pub use quorate_consensus::{NodeId, Slot};
 #[doc(hidden)]
@@ -147,17 +169,18 @@ pub use quorate_transport_tcp::Secret;
 pub use remote::protocol as client_protocol;
 #[cfg(feature = "client")]
 pub use remote::{Client, ClientOptions};
+pub use start_error::StartError;
 #[cfg(feature = "typed")]
 pub use typed::{Typed, TypedClient, TypedContext, TypedStateMachine};
 
-/// A state machine with storage of its own, such as a database.
+/// State machines that keep their state in their own storage, such as a database.
 pub mod durable {
     pub use quorate_replica::{
         Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
     };
 }
 
-/// The timers, the limits and the medium of a replica, for its [`Builder`].
+/// Timeouts, limits and storage backends that you can set through a [`Builder`].
 pub mod options {
     pub use crate::builder::SEGMENT_BYTES;
     pub use quorate_consensus::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
@@ -165,7 +188,7 @@ pub mod options {
     pub use quorate_replica::{NodeOptions, OptionError};
 }
 
-/// The members of a cluster, their changes, and their leader.
+/// Cluster membership, membership changes and leadership.
 pub mod members {
     pub use quorate_consensus::{
         Address, Ballot, Change, Configuration, ConfigurationError, Incarnation, Member,
@@ -174,7 +197,7 @@ pub mod members {
     pub use quorate_replica::{INIT_GRACE, Initialized, Leadership};
 }
 
-/// What a replica reports: see [`Handle::status`] and [`Handle::subscribe`].
+/// A replica's status and notifications. See [`Handle::status`] and [`Handle::subscribe`].
 pub mod status {
     pub use quorate_consensus::RoleName;
     pub use quorate_pmem_log::LogStatistics;
@@ -184,38 +207,40 @@ pub mod status {
     };
 }
 
-/// The log as data: see [`Handle::read_log`].
+/// Reading committed commands back from the log. See [`Handle::read_log`].
 pub mod log {
     pub use quorate_replica::{Committed, LogEvent};
 }
 
-/// An event loop of the application on the replica's thread: see [`Builder::front_end`].
+/// Running your own event loop on the replica's thread. See [`Builder::front_end`].
 pub mod front_end {
     #[cfg(feature = "tokio")]
     pub use crate::executor::Executor;
     pub use quorate_replica::{Commands, FrontEnd, LocalClient, Reply};
 }
 
-/// The networks, errors and limits of a [`Client`].
+/// Transports, errors and limits for a [`Client`].
 #[cfg(feature = "client")]
 pub mod client {
     pub use crate::remote::{CLIENTS_MAX, ClientNetwork, ConnectError, IN_FLIGHT_MAX};
 }
 
-/// Changes to the directory of a stopped replica, after a quorum loss or a command that panics.
+/// Offline repairs of a stopped replica's directory, for recovering from a lost quorum or from a
+/// command that makes the state machine panic.
 pub mod repair {
     pub use quorate_replica::{RecoverError, RecoveredCluster, Recovery, Skip};
 }
 
-/// The causes of a [`StartError`].
+/// The underlying errors that a [`StartError`] can wrap.
 pub mod errors {
     pub use quorate_pmem_log::{CheckpointError, Fault, LogError, OpenError, UnknownMedium};
     pub use quorate_replica::NodeError;
 }
 
-/// The metrics of a replica in the text format of Prometheus.
+/// A replica's metrics in the Prometheus text format.
 ///
-/// [`Handle::metrics`] returns them. To add your own, write them to the same page:
+/// [`Handle::metrics`] returns the built-in metrics. To export your own as well, add them to the
+/// same page:
 ///
 /// ```
 /// use quorate::Handle;
@@ -231,8 +256,8 @@ pub mod metrics {
     pub use quorate_replica::metrics::{Kind, Page};
 }
 
-/// Applies the log of a stopped replica to a state machine, slot by slot, to find out how its state
-/// came about.
+/// Replaying a stopped replica's log into a state machine, one slot at a time, to debug how it
+/// reached its state.
 pub mod replay {
     pub use quorate_consensus::ValueKind;
     #[doc(hidden)]
@@ -240,32 +265,34 @@ pub mod replay {
     pub use quorate_replica::{Replay, ReplayError, Replayed, Target};
 }
 
-/// For a port of the application beside a replica: it listens where the replica would, and its
-/// clients leave the replica the file descriptors that it needs.
+/// Helpers for opening your own port in a replica's process. They resolve listen addresses the way
+/// the replica does, and keep your clients from using up the file descriptors that it needs.
 #[cfg(feature = "tcp")]
 pub mod sockets {
     #[cfg(feature = "tokio")]
-    pub use crate::strangers::{Stranger, Strangers};
+    pub use crate::pending_logins::{PendingLogin, PendingLogins};
     pub use quorate_transport_tcp::connections::{
         descriptors_for_clients, prepare, takes_reserved_descriptor,
     };
     pub use quorate_transport_tcp::listen_addresses;
 }
 
-/// Encryption between replicas, with rustls.
+/// TLS between replicas, based on rustls.
 #[cfg(feature = "tls")]
 pub mod tls {
     pub use quorate_transport_tcp::{Tls, TlsConfig, rustls};
 }
 
-/// The choice of an RDMA device, for [`Builder::rdma_with`].
+/// Options for selecting an RDMA device with [`Builder::rdma_with`].
 #[cfg(feature = "rdma")]
 pub mod rdma {
     pub use quorate_transport_rdma::AdapterOptions;
 }
 
-/// A transport with one-sided writes of its own, for [`Builder::transport`]: the trait, its types,
-/// and the conformance suite. A byte stream needs only a `streams::Connector`.
+/// Writing a custom transport with one-sided writes, for use with [`Builder::transport`].
+///
+/// This module has the trait, its supporting types and a conformance suite. If your network
+/// provides byte streams, it is much easier to implement `streams::Connector` instead.
 pub mod transport {
     pub use quorate_transport::{
         Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
@@ -273,7 +300,7 @@ pub mod transport {
     };
 }
 
-/// Runs the example of the page about reads.
+/// Runs the example in the documentation page on reads as a doctest.
 #[cfg(all(doctest, feature = "tcp"))]
-#[doc = include_str!("../../docs/reads.md")]
+#[doc = include_str!("../../docs/library/reads.md")]
 struct ReadsPage;

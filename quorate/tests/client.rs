@@ -1,5 +1,5 @@
-//! Clients in other processes: exactly-once execution with broken connections and failed leaders,
-//! and the three outcomes.
+//! Tests that remote clients execute commands exactly once despite broken connections and failed
+//! leaders, and that they report the right outcome.
 
 #![cfg(feature = "client")]
 use quorate::options::MediumKind;
@@ -31,8 +31,8 @@ impl StateMachine for Sum {
         }
         if query == b"panic" {
             PANICS.fetch_add(1, Ordering::Relaxed);
-            // Without the hook, which may take seconds for a backtrace.
-            std::panic::resume_unwind(Box::new("a defect"));
+            // This bypasses the panic hook, which can take seconds to print a backtrace.
+            std::panic::resume_unwind(Box::new("a bug"));
         }
     }
 
@@ -199,7 +199,7 @@ fn client_without_the_leaders_address_does_not_reconnect_all_the_time() {
 fn a_replica_that_has_replied_says_that_it_serves() {
     let replicas = cluster(1);
     let handle = replicas[0].handle();
-    // The first reply can reach this thread before the turn that gave it has ended.
+    // The first reply can reach this thread before the loop iteration that sent it has finished.
     for _ in 0..2 {
         handle.propose(b"1").wait().unwrap();
     }
@@ -228,7 +228,7 @@ fn a_query_that_panics_fails_alone_and_is_not_repeated() {
     assert_eq!(client.propose(b"1").wait().unwrap(), "1");
 
     let outcome = client.query(b"panic", Consistency::Linearizable).wait();
-    let reason = Reason::QueryFailed("the state machine panicked: a defect".into());
+    let reason = Reason::QueryFailed("the state machine panicked: a bug".into());
     assert_eq!(outcome, Err(Failure::Rejected(reason)));
     for (sum, replica) in (2..).zip(&replicas) {
         assert_eq!(replica.handle().propose(b"1").wait().unwrap(), sum.to_string());
@@ -299,10 +299,10 @@ fn client_completes_its_requests_when_dropped_and_other_protocols_are_disconnect
     drop((client, clone));
     assert_eq!(last.wait().unwrap(), "5", "a dropped client completes its requests");
 
-    let mut stranger = TcpStream::connect(at).unwrap();
-    stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-    stranger.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    assert!(matches!(stranger.read(&mut [0; 16]), Ok(0) | Err(_)));
+    let mut http_client = TcpStream::connect(at).unwrap();
+    http_client.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+    http_client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    assert!(matches!(http_client.read(&mut [0; 16]), Ok(0) | Err(_)));
 }
 
 #[test]
@@ -388,7 +388,7 @@ fn a_connected_client_follows_changes_of_the_limit() {
     assert!(matches!(outcome, Err(Failure::Rejected(Reason::TooLarge { .. }))), "{outcome:?}");
     propose(10).unwrap();
 
-    // The client sends nothing by which it could learn of this.
+    // The client sends no request, so the replica has to notify it.
     replica[0].handle().set_command_bytes_max(3_000).wait().unwrap();
     quorate_rig::until("the higher limit", || propose(2_000).is_ok());
 }
@@ -399,7 +399,7 @@ fn oversized_requests_before_the_first_connection_do_not_block_the_client() {
     let limit = replica[0].handle().command_bytes_max();
     let zero = |length| vec![b'0'; length];
     let oversized = zero(limit + 100);
-    // The clients that begin at this address have no welcome when they take their requests.
+    // Clients that start at this address queue their requests before they get a welcome.
     let gate = TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = [gate.local_addr().unwrap().to_string(), addresses(&replica).remove(0)];
     let clients = [(); 8].map(|()| Client::connect(addresses.clone()).unwrap());
@@ -412,17 +412,17 @@ fn oversized_requests_before_the_first_connection_do_not_block_the_client() {
         let outcome = request.wait();
         assert!(matches!(outcome, Err(Failure::Rejected(Reason::TooLarge { .. }))), "{outcome:?}");
     }
-    // The longest command: its length takes four bytes.
+    // This is the largest possible command, because the length prefix uses four bytes.
     assert_eq!(clients[0].propose(&zero(limit - 4)).wait().unwrap(), "0");
 }
 
 #[test]
-fn silent_strangers_displace_each_other_and_no_client() {
+fn idle_unauthenticated_connections_evict_each_other_but_not_clients() {
     let replica = cluster(1);
     let connect = |_| TcpStream::connect(replica[0].clients_address().unwrap()).unwrap();
-    let mut strangers: Vec<TcpStream> = (0..300).map(connect).collect();
-    strangers[0].set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-    assert_eq!(strangers[0].read(&mut [0]).unwrap(), 0);
+    let mut pending_logins: Vec<TcpStream> = (0..300).map(connect).collect();
+    pending_logins[0].set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    assert_eq!(pending_logins[0].read(&mut [0]).unwrap(), 0);
     assert_eq!(Client::connect(addresses(&replica)).unwrap().propose(b"1").wait().unwrap(), "1");
 }
 
@@ -468,13 +468,13 @@ fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
                 sum += 1;
                 assert_eq!(reply.wait().unwrap(), sum.to_string());
             }
-            rounds_over_shm += u32::from(client.carrier() == Some("shm"));
-            assert!(Instant::now() < deadline, "still over {:?}", client.carrier());
+            rounds_over_shm += u32::from(client.transport() == Some("shm"));
+            assert!(Instant::now() < deadline, "still over {:?}", client.transport());
         }
     }
 
     let over_tcp = cluster(1);
     let client = connect(&over_tcp, None);
     assert_eq!(client.propose(b"1").wait().unwrap(), "1");
-    assert_eq!(client.carrier(), Some("tcp"));
+    assert_eq!(client.transport(), Some("tcp"));
 }

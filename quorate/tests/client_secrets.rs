@@ -1,4 +1,4 @@
-//! Who may use the port for clients.
+//! Tests authentication on the client port.
 
 use quorate::options::MediumKind;
 use quorate::{Builder, Client, ClientOptions, Replica, Secret};
@@ -46,7 +46,7 @@ fn client_port_demands_a_secret_of_the_clients_and_not_that_of_the_replicas() {
     }
 }
 
-/// Passes the first connections of `listener` on to `target`, as a stranger or a router would.
+/// Forwards the first connections on `listener` to `target`, as an attacker or a NAT router would.
 fn relay(listener: TcpListener, target: SocketAddr) {
     std::thread::spawn(move || {
         for client in listener.incoming().take(100).flatten() {
@@ -61,10 +61,10 @@ fn relay(listener: TcpListener, target: SocketAddr) {
 
 #[test]
 fn a_proof_for_one_address_is_worthless_at_a_replica_with_another() {
-    let [stranger, router] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [foreign, alias] = [&stranger, &router].map(|it| it.local_addr().unwrap());
+    let [attacker, router] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [foreign, alias] = [&attacker, &router].map(|it| it.local_addr().unwrap());
     let (address, _replica) = start(builder().client_secret(NEW).client_alias(alias));
-    relay(stranger, address);
+    relay(attacker, address);
     relay(router, address);
 
     assert_served(true, alias, Some(NEW));

@@ -1,7 +1,7 @@
-//! A panic and an error in every method of a state machine.
+//! Injects a panic and an error into every state machine method.
 //!
-//! The state machines run inside wrappers that forward only what they must. Each test checks that
-//! the faulty method was reached, so they also show that a wrapper cannot disable a method.
+//! The state machines run inside wrappers that forward only the required methods. Each test checks
+//! that the faulty method was called, which also shows that a wrapper cannot disable a method.
 
 use quorate::durable::{
     Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-/// A state machine of either kind, of which one method always fails.
+/// An in-memory or durable state machine in which one method always fails.
 #[derive(Clone, Default, Debug)]
 struct Faulty {
     method: &'static str,

@@ -1,4 +1,4 @@
-//! A service of the application on the replica's thread, and the other means for low latency.
+//! Tests front ends, which run on the replica's thread, and the other low-latency features.
 
 use quorate::front_end::{FrontEnd, LocalClient, Reply};
 use quorate::options::MediumKind;
@@ -29,7 +29,7 @@ fn take_byte(mut socket: &UnixStream) -> bool {
     matches!(socket.read(&mut [0]), Ok(1))
 }
 
-/// Each received byte is work, which takes as long as `gate` is locked.
+/// A front end that handles each received byte by blocking until `gate` is unlocked.
 #[derive(Clone)]
 struct Gated {
     socket: Arc<UnixStream>,
@@ -59,7 +59,7 @@ impl FrontEnd for Gated {
 
 type Pass = Box<dyn FnMut(&mut LocalClient) + Send>;
 
-/// Runs one pass on the main thread, and then `standby` on the other one while it has work.
+/// Runs one pass on the main thread, then runs `standby` on the standby thread while it has work.
 struct Scripted {
     pass: Pass,
     standby: Mutex<Option<Pass>>,
@@ -171,7 +171,7 @@ fn turns_continue_and_the_standby_front_end_runs_while_the_front_end_blocks() {
         client.write_all(&[0]).unwrap();
         called.recv_timeout(TIMEOUT).unwrap()
     };
-    // On a starved machine the standby thread may be running the turns already.
+    // On an overloaded host, the standby thread may already be running the event loop.
     assert!((0..100).any(|_| send() == "main"));
     assert_eq!([send(), send()], ["standby"; 2]);
     drop(closed);
@@ -242,7 +242,7 @@ fn a_panic_of_the_standby_front_end_stops_the_replica() {
     let (replica, _) = start_on_standby(|release| {
         Box::new(move |_| {
             sender.send(release.clone()).unwrap();
-            panic!("the front end has a defect")
+            panic!("the front end has a bug")
         })
     });
     let _release = panicking.recv_timeout(TIMEOUT).unwrap();

@@ -1,5 +1,6 @@
-//! A cluster grows from one replica, which then loses its disk. Its options name only itself, so
-//! the other members must find it (rule N10), also if the operator repeats the act of creation.
+//! A cluster grows from a single replica, which then loses its disk. That replica's options list
+//! only itself, so the other members must find it (rule N10), even if the operator sends another
+//! init request.
 
 use quorate::options::MediumKind;
 use quorate::status::Problem;
@@ -25,7 +26,7 @@ impl Growing {
         (1..=3).filter(|node| *node != self.founder).collect()
     }
 
-    /// Each start is one with a new disk.
+    /// Returns a builder that starts with an empty disk every time.
     fn builder(&self, node: u16) -> Builder {
         let builder = Replica::builder(node).medium(MediumKind::Memory);
         let builder = builder.secret("the secret of this cluster").member(node, self.address(node));
@@ -100,7 +101,7 @@ fn founder_of_shards_with_a_new_disk_joins_each_when_it_is_opened() {
 
 // Rule N10.
 #[test]
-fn a_stranger_without_the_secret_is_not_followed() {
+fn an_unknown_peer_without_the_secret_is_not_followed() {
     let growing = Growing::new(1);
     let start = |node| growing.builder(node).start(Counter::default()).unwrap();
     let [founder, second, _third] = [1, 2, 3].map(start);
@@ -110,7 +111,7 @@ fn a_stranger_without_the_secret_is_not_followed() {
     let other = growing.builder(1).secret("the secret of another cluster");
     let other = other.start(Counter::default()).unwrap();
     until("a failed proof", || {
-        second.status().peers.iter().any(|peer| peer.link.last_error.contains("another secret"))
+        second.status().peers.iter().any(|peer| peer.link.last_error.contains("different secret"))
     });
     let outcome = other.handle().init().wait().unwrap();
     assert!(outcome.is_new && other.status().peers.is_empty());

@@ -1,4 +1,4 @@
-//! A replica in an async service: readiness, and the end.
+//! Tests readiness and shutdown of a replica inside an async service.
 
 use quorate::options::MediumKind;
 use quorate::{
@@ -30,7 +30,7 @@ async fn replica_is_ready_when_its_cluster_has_a_leader() {
     let early = ready.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     assert!(early.is_pending());
 
-    // The option from the closure is in force, and readiness outlives it.
+    // The timeout that the closure set applies to requests, but not to `ready`.
     let asked_at = Instant::now();
     let failure = first.handle().query(b"", Consistency::Linearizable).await.unwrap_err();
     assert_eq!(failure, Failure::Rejected(Reason::NoCluster));

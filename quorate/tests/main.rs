@@ -18,7 +18,7 @@ mod transports;
 #[cfg(feature = "typed")]
 mod typed;
 
-/// Lets `replica` create its cluster when all members run, unless there is one.
+/// Creates the cluster through `replica` once all members are running, unless it already exists.
 fn init(replica: &quorate::Replica) {
     quorate_rig::init(&replica.handle());
 }

@@ -1,4 +1,5 @@
-//! Views, the boundaries in the log, syncs in the background, and what else a watch needs.
+//! Tests the optional state machine methods: views, batch boundaries, background syncs, and
+//! everything else needed to implement watches.
 
 use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
 use quorate::log::LogEvent;

@@ -1,5 +1,5 @@
-//! A command on which the state machine panics is in the log: it returns at every start, until the
-//! program is repaired or the slot is skipped.
+//! A command that makes the state machine panic stays in the log. It is replayed at every start
+//! until the binary is fixed or the slot is skipped.
 
 use quorate::repair::Skip;
 use quorate::{BytesMut, Context, Failure, Reason, Replica, Slot, StateMachine};
@@ -11,7 +11,7 @@ struct Fragile;
 
 impl StateMachine for Fragile {
     fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
-        assert!(command != b"poison", "a defect of the application");
+        assert!(command != b"poison", "a bug in the application");
         reply.extend_from_slice(b"done");
     }
 
@@ -27,7 +27,7 @@ fn start(directory: &Path) -> Replica {
     builder.segment_bytes(16 << 20).start(Fragile).inspect(crate::init).unwrap()
 }
 
-/// The slot that the status names.
+/// Returns the poisoned slot that the status reports.
 fn poisoned_slot(replica: &Replica) -> Slot {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
@@ -52,7 +52,7 @@ fn poisoned_slot_can_be_skipped() {
     let slot = poisoned_slot(&replica);
     replica.stop();
 
-    // The directory is free again, and the command returns.
+    // The directory is unlocked again, and the command is replayed.
     let replica = start(&directory);
     assert_eq!(poisoned_slot(&replica), slot);
     replica.stop();

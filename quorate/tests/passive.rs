@@ -1,4 +1,4 @@
-//! Passive followers are rejected without memory durability, RDMA and a working fence.
+//! Passive followers require the memory backend, RDMA and a working fence.
 
 use quorate::options::MediumKind;
 use quorate::{Builder, BytesMut, Context, Replica, StateMachine};

@@ -1,4 +1,5 @@
-//! A storage service: state on disk, snapshots, leaderships, the log as data, and operations.
+//! Tests durable state machines: on-disk state, snapshots, leadership, reading the log, and
+//! operations.
 
 mod restarts;
 mod slow_backups;
@@ -33,7 +34,7 @@ struct Disk {
     /// The name of the method that does not return, and whether a call waits.
     blocking: &'static str,
     is_blocked: bool,
-    /// The size of a further file in each snapshot.
+    /// The size of an extra file in each snapshot.
     padding: usize,
     applied: usize,
     installed: usize,
@@ -133,7 +134,7 @@ impl DurableStateMachine for Journal {
     }
 }
 
-/// Addresses, directories and disks for four replicas, of which the first `size` found a cluster.
+/// Addresses, directories and disks for four replicas. The first `size` are the initial members.
 struct Site {
     size: usize,
     addresses: Vec<String>,
@@ -151,7 +152,7 @@ impl Site {
         &self.disks[usize::from(node) - 1]
     }
 
-    /// The log is trimmed after a few of the commands of [`fill`].
+    /// Returns a builder whose log is trimmed after a few of [`fill`]'s commands.
     fn builder(&self, node: u16) -> Builder {
         let builder = Replica::builder(node)
             .members(&self.addresses[..self.size])
@@ -178,7 +179,7 @@ impl Site {
         self.builder(node).start(self.machine(node)).inspect(crate::init).unwrap()
     }
 
-    /// Its requests time out soon.
+    /// Starts a replica with a short request timeout.
     fn start_impatient(&self, node: u16) -> Replica {
         let timeout = Duration::from_millis(500);
         let builder = self.builder(node).adjust(move |options| options.request_timeout = timeout);
@@ -331,7 +332,7 @@ fn emptied_storage_comes_from_a_peer_also_after_a_failed_installation() {
     assert_eq!(read(&replica), state);
     assert_eq!(replica.status().checkpoints.received, 0, "the files were kept");
 
-    // The copy does not stay.
+    // The temporary copy is deleted.
     replica.handle().propose(b"a").wait().unwrap();
     until("a marker replaces the files", || {
         let checkpoints = replica.status().checkpoints;
@@ -350,7 +351,7 @@ fn storage_ahead_of_the_commit_slot_serves_the_peer_that_the_quorum_needs() {
     fill(&replicas);
     replicas.remove(0).stop();
 
-    // A commit does not wait for the log. An older copy of that stands for a crash in between.
+    // Storage commits don't wait for the log. Restoring an older log simulates a crash in between.
     let directory = site.directory.path().join("1");
     let older = site.directory.path().join("older");
     assert!(Command::new("cp").arg("-r").args([&directory, &older]).status().unwrap().success());
@@ -451,7 +452,7 @@ fn a_learner_without_the_state_does_not_replace_a_voter() {
     let _learner = site.start(2);
     let replacing = handle.replace_member(1, 2, &site.addresses[1]);
     until("the learner applies", || site.disk(2).with(|disk| disk.is_blocked));
-    // No event shows that nothing happens. The leader tries five times in this interval.
+    // We have to sleep to show that nothing happens. The leader retries five times meanwhile.
     std::thread::sleep(Duration::from_millis(500));
 
     assert_eq!(handle.remove_member(2).wait().unwrap().voters[0].node, NodeId(1));
@@ -492,7 +493,7 @@ fn storage_that_the_log_does_not_reach_is_reported() {
     site.disk(1).with(|empty| *empty = disk);
     let replica =
         site.builder(1).directory(older).start(site.machine(1)).inspect(crate::init).unwrap();
-    assert!(storage_failure(&replica).contains("logs of a quorum have lost"));
+    assert!(storage_failure(&replica).contains("logs of a quorum no longer contain"));
 }
 
 // Rule K6.
@@ -540,7 +541,7 @@ fn storage_without_its_log_starts_a_new_cluster() {
     assert_eq!(replicas[1].handle().propose(b"b").wait().unwrap(), "ab");
 }
 
-/// The destination of a backup. It blocks like the method `write` of a disk.
+/// A backup destination that can block in `write`, like a slow disk.
 struct Destination(SharedDisk, Vec<u8>);
 
 impl Write for Destination {
@@ -710,7 +711,7 @@ fn the_log_is_followed_and_retained_within_its_limit() {
     assert!(read_log(&handle, first).unwrap().len() >= 50);
 }
 
-/// The variable that makes the test below the process of replica 1: the addresses of all three.
+/// If set, the test below runs as replica 1's process. The value lists all three addresses.
 const PAUSED_LEADER: &str = "QUORATE_PAUSED_LEADER";
 
 fn counter(node: u16, addresses: &[String], is_eligible: &Arc<AtomicBool>) -> Replica {

@@ -1,4 +1,4 @@
-//! The public API: three replicas over TCP with their logs in files, and errors at the start.
+//! Tests the public API with three replicas over TCP and file logs, and the errors at startup.
 
 use quorate::options::{Durability, MediumKind};
 use quorate::status::RoleName;
@@ -89,7 +89,7 @@ fn medium_with_less_than_the_required_durability_is_rejected() {
     let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
     let error = builder.min_durability(Durability::ProcessCrash).start(Sum::default()).unwrap_err();
     assert!(matches!(error, StartError::Durability { .. }), "{error}");
-    assert!(error.to_string().contains("choose another medium"), "{error}");
+    assert!(error.to_string().contains("is not durable enough"), "{error}");
 }
 
 #[test]
@@ -102,5 +102,5 @@ fn port_in_use_and_missing_member_are_reported() {
 
     let builder = Replica::builder(7).members(loopback_addresses(3)).medium(MediumKind::Memory);
     let error = builder.start(Sum::default()).unwrap_err().to_string();
-    assert!(error.contains("replica 7 is not among the members"), "{error}");
+    assert!(error.contains("replica 7 is not in the member list"), "{error}");
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 
-/// A sum, in version `VERSION` of the program.
+/// A sum, as implemented by version `VERSION` of the application.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Sum<const VERSION: u32>(i64);
 
@@ -118,7 +118,7 @@ fn bytes_that_do_not_decode_are_rejected_and_change_nothing() {
     assert_eq!(sum::<1>(&replica).execute(&Command::Add(1)).wait().unwrap(), 1);
 }
 
-/// The same sum with another layout, in version 2 of the program.
+/// The same sum with a different layout, in version 2 of the application.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct NamedSum {
     name: String,
@@ -157,7 +157,7 @@ fn image(machine: &impl AnyStateMachine) -> Vec<u8> {
 }
 
 #[test]
-fn newer_program_restores_an_older_checkpoint_and_an_older_one_rejects_a_newer() {
+fn newer_binary_restores_an_older_checkpoint_and_an_older_one_rejects_a_newer() {
     let old = image(&Typed::new(Sum::<1>(7)));
     let mut new = Typed::new(NamedSum::default());
     new.methods_mut().restore(&mut &old[..]).unwrap();
@@ -220,7 +220,7 @@ fn new_commands_wait_until_every_replica_is_upgraded() {
     until("the status has the members", || new.status().configuration.is_some());
     assert_eq!(activate(&new), not_upgraded(2));
 
-    // If it is activated nevertheless, the old replica stops instead of reaching another state.
+    // If the version is activated anyway, the old replica stops instead of diverging.
     new.handle().propose(b"\x01quorate activate\x02").wait().unwrap();
     assert_eq!(sum::<2>(&new).execute(&Command::Negate).wait().unwrap(), -4);
     let stopped = sum::<1>(&old).query(&(), Consistency::Linearizable).wait().unwrap_err();

@@ -1,14 +1,14 @@
-//! Chunked buffers. Batches, replies and messages are slices of a shared chunk, so that they do not
-//! need an allocation each.
+//! Chunked buffers. Batches, replies and messages are slices of a shared chunk, so they don't each
+//! need an allocation.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Payload, Value};
 
-/// Size of a chunk. A large value fits none with other bytes.
+/// The size of a chunk, chosen so that a large value never shares one with other data.
 const CHUNK_BYTES: usize = Value::LARGE_BYTES;
 
-/// Makes room for `needed` more bytes, by a new chunk if necessary. A larger buffer has at most
-/// twice the size of its contents.
+/// Reserves space for `needed` more bytes, starting a new chunk if necessary. A buffer that is
+/// larger than a chunk is at most twice the size of its contents.
 #[inline]
 pub(crate) fn reserve(arena: &mut BytesMut, needed: usize) {
     if arena.capacity() - arena.len() < needed {
@@ -26,13 +26,13 @@ fn grow(arena: &mut BytesMut, needed: usize) {
     }
 }
 
-/// Takes the contents. Large ones take their buffer with them.
+/// Takes the arena's contents. If they are large, they take the whole buffer with them.
 pub(crate) fn take(arena: &mut BytesMut) -> Bytes {
     let contents = if arena.len() < CHUNK_BYTES { arena.split() } else { std::mem::take(arena) };
     contents.freeze()
 }
 
-/// As [`take`], but short contents become an inline payload, and their place is used again.
+/// Like [`take`], but short contents are copied into an inline payload, and their space is reused.
 #[inline]
 pub(crate) fn take_payload<const INLINE: usize>(arena: &mut BytesMut) -> Payload<INLINE> {
     if arena.len() > INLINE {

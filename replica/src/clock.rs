@@ -1,19 +1,21 @@
-//! The clocks of a replica.
+//! A replica's monotonic and wall clocks.
 
 use quorate_consensus::Nanos;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// The time of one turn. Below [`crate::Node::step`] only time stamps read a clock again.
+/// The time of one event loop iteration. Inside [`crate::Node::step`], the clock is only read again
+/// for timestamps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Clock {
     /// Monotonic time since the start of the replica's thread.
     pub now: Nanos,
-    /// Wall clock, in milliseconds since 1970. A majority of them corrects replicated time.
+    /// The wall clock, in milliseconds since 1970. Replicated time follows the wall clocks of a
+    /// majority.
     pub wall_ms: u64,
 }
 
-/// Largest change of [`Clock::offset`] between two turns, in nanoseconds. A larger one means that a
-/// clock was set or stopped; slewing changes the offset by far less.
+/// The largest normal change in [`Clock::offset`] between two iterations, in nanoseconds. A larger
+/// change means that a clock was set or stopped, since slewing changes the offset by far less.
 pub(crate) const CLOCK_JUMP_NANOS: i128 = 100_000_000;
 
 /// The monotonic time of a replica whose clock started at `start`.
@@ -32,9 +34,10 @@ impl Clock {
         Self { now, wall_ms }
     }
 
-    /// The next reading after this one. The wall clock has a resolution of a millisecond, so it is
-    /// read again only when the monotonic clock has reached another one. That can hide a suspension
-    /// of the machine for as long, so a replica with leases must use [`Clock::read`] (rule R11).
+    /// Takes the next reading. The wall clock has millisecond resolution, so we only read it again
+    /// once the monotonic clock has reached the next millisecond. That can hide a suspension of the
+    /// host for up to a millisecond, so a replica with leases must use [`Clock::read`] instead
+    /// (rule R11).
     #[inline]
     pub(crate) fn advance(self, start: Instant) -> Self {
         let now = elapsed(start);

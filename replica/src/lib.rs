@@ -1,25 +1,31 @@
-//! A replica: the consensus core, a transport, a log and the application's state machine.
+//! A single Quorate replica. This crate connects the consensus core to a transport, a log and your
+//! state machine. Most applications use it through the `quorate` crate, which re-exports its public
+//! types.
 //!
-//! [`Node`] runs turn by turn and takes time as an argument. [`Runner`] drives it on threads of its
-//! own. Clients in the same process use a [`Handle`]: a request gets a reply or a [`Failure`],
-//! which states whether it may have taken effect. Applications implement [`StateMachine`].
+//! You implement [`StateMachine`], and send requests to it through a [`Handle`]. Each request gets
+//! either a reply or a [`Failure`], which tells you whether the request may have taken effect.
 //!
-//! | module | content |
+//! [`Node`] contains the replica's event loop. It runs one iteration at a time (a [`Turn`]) and
+//! takes the current time as an argument, so the simulator can run the same code as production.
+//! [`Runner`] drives a `Node` on its own threads.
+//!
+//! | module | contents |
 //! | --- | --- |
-//! | `node` | the turn, and the parts of a replica that it coordinates |
+//! | `node` | the event loop and the components that it coordinates |
 //! | `links` | the channels to the peers: rings, rows and messages |
-//! | `client` | requests of this process, and their replies |
-//! | `state` | what is replicated: the state machine, sessions, time, digests |
+//! | `client` | requests from this process, and their replies |
+//! | `state` | the replicated state: state machine, sessions, time and digests |
 //! | `checkpoint` | the worker that writes, reads and restores checkpoints |
-//! | [`threads`] | the main and the standby thread |
-//! | `status` | status and [`metrics`] |
+//! | [`threads`] | the main thread and the standby thread |
+//! | `status` | the status and [`metrics`] |
 //! | `offline` | recovery, replay and restore of a stopped replica's directory |
 //!
-//! Guarantees, all tested:
-//! * A turn never waits for a client, a peer or the state machine. In the steady state it allocates
-//!   no memory per command (`tests/protocol/tests/allocations.rs`).
-//! * Every queue has a named limit. Requests beyond it fail.
-//! * A reply is sent after its command is durable at a majority and applied here.
+//! The tests check these guarantees:
+//! * The event loop never waits for a client, a peer or the state machine. In the steady state it
+//!   does not allocate memory per command (`tests/protocol/tests/allocations.rs`).
+//! * Every queue has a named limit, and requests beyond the limit fail.
+//! * A reply is only sent after its command is durable on a majority and has been applied on this
+//!   replica.
 #![forbid(unsafe_code)]
 
 mod arena;

@@ -1,4 +1,4 @@
-//! Options of a replica, with the default of each value.
+//! A replica's options and their defaults.
 
 use crate::state::guard::guard;
 use quorate_consensus::buggify::Buggify;
@@ -12,182 +12,203 @@ use quorate_transport::ring::is_ring_length;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Default of [`NodeOptions::requests_max`].
+/// The default for [`NodeOptions::requests_max`].
 pub const REQUESTS_MAX: usize = 65_536;
-/// Default of [`NodeOptions::spin`].
+/// The default for [`NodeOptions::spin`].
 pub const SPIN: Duration = Duration::from_micros(100);
 
 /// Largest value of `clock_drift_ppm`.
 const CLOCK_DRIFT_PPM_MAX: u32 = 500_000;
 /// Default of `command_bytes_max`: a value of 8 MiB with keys and framing.
 const COMMAND_BYTES_MAX: usize = (8 << 20) + (256 << 10);
-/// Upper bound of `batch_bytes_max`. The headers of many groups come on top of it.
+/// Upper bound for `batch_bytes_max`. It leaves space in a message for the headers of many groups.
 const BATCH_BYTES_LIMIT: usize = MESSAGE_BYTES_MAX / 2;
-/// Upper bound of `command_bytes_max`: with the headers of its batch, a command fits one message
-/// between replicas. Every replica carries and stores it, whatever its own options are (rule S14).
+/// Upper bound for `command_bytes_max`, chosen so that a command and its batch headers fit in one
+/// message between replicas. Every replica can transfer and store a command of this size,
+/// regardless of its own options (rule S14).
 pub const COMMAND_BYTES_LIMIT: usize = MESSAGE_BYTES_MAX - 1024;
 
-/// The timers and limits of one replica.
+/// The timeouts, limits and checkpoint settings of one replica.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeOptions {
-    /// What the builder and the simulator set.
+    /// Settings that the builder and the simulator fill in.
     #[doc(hidden)]
     pub internal: Internals,
-    /// Heartbeat interval. The election timeout must be at least three times this. By default 25
-    /// ms.
+    /// How often the leader sends heartbeats. The election timeout must be at least three times
+    /// this. Default: 25 ms.
     pub heartbeat_interval: Duration,
-    /// Maximum time until followers learn of a commit while the leader has no further record for
-    /// them. A follower that waits for it learns of it at once. By default 1 ms.
+    /// How long the leader may wait before telling followers about a commit, when it has no further
+    /// record to send them. A follower that is waiting for the commit is told immediately. Default:
+    /// 1 ms.
     pub commit_notice_delay: Duration,
-    /// Minimum election timeout. A leader steps down after the same time without contact to a
-    /// quorum. By default 200 ms.
+    /// The minimum election timeout. A leader also steps down after this long without contact with
+    /// a quorum. Default: 200 ms.
     pub election_timeout_min: Duration,
-    /// Maximum election timeout. Each timeout is drawn at random between the two, which ends split
-    /// votes. By default 400 ms.
+    /// The maximum election timeout. Each timeout is chosen at random between the minimum and the
+    /// maximum, which breaks split votes. Default: 400 ms.
     pub election_timeout_max: Duration,
-    /// Maximum delay of an election after the link to the leader broke. Each delay is drawn at
-    /// random. With 0 the followers campaign at once, and the highest ID tends to win; a process
-    /// with many state machines needs a delay to spread their leaders. By default zero.
+    /// The maximum random delay before a follower starts an election after its connection to the
+    /// leader breaks. With zero, all followers campaign immediately and the highest ID tends to
+    /// win. Set a delay if one process runs many state machines, so that their leaders spread out.
+    /// Default: zero.
     pub campaign_delay_max: Duration,
-    /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one. By
-    /// default 100.
+    /// This replica's leader priority. A leader hands over leadership to a caught-up replica with a
+    /// higher priority. Default: 100.
     pub priority: u8,
-    /// Newest protocol version that this replica supports. A lower value keeps the cluster
-    /// compatible with older programs. By default the newest.
+    /// The newest protocol version that this replica supports. Lower it to keep the cluster
+    /// compatible with older binaries. Default: the newest version.
     pub protocol: u16,
-    /// Leader lease duration: a follower that acknowledged a heartbeat promises no other ballot for
-    /// this long, so that the leader serves reads without a quorum round trip. 0 disables leases.
-    /// At least three heartbeat intervals, and at most the minimum election timeout. A follower
-    /// grants no longer lease than its own. A replica also waits this long after a restart: before
-    /// lowering the value, stop the whole cluster for the old duration. By default zero.
+    /// The leader lease duration, or zero to disable leases. Default: zero.
+    ///
+    /// A follower that acknowledges a heartbeat promises not to support another ballot for this
+    /// long, which lets the leader serve linearizable reads without a quorum round trip. Leases are
+    /// off by default because they rely on clocks, and a replica cannot detect that its virtual
+    /// machine was suspended.
+    ///
+    /// The value must be at least three heartbeat intervals and at most the minimum election
+    /// timeout. A follower never grants a longer lease than its own setting. A replica also waits
+    /// this long after a restart, so before you lower the value, stop the whole cluster for the old
+    /// duration.
     pub lease: Duration,
-    /// Maximum rate error of any replica's clock, in parts per million. Only leases depend on it.
-    /// By default 1,000.
+    /// The maximum drift of any replica's clock, in parts per million. Only leases depend on it.
+    /// Default: 1,000.
     pub clock_drift_ppm: u32,
-    /// Heartbeats without activity after which the leader and its followers quiesce; 0 disables it.
-    /// One replica with 0 keeps all awake. Meant for processes with many state machines: the crash
-    /// of a quiescent leader is detected only when its connection breaks or a request arrives. By
-    /// default 0.
+    /// The number of idle heartbeats after which the leader and its followers quiesce, that is,
+    /// stop their heartbeats and election timers. 0 disables this, and a single replica with 0
+    /// keeps all of them awake. Default: 0.
+    ///
+    /// This is meant for processes that run many state machines. The drawback is that a quiescent
+    /// leader's crash is only noticed when its connection breaks or a request arrives.
     pub quiesce_after_heartbeats: u32,
-    /// Maximum number of slots in flight: proposed, and not known to be chosen. By default 8,192.
+    /// The maximum number of slots in flight, that is, proposed but not yet known to be chosen.
+    /// Default: 8,192.
     pub window_slots_max: u64,
-    /// Maximum number of payload bytes in flight. By default 64 MiB.
+    /// The maximum number of payload bytes in flight. Default: 64 MiB.
     pub window_bytes_max: usize,
-    /// Payload bytes of applied entries kept in memory for lagging followers. By default 64 MiB.
+    /// How many payload bytes of applied entries to keep in memory for lagging followers. Default:
+    /// 64 MiB.
     pub cache_bytes_max: usize,
-    /// Maximum number of payload bytes per catch-up request. A slow link gets smaller ones. By
-    /// default 4 MiB.
+    /// The maximum number of payload bytes per catch-up request. Requests are smaller on a slow
+    /// link. Default: 4 MiB.
     pub catch_up_bytes: u32,
-    /// Passive follower (decision 23): where the transport supports it, a completed write of the
-    /// leader into this replica's ring counts as its vote. Also whether this replica, as leader,
-    /// counts such votes of others. Requires a log in memory. By default false.
+    /// Makes this replica a passive follower (decision 23). If the transport supports it, the
+    /// completion of the leader's write into this replica's ring counts as its vote. When this
+    /// replica is the leader, it also counts such votes from others. Requires an in-memory log.
+    /// Default: false.
     pub passive: bool,
-    /// Whether a voter that has lost its log asks for its vote back automatically, as
-    /// [`crate::Handle::replace_member`] with equal IDs would. This needs a quorum of the other
-    /// voters. The default, `None`, means yes for a log in memory, which every restart loses, and
-    /// no otherwise, because a missing disk deserves an operator's attention.
+    /// Whether a voter that has lost its log automatically asks to vote again, as if you had called
+    /// [`crate::Handle::replace_member`] with equal IDs. This needs a quorum of the other voters.
+    ///
+    /// The default, `None`, means yes for an in-memory log, which is lost on every restart. It
+    /// means no for any other log, because an operator should look into a missing disk.
     pub readmit: Option<bool>,
-    /// Time limit for requests. The error states whether the request may have taken effect. Under
-    /// an overload, a request that has waited for half of it fails with [`crate::Reason::Busy`]. By
-    /// default 5 s.
+    /// The request timeout. When a request times out, the error tells you whether it may have taken
+    /// effect. Under overload, a request that has been queued for half of this time fails with
+    /// [`crate::Reason::Busy`]. Default: 5 s.
     pub request_timeout: Duration,
-    /// For how long one command or query may occupy the state machine, here or at the leader,
-    /// without that time counting for the timeouts of this process's requests. A leader also
-    /// keeps its role for that long, and for 5 s in any case. By default zero.
-    /// Set it if commands may take longer than the timeout, and their callers need the reply.
+    /// How long a single command or query may run, on this replica or on the leader, without that
+    /// time counting toward the timeouts of this process's requests. A leader also keeps its role
+    /// for this long while it executes a command, and for at least 5 s in any case. Set this if
+    /// commands can take longer than the request timeout and their callers need the reply. Default:
+    /// zero.
     pub execution_grace: Duration,
-    /// Maximum size of a submission in a **new** cluster, below 32 MiB. The value of its first
-    /// leader counts for all replicas; [`crate::Handle::set_command_bytes_max`] changes it later.
-    /// By default 8.25 MiB.
+    /// The maximum size of a submission in a **new** cluster. Must be below 32 MiB. The first
+    /// leader's value applies to all replicas, and you can change it later with
+    /// [`crate::Handle::set_command_bytes_max`]. Default: 8.25 MiB.
     pub command_bytes_max: usize,
-    /// Maximum number of queued requests. Further ones fail with [`crate::Reason::Busy`]. By
-    /// default 65,536.
+    /// The maximum number of queued requests. Further requests fail with [`crate::Reason::Busy`].
+    /// Default: 65,536.
     pub requests_max: usize,
-    /// Size at which a batch is complete, at most 16 MiB. A larger submission is a batch by itself.
-    /// By default 128 KiB.
+    /// The size at which a batch is considered full, at most 16 MiB. A larger submission gets a
+    /// batch of its own. Default: 128 KiB.
     pub batch_bytes_max: usize,
-    /// Size of the receive ring for each peer, a multiple of 64. A larger value travels in
-    /// fragments. Replicas may have different sizes. By default 16 MiB.
+    /// The size of the receive ring for each peer. Must be a multiple of 64. A value that is larger
+    /// than the ring is sent in fragments, and replicas may use different sizes. Default: 16 MiB.
     pub ring_bytes: usize,
-    /// Take a checkpoint after this many log bytes; 0 disables this trigger. A small state is
-    /// written earlier, and a large one after as many log bytes as it has. A log in memory is
-    /// trimmed without checkpoints: it holds at most this size times `checkpoints_kept`, and the
-    /// tail. By default 256 MiB.
+    /// Take a checkpoint after this many bytes of log; 0 disables this trigger. A small state is
+    /// checkpointed sooner, and a large state only after the log has grown by the state's size.
+    /// Default: 256 MiB.
+    ///
+    /// An in-memory log is trimmed without checkpoints. It holds at most this size times
+    /// `checkpoints_kept`, plus `log_tail_bytes`.
     pub checkpoint_log_bytes: u64,
-    /// Take a checkpoint after this many applied slots; 0 disables this trigger. By default 0.
+    /// Take a checkpoint after this many applied slots; 0 disables this trigger. Default: 0.
     pub checkpoint_slots: u64,
-    /// Take a checkpoint after this time, if entries were applied; zero disables this trigger. By
-    /// default one hour.
+    /// Take a checkpoint after this much time, if any entries were applied; zero disables this
+    /// trigger. Default: one hour.
     pub checkpoint_interval: Duration,
-    /// Take a checkpoint once the entries after the last one took about this long to apply, plus a
-    /// second for each 10 MB of that checkpoint; zero disables this trigger. A restart applies them
-    /// again. Without effect for a durable state machine, and for a log in memory. By default 5 s.
+    /// Limits how long a restart spends replaying the log. The replica takes a checkpoint once the
+    /// entries since the last one took about this long to apply, plus one second per 10 MB of the
+    /// last checkpoint. Zero disables this trigger. It has no effect with a durable state machine
+    /// or an in-memory log. Default: 5 s.
     pub checkpoint_replay_time: Duration,
-    /// Number of checkpoints to keep, at least 1. The log reaches back to the oldest one, which
-    /// replaces a damaged newer one. By default 2.
+    /// How many checkpoints to keep, at least 1. The log is kept back to the oldest checkpoint, so
+    /// the replica can fall back to it if a newer one is corrupt. Default: 2.
     pub checkpoints_kept: usize,
-    /// Log bytes to keep for lagging replicas, in addition to what the checkpoints need. By
-    /// default 64 MiB.
+    /// How many bytes of log to keep for lagging replicas, in addition to what the checkpoints
+    /// need. Default: 64 MiB.
     pub log_tail_bytes: u64,
-    /// How far back an offline replay should reach. The replica keeps an older checkpoint and the
-    /// log after it for this long, as far as `history_bytes` and the free disk space allow. Has no
-    /// effect for a durable state machine or a log in memory. By default zero.
+    /// How far back in time an offline replay should be able to go. The replica keeps an older
+    /// checkpoint and the log after it for this long, as far as `history_bytes` and the free disk
+    /// space allow. Has no effect with a durable state machine or an in-memory log. Default: zero.
     pub history: Duration,
-    /// Log bytes after which `history` ends early. The log is trimmed in steps of a quarter of
-    /// this, and a restart reads all of it. By default 4 GiB.
+    /// Caps the log that is kept for `history`, in bytes. The log is trimmed in steps of a quarter
+    /// of this size, and a restart reads all of it. Default: 4 GiB.
     pub history_bytes: u64,
-    /// The first slot that the log keeps for the application from the start of the replica on: see
-    /// [`crate::Handle::retain_log`]. By default none.
+    /// The first slot to keep in the log for the application, in effect from the moment the replica
+    /// starts. See [`crate::Handle::retain_log`]. Default: none.
     pub retain_log_from: Option<Slot>,
-    /// The size to which the log may grow for that. Beyond it the oldest entries are trimmed. By
-    /// default 4 GiB.
+    /// How large the log may grow because the application retains it. Beyond this size, the oldest
+    /// entries are trimmed anyway. Default: 4 GiB.
     pub retained_log_bytes_max: u64,
-    /// As leader, slow writes to three quarters of the rate at which a replica catches up, if it
-    /// needs more than 5 s. Without this, a replica that is slower than the writes never finishes.
-    /// By default true.
+    /// Whether the leader throttles writes while a replica catches up. After a grace period of 2 s,
+    /// writes are limited to about half the rate at which that replica reads the log. Without
+    /// throttling, a replica that is slower than the incoming writes never catches up. Default:
+    /// true.
     pub slow_writes_for_catch_up: bool,
-    /// Bandwidth limit for checkpoints in bytes per second, reads and writes together; 0 for no
-    /// limit. By default 64 MiB.
+    /// The bandwidth limit for checkpoints in bytes per second, for reads and writes combined; 0
+    /// means no limit. Default: 64 MiB.
     pub checkpoint_bytes_per_second: u64,
-    /// Minimum pause before each pass of the scrub, which verifies the log and the checkpoints in
-    /// the background; zero disables it. The pause is at least ten times as long as the last pass.
-    /// By default 30 s.
+    /// The minimum pause before each pass of the scrub, which verifies the log and the checkpoints
+    /// in the background. Zero disables the scrub. The pause is also at least ten times as long as
+    /// the last pass took. Default: 30 s.
     pub scrub_interval: Duration,
-    /// Longest time that the replica's thread polls for work before it blocks; zero disables
-    /// polling. The thread yields its core meanwhile, and blocks at once while most waits are
-    /// longer. By default 100 µs.
+    /// How long the replica's thread polls for work before it blocks; zero disables polling. The
+    /// thread yields its core while it polls, and skips polling if most recent waits were longer
+    /// than this. Default: 100 µs.
     pub spin: Duration,
-    /// A processor for the replica's thread alone, by the number that `taskset` uses. The thread is
-    /// pinned to it, and polls there without ever yielding or blocking; `spin` has no effect. This
-    /// gives the lowest latency, and occupies the processor also while the replica is idle.
-    /// Quorate's workers run on other cores, but a thread that the state machine or the front end
-    /// spawns inherits this one. A log in mapped memory occupies two segments from the start, to
-    /// avoid page faults. By default none.
+    /// A CPU reserved for the replica's thread, numbered as in `taskset`. The thread is pinned to
+    /// it and polls without ever yielding or blocking, so `spin` has no effect. This gives the
+    /// lowest latency, but keeps the CPU busy even when the replica is idle. Default: none.
+    ///
+    /// Quorate's workers run on other cores, but any thread that your state machine or front end
+    /// spawns inherits this one. To avoid page faults, a memory-mapped log occupies two segments
+    /// from the start.
     pub dedicated_core: Option<usize>,
 }
 
-/// The part of the options that is not for applications.
+/// Options that applications should not set.
 #[derive(Clone, Debug, Default)]
 pub struct Internals {
     /// See [`Settings::node`].
     pub node: NodeId,
     /// See [`Settings::contacts`].
     pub contacts: Vec<NodeId>,
-    /// Random. It identifies the session of this process, and seeds the election timeouts.
+    /// A random number that identifies this process's session and seeds the election timeouts.
     pub seed: u64,
-    /// Known addresses of members. The next membership change publishes them.
+    /// The known addresses of members. The next membership change publishes them.
     pub addresses: Vec<Address>,
-    /// Where remote clients reach this replica. It is announced to the peers, and used wherever
-    /// the configuration has no client address for this replica.
+    /// The address at which remote clients reach this replica. It is announced to the peers, and
+    /// used whenever the configuration has no client address for this replica.
     pub client_address: Option<String>,
-    /// Asked about 50 times per second, but only once a minute while the replica is quiescent: any
-    /// request wakes it. A replica that is not eligible transfers leadership away and does not
-    /// campaign; it still votes.
+    /// Decides whether this replica may lead. It is called about 50 times per second, or once a
+    /// minute while the replica is quiescent (any request wakes it up). An ineligible replica hands
+    /// over leadership and does not campaign, but still votes.
     pub leader_eligible: LeaderEligibility,
     /// Fault injection; inactive outside the simulator.
     pub buggify: Buggify,
-    /// Where the steps of the core are recorded; inactive outside the tests.
+    /// Records the consensus core's steps; inactive outside the tests.
     pub trace: Trace,
 }
 
@@ -196,7 +217,7 @@ pub struct Internals {
 #[error("{message}")]
 #[non_exhaustive]
 pub struct OptionError {
-    /// What to change: the name of a field of [`NodeOptions`], or of a method of the builder.
+    /// The setting to change: the name of a [`NodeOptions`] field or of a builder method.
     pub option: &'static str,
     /// What is wrong, and what to do.
     pub message: String,
@@ -209,13 +230,13 @@ impl OptionError {
     }
 }
 
-/// Decides whether a replica may lead; without a function it may. The function runs on the
+/// Decides whether a replica may become leader. By default it may. The function runs on the
 /// replica's thread and must not block.
 #[derive(Clone, Default)]
 pub struct LeaderEligibility(Option<Arc<dyn Fn() -> bool + Send + Sync>>);
 
 impl LeaderEligibility {
-    /// Calls `is_eligible` for each decision.
+    /// Creates a policy that calls `is_eligible` for each decision.
     #[must_use]
     pub fn new(is_eligible: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(is_eligible)))
@@ -232,14 +253,14 @@ impl std::fmt::Debug for LeaderEligibility {
     }
 }
 
-/// Log bytes after which even a small state is not written again yet.
+/// Even a small state is not checkpointed until the log has grown by this many bytes.
 const LOG_BYTES_MIN: u64 = 16 << 20;
-/// Log bytes per byte of a small state between two checkpoints.
+/// For a small state, how many bytes of log to write between checkpoints per byte of state.
 const LOG_BYTES_PER_STATE_BYTE: u64 = 16;
 /// Minimum time between two checkpoints of a small state.
 const SMALL_STATE_INTERVAL: Nanos = Nanos::from_millis(5_000);
-/// Replay time that each byte of the state allows. Writing a byte takes a fraction of it, so a
-/// large state with costly commands is not written all the time.
+/// The extra replay time allowed per byte of state. Writing a byte takes only a fraction of this,
+/// so a large state with expensive commands is not checkpointed constantly.
 const REPLAY_NANOS_PER_STATE_BYTE: u64 = 100;
 
 /// When a replica takes a checkpoint, and how much of the log it keeps.
@@ -261,22 +282,23 @@ pub(crate) struct CheckpointPolicy {
     pub(crate) history: Nanos,
     /// Log bytes after which `history` ends early.
     pub(crate) history_bytes: u64,
-    /// The log is volatile: it is trimmed without checkpoints, which only peers need (rule K8).
+    /// Whether the log is volatile. Such a log is trimmed without checkpoints, which are only taken
+    /// when a peer needs one (rule K8).
     pub(crate) on_demand: bool,
 }
 
 impl CheckpointPolicy {
-    /// Size of the log while no peer fetches a checkpoint.
+    /// The log's size while no peer is fetching a checkpoint.
     pub(crate) fn usual_log_bytes(&self) -> u64 {
         self.log_bytes.saturating_mul(self.kept as u64).saturating_add(self.log_tail_bytes)
     }
 
-    /// Log bytes after which a checkpoint is due, `elapsed` after the last one, which has
-    /// `state_bytes`; 0 disables this trigger.
+    /// Returns how many bytes of log make a checkpoint due, given that the last one had
+    /// `state_bytes` and was taken `elapsed` ago. 0 disables this trigger.
     ///
-    /// A restarted replica applies the log after its newest checkpoint before it serves clients. A
-    /// small state is therefore written often. A large one is written at most as often as the log
-    /// has grown by its size.
+    /// A restarted replica has to replay the log after its newest checkpoint before it can serve
+    /// clients, so we checkpoint a small state often. For a large state, we wait until the log has
+    /// grown by at least the state's size.
     pub(crate) fn log_bytes_due(&self, state_bytes: u64, elapsed: Nanos) -> u64 {
         let small = state_bytes.saturating_mul(LOG_BYTES_PER_STATE_BYTE).max(LOG_BYTES_MIN);
         match self.log_bytes {
@@ -286,8 +308,8 @@ impl CheckpointPolicy {
         }
     }
 
-    /// Time spent applying after which a checkpoint is due, if the last one has `state_bytes`; 0
-    /// disables this trigger.
+    /// Returns how much time spent applying commands makes a checkpoint due, given that the last
+    /// one had `state_bytes`. 0 disables this trigger.
     pub(crate) fn replay_time_due(&self, state_bytes: u64) -> Nanos {
         match self.replay_time {
             Nanos(0) => Nanos(0),
@@ -343,7 +365,8 @@ impl Default for NodeOptions {
 }
 
 impl NodeOptions {
-    /// The options of a replica that starts without the builder, in the first protocol version.
+    /// Creates the options for a replica that is started without the builder. They use the first
+    /// protocol version.
     #[doc(hidden)]
     #[must_use]
     pub fn new(node: NodeId, contacts: Vec<NodeId>, seed: u64) -> Self {
@@ -351,7 +374,7 @@ impl NodeOptions {
         Self { internal, readmit: Some(false), protocol: PROTOCOL_FIRST, ..Self::default() }
     }
 
-    /// The settings of the consensus core, for the log with this incarnation.
+    /// Returns the consensus core's settings for the log with this incarnation.
     pub(crate) fn settings(&self, incarnation: Incarnation) -> Settings {
         let Internals { node, contacts, seed, buggify, trace, .. } = self.internal.clone();
         let mut settings = Settings::new(node, incarnation);
@@ -377,10 +400,11 @@ impl NodeOptions {
         settings
     }
 
-    /// Checks that the values are valid and consistent. The start of a replica does the same.
+    /// Checks that the values are valid and consistent. A replica runs the same check when it
+    /// starts.
     ///
     /// # Errors
-    /// The option, its value and what it must be.
+    /// An [`OptionError`] that names the option and says which values are allowed.
     pub fn check(&self) -> Result<(), OptionError> {
         self.check_timers()?;
 
@@ -390,15 +414,16 @@ impl NodeOptions {
         ] {
             if bytes > limit {
                 let message = format!(
-                    "{name} is {bytes}: replicas exchange a batch in one message, so it must be at \
-                     most {limit}"
+                    "{name} is {bytes}, but must be at most {limit} so that a batch fits in one \
+                     message between replicas"
                 );
                 return Err(OptionError::new(name, message));
             }
         }
         if !is_ring_length(self.ring_bytes) {
             let message = format!(
-                "ring_bytes is {}: it must be a multiple of 64, from 1 KiB to below 4 GiB",
+                "ring_bytes is {}, but must be a multiple of 64, at least 1 KiB and less than 4 \
+                 GiB",
                 self.ring_bytes
             );
             return Err(OptionError::new("ring_bytes", message));
@@ -411,18 +436,19 @@ impl NodeOptions {
             ("checkpoints_kept", self.checkpoints_kept == 0),
         ] {
             if is_zero {
-                return Err(OptionError::new(name, format!("{name} is 0: it must be above 0")));
+                return Err(OptionError::new(name, format!("{name} must be greater than 0")));
             }
         }
         Ok(())
     }
 
-    /// Checks that this replica is among its members.
+    /// Checks that this replica is in its own member list.
     #[doc(hidden)]
     pub fn check_identity(&self) -> Result<(), OptionError> {
         let Internals { node, contacts, .. } = &self.internal;
         if *node == NodeId(0) || !contacts.contains(node) {
-            let message = format!("replica {node} is not among the members");
+            let message =
+                format!("replica {node} is not in the member list; add it, or correct its ID");
             return Err(OptionError::new("members", message));
         }
         Ok(())
@@ -433,16 +459,16 @@ impl NodeOptions {
         let three_heartbeats = self.heartbeat_interval.saturating_mul(3);
 
         if three_heartbeats.is_zero() || election_timeout_min < three_heartbeats {
-            let message = "the election timeout must be at least three heartbeats";
+            let message = "the election timeout must be at least three heartbeat intervals";
             return Err(OptionError::new("heartbeat_interval", message));
         }
         if election_timeout_max <= election_timeout_min {
-            let message = "election_timeout_max must be above election_timeout_min";
+            let message = "election_timeout_max must be greater than election_timeout_min";
             return Err(OptionError::new("election_timeout_max", message));
         }
         if !lease.is_zero() && (lease < three_heartbeats || lease > election_timeout_min) {
-            let message = "a lease must be at least three heartbeats and at most \
-                           election_timeout_min long, or 0 for none";
+            let message = "the lease must be at least three heartbeat intervals and at most \
+                 election_timeout_min, or 0 to disable leases";
             return Err(OptionError::new("lease", message));
         }
         if self.clock_drift_ppm > CLOCK_DRIFT_PPM_MAX {
@@ -452,13 +478,13 @@ impl NodeOptions {
         Ok(())
     }
 
-    /// Checks the options against the log of the replica.
+    /// Checks that the options are compatible with the replica's log.
     pub(crate) fn check_log(&self, durability: Durability) -> Result<(), OptionError> {
         // Rule B6.
         if self.passive && durability != Durability::Volatile {
             let message = format!(
-                "passive followers vote with their memory alone, and this log survives \
-                 {durability}: keep the log in memory, or remove `passive`"
+                "passive followers require an in-memory log, but this log is configured to \
+                 survive a {durability}; keep the log in memory, or turn off `passive`"
             );
             return Err(OptionError::new("passive", message));
         }

@@ -1,4 +1,5 @@
-//! Seeds and identifiers for the callers of this crate. A replica itself takes a seed.
+//! Random seeds and identifiers for this crate's callers. A replica itself only takes a seed, so
+//! that it stays deterministic.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 

@@ -1,6 +1,6 @@
-//! Only an act of the operator creates a cluster (rules N1 and N2), and a replica participates and
-//! passes the bootstrap record on only after it persisted the record (rule N3). The tests step
-//! three replicas.
+//! Tests cluster creation by stepping three replicas. Only an operator's init request creates a
+//! cluster (rules N1 and N2), and a replica must persist the bootstrap record before it
+//! participates or passes the record on (rule N3).
 
 use quorate_consensus::Nanos;
 use quorate_pmem_log::Medium;
@@ -29,7 +29,7 @@ impl Turns for Trio {
 }
 
 impl Trio {
-    /// Three new replicas. Each fsync fails at `broken` from now on.
+    /// Three new replicas. Every fsync on replica `broken` fails from now on.
     fn fresh(broken: usize) -> Self {
         let network = MemoryNetwork::new(7);
         let disks = [(); 3].map(|()| Disk::new(DIRECT));
@@ -105,7 +105,8 @@ fn a_member_without_a_durable_record_does_not_participate() {
 const GRACE: Duration = Duration::from_millis(300);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Three connected replicas without a cluster, and without an act. A turn is a millisecond.
+/// Three connected replicas, with no cluster and no init request. Each iteration takes a
+/// millisecond.
 fn waiting() -> Driven {
     let network = MemoryNetwork::new(7);
     let start = |node| Start { inits: false, ..Start::of(node) }.node_in(&network, Nothing);
@@ -124,26 +125,27 @@ fn empty_replicas_create_no_cluster_and_their_errors_state_that() {
     trio.turns(MANY_TURNS);
     assert_eq!(clusters(&trio), [None; 3]);
     assert_eq!(write.wait(), Err(Failure::Rejected(Reason::NoCluster)));
-    assert!(trio.node(0).status().unhealthy_reason().contains("initialize one"));
+    assert!(trio.node(0).status().unhealthy_reason().contains("Initialize a cluster"));
 }
 
 // Rule N2.
 #[test]
-fn acts_at_several_replicas_create_one_cluster_after_the_grace_period() {
-    for acting in [&[2][..], &[1, 2], &[0, 1, 2]] {
+fn init_at_several_replicas_creates_one_cluster_after_the_grace_period() {
+    for callers in [&[2][..], &[1, 2], &[0, 1, 2]] {
         let mut trio = waiting();
-        let act = |trio: &Driven, index| trio.node(index).handle().init_with(GRACE, TIMEOUT);
-        let acts: Vec<_> = acting.iter().map(|index| act(&trio, *index)).collect();
+        let init = |trio: &Driven, index| trio.node(index).handle().init_with(GRACE, TIMEOUT);
+        let requests: Vec<_> = callers.iter().map(|index| init(&trio, *index)).collect();
         trio.turns(290);
         assert_eq!(clusters(&trio), [None; 3]);
         trio.turns(400);
         let cluster = trio.node(0).cluster().unwrap();
         assert_eq!(clusters(&trio), [Some(cluster); 3]);
-        let outcomes: Vec<_> = acts.into_iter().map(|act| act.wait().unwrap()).collect();
+        let outcomes: Vec<_> =
+            requests.into_iter().map(|request| request.wait().unwrap()).collect();
         assert!(outcomes.iter().all(|outcome| outcome.cluster == cluster));
         assert!(outcomes.iter().any(|outcome| outcome.is_new));
 
-        let repeated = act(&trio, 1);
+        let repeated = init(&trio, 1);
         trio.turn();
         let repeated = repeated.wait().unwrap();
         assert_eq!((repeated.cluster, repeated.is_new), (cluster, false));
@@ -152,7 +154,7 @@ fn acts_at_several_replicas_create_one_cluster_after_the_grace_period() {
 
 // Rule N2.
 #[test]
-fn an_act_is_void_after_its_timeout_or_when_its_caller_gives_up() {
+fn init_is_dropped_after_its_timeout_or_when_its_caller_gives_up() {
     let mut trio = waiting();
     trio.pause_only(&[2]);
     let expired = trio.node(0).handle().init_with(GRACE, TIMEOUT);
@@ -160,7 +162,7 @@ fn an_act_is_void_after_its_timeout_or_when_its_caller_gives_up() {
     trio.turns(1_100);
     let failure = expired.wait().unwrap_err();
     assert!(matches!(failure, Failure::Rejected(Reason::NotInitialized(_))), "{failure}");
-    assert!(failure.to_string().contains("no contact to replica 3"), "{failure}");
+    assert!(failure.to_string().contains("cannot reach replica 3"), "{failure}");
     drop(abandoned);
 
     trio.pause_only(&[]);

@@ -1,4 +1,5 @@
-//! A state machine that takes long, panics or waits for its own replica does not stop the cluster.
+//! Tests that a state machine that is slow, panics or waits for its own replica does not stop the
+//! cluster.
 
 use crate::threads::Cluster;
 use bytes::BytesMut;
@@ -44,7 +45,7 @@ impl StateMachine for Machine {
                 }
             }
             b"long" => std::thread::sleep(Duration::from_secs(3)),
-            b"panic" => panic!("a defect of the application"),
+            b"panic" => panic!("a bug in the application"),
             b"ask" => {
                 let answer = self.own.get().unwrap().query(b"", Consistency::Stale).wait();
                 assert_eq!(answer, Err(Failure::Unknown(Reason::InsideStateMachine)));
@@ -115,8 +116,8 @@ fn wait<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Far above the delays of a loaded machine, which would cause elections too, and below the time of
-/// the command `slow`.
+/// Much longer than the delays on a loaded host, which would also cause elections, but shorter than
+/// the `slow` command.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 fn patient(options: &mut NodeOptions) {
@@ -143,7 +144,7 @@ fn busy_state_machines_leave_the_leader_in_office() {
         let reason = wait("a report of the command", reason);
         assert!(reason.contains("a command of 4 bytes"), "{reason}");
     }
-    // No event shows that an election does not happen.
+    // There is no event for an election that does not happen, so we have to sleep.
     std::thread::sleep(ELECTION_TIMEOUT * 3 / 2);
     for at in 0..3 {
         let status = cluster.status(at);
@@ -205,7 +206,7 @@ fn panic_names_the_command_and_leaves_the_log_and_the_vote() {
     let status = wait("a report", failed);
     let reason = status.unhealthy_reason();
     assert!(status.votes && cluster.replicas[0].is_running());
-    for part in ["slot ", "a command of 5 bytes", "a defect of the application"] {
+    for part in ["slot ", "a command of 5 bytes", "a bug in the application"] {
         assert!(reason.contains(part), "{reason}");
     }
     wait("no leader", || (0..3).all(|at| cluster.status(at).leader.is_none()).then_some(()));
@@ -233,7 +234,7 @@ fn state_machine_cannot_wait_for_its_own_replica() {
 
 // Rule S17.
 #[test]
-fn a_command_that_takes_longer_than_the_timeout_and_those_behind_it_get_their_replies() {
+fn a_command_that_outlasts_the_timeout_and_those_queued_after_it_get_their_replies() {
     let cluster = Running::with(|options| options.execution_grace = TIMEOUT);
     let follower = cluster.replicas[(cluster.leader() + 1) % 3].handle();
     let follower = follower.with_timeout(Duration::from_secs(2));

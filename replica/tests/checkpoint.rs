@@ -1,5 +1,5 @@
-//! Checkpoints over the in-memory transport: taken, used to trim the log, restored, and sent to
-//! replicas that no log can catch up.
+//! Tests checkpoints over the in-memory transport: taking them, trimming the log, restoring them,
+//! and sending them to replicas that are too far behind to catch up from a log.
 
 use crate::threads::Cluster;
 use bytes::BytesMut;
@@ -144,7 +144,7 @@ impl StateMachine for Sleeper {
 
 #[test]
 fn short_commands_that_take_long_make_a_checkpoint_due() {
-    // The first are sampled. The standby thread runs turns during the others.
+    // The short commands are sampled. During the long ones, the standby thread runs the event loop.
     for (milliseconds, count) in [(2, 150), (200, 3)] {
         let cluster = Cluster::new(1, |options| {
             options.checkpoint_replay_time = Duration::from_millis(100);
@@ -368,7 +368,7 @@ fn a_replica_that_lost_its_disk_fetches_a_checkpoint_and_does_not_vote() {
 }
 
 /// Changes a byte in the first block of a checkpoint.
-fn damage(directory: &Path, slot: Slot) {
+fn corrupt(directory: &Path, slot: Slot) {
     let path = directory.join(format!("checkpoint-{:016x}-00000000", slot.0));
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[100] ^= 1;
@@ -378,7 +378,7 @@ fn damage(directory: &Path, slot: Slot) {
 // Rules K2, K7.
 #[test]
 #[ignore = "slow"]
-fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
+fn corrupt_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
     let cluster = Cluster::new(4, |_| {});
     let mut replicas: Vec<_> =
         (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
@@ -393,19 +393,19 @@ fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
     let newest = |node: usize, back: usize| taken[6 - 3 * back + node];
 
     stop(&mut replicas[0]);
-    damage(&cluster.directory(1), newest(0, 0));
+    corrupt(&cluster.directory(1), newest(0, 0));
     replicas[0] = cluster.start(1, Appender::default());
     assert_eq!(read(&replicas[0].handle()), expected(3000));
     let handle = replicas[0].handle();
-    until("a replacement of the damaged one", || handle.status().checkpoints.taken == 1);
+    until("a replacement of the corrupt one", || handle.status().checkpoints.taken == 1);
     assert_eq!(handle.status().checkpoints.bad, 0);
     let status = handle.status();
     assert_eq!((status.checkpoints.received, status.votes), (0, true));
 
-    // With both checkpoints damaged, the trimmed log is not enough.
+    // With both checkpoints corrupt, the trimmed log is not enough.
     stop(&mut replicas[1]);
-    damage(&cluster.directory(2), newest(1, 0));
-    damage(&cluster.directory(2), newest(1, 1));
+    corrupt(&cluster.directory(2), newest(1, 0));
+    corrupt(&cluster.directory(2), newest(1, 1));
     replicas[1] = cluster.start(2, Appender::default());
     assert_eq!(read(&replicas[1].handle()), expected(3000));
     until("the status is current", || replicas[1].handle().status().checkpoints.received == 1);
@@ -465,7 +465,7 @@ fn a_command_covered_by_a_fetched_checkpoint_gets_its_reply() {
 
 // Rule K5.
 #[test]
-fn the_backup_after_one_that_found_damage_succeeds_without_a_write_between_them() {
+fn the_backup_after_one_that_found_corruption_succeeds_without_a_write_between_them() {
     let cluster = Cluster::new(11, |options| options.scrub_interval = Duration::ZERO);
     let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let handle = replicas[0].handle();
@@ -477,12 +477,12 @@ fn the_backup_after_one_that_found_damage_succeeds_without_a_write_between_them(
         let mut intact = Vec::new();
         let slot = handle.backup(&mut intact).unwrap().slot;
 
-        damage(&cluster.directory(1), slot);
+        corrupt(&cluster.directory(1), slot);
         let error = match handle.backup(Vec::new()) {
             Ok(newer) if newer.slot > slot => return false,
             outcome => outcome.unwrap_err().to_string(),
         };
-        assert!(error.contains("is damaged") && error.contains("repeat the backup"), "{error}");
+        assert!(error.contains("corrupt") && error.contains("retry the backup"), "{error}");
 
         let mut repeated = Vec::new();
         let is_same_slot = handle.backup(&mut repeated).unwrap().slot == slot;
@@ -493,7 +493,7 @@ fn the_backup_after_one_that_found_damage_succeeds_without_a_write_between_them(
 
 // Rule K5.
 #[test]
-fn a_damaged_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_serves() {
+fn a_corrupt_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_serves() {
     let cluster = Cluster::new(12, |options| options.scrub_interval = Duration::ZERO);
     let mut replicas: Vec<_> =
         (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
@@ -506,7 +506,7 @@ fn a_damaged_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_s
             handle.barrier().wait().unwrap();
             let slot = handle.checkpoint().wait().unwrap().slot;
             if round == 1 {
-                damage(&cluster.directory(node), slot);
+                corrupt(&cluster.directory(node), slot);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Three replicas in one process over the in-memory transport.
+//! Tests with three replicas in one process, over the in-memory transport.
 
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, RoleName, Slot};
@@ -308,13 +308,13 @@ fn a_replica_that_lost_its_log_follows_and_does_not_vote() {
     until("the status is current", || handle.status().role == RoleName::Learner);
     assert!(!handle.status().votes);
     assert!(
-        handle.status().unhealthy_reason().contains("does not vote"),
+        handle.status().unhealthy_reason().contains("cannot vote"),
         "{}",
         handle.status().unhealthy_reason()
     );
 }
 
-/// Rule V3: a replica on an old program, started with an empty disk in an upgraded cluster.
+/// Rule V3: a replica with an old binary is started with an empty disk in an upgraded cluster.
 #[test]
 fn a_replica_applies_nothing_under_a_protocol_version_that_it_does_not_support() {
     let network = MemoryNetwork::new(9);
@@ -410,9 +410,9 @@ fn a_replica_of_another_cluster_is_ignored() {
     let expected = format!("{}again ", "20 ".repeat(21));
     assert_eq!(read(&replicas[1].handle()), expected);
 
-    let stranger = replicas[2].handle();
-    assert_eq!(stranger.status().leader, None);
-    let stale = stranger.query(b"", Consistency::Stale).wait().unwrap();
+    let outsider = replicas[2].handle();
+    assert_eq!(outsider.status().leader, None);
+    let stale = outsider.query(b"", Consistency::Stale).wait().unwrap();
     assert!("21 ".repeat(22).as_bytes().starts_with(&stale), "{stale:?}");
     assert!(replicas.iter().all(Runner::is_running));
 }

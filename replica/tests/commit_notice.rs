@@ -1,11 +1,11 @@
-//! How soon a follower learns of a commit (rule L2).
+//! Tests how soon a follower learns of a commit (rule L2).
 
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 
-/// Turns of 10 µs within the delay of a commit notice, 1 ms.
+/// A number of 10 µs iterations that is well within the 1 ms commit notice delay.
 const SOON: usize = 50;
 const LATE: usize = 300;
 

@@ -1,4 +1,4 @@
-//! Disks without space, and disks that hang.
+//! Tests with full and stalled disks.
 
 use quorate_consensus::{Nanos, NodeId, Slot};
 use quorate_pmem_log::Medium;
@@ -72,7 +72,8 @@ fn leader_serves_while_its_fsync_hangs() {
             start.medium = disk.clone();
         }
         start.options.internal.leader_eligible = LeaderEligibility::new(move || node == NodeId(1));
-        // A starved machine must not cause an election: the leader could not promise.
+        // An overloaded host must not cause an election, because the leader could not persist a
+        // promise.
         start.options.election_timeout_min = Duration::from_millis(1_000);
         start.options.election_timeout_max = Duration::from_millis(1_100);
         Runner::start(start.node_in(&network, Counter::default()), Duration::ZERO).unwrap()
@@ -105,7 +106,7 @@ fn leader_serves_while_its_fsync_hangs() {
 
 #[test]
 #[ignore = "slow"]
-fn the_scrub_reports_damage_while_the_replica_runs() {
+fn the_scrub_reports_corruption_while_the_replica_runs() {
     let network = MemoryNetwork::new(1);
     let medium = Disk::new(GROUPED);
     let mut start = Start { medium: medium.clone(), ..Start::of(NodeId(1)) };
@@ -121,7 +122,7 @@ fn the_scrub_reports_damage_while_the_replica_runs() {
     cluster.until("a leader", |cluster| cluster.node(0).status().commit_slot > Slot::ZERO);
     let passes = counters(&cluster).scrub_passes;
     cluster.until("two passes", |cluster| counters(cluster).scrub_passes > passes + 1);
-    assert_eq!(counters(&cluster).scrub_damage, 0);
+    assert_eq!(counters(&cluster).scrub_corruptions, 0);
 
     let mut newest = None;
     quorate_pmem_log::inspect_on(&(medium.copy() as _), &mut |record, _| {
@@ -132,5 +133,5 @@ fn the_scrub_reports_damage_while_the_replica_runs() {
     .unwrap();
     let (segment, offset) = newest.expect("a committed entry");
     medium.open(&format!("segment-{segment:016x}")).unwrap().write(offset, &[0xff; 64]).unwrap();
-    cluster.until("the damage is found", |cluster| counters(cluster).scrub_damage > 0);
+    cluster.until("the corruption is found", |cluster| counters(cluster).scrub_corruptions > 0);
 }

@@ -1,4 +1,4 @@
-//! A state that differs although every reply is equal.
+//! Tests that replicas detect a diverged state even when all replies are equal.
 
 use crate::threads::Cluster;
 use bytes::BytesMut;

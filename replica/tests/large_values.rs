@@ -1,4 +1,4 @@
-//! Large commands, which the log and the state machine share instead of copying them.
+//! Tests that the log and the state machine share large commands instead of copying them.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 
 const LARGE_BYTES: usize = 300 << 10;
 
-/// Keeps the commands that it may keep, and an empty one in place of each other command.
+/// Keeps each command that it gets through `apply_shared`, and an empty placeholder for every other
+/// command.
 #[derive(Clone, Default)]
 struct SharingMachine(Arc<Mutex<Vec<Bytes>>>);
 

@@ -1,7 +1,7 @@
-//! All interleavings of the lock-free protocols between the threads of a replica, under the memory
-//! model of C11. The modules are those of the product, compiled with the atomics of loom.
+//! Explores all interleavings of the lock-free protocols between a replica's threads, under the C11
+//! memory model. These are the production modules, compiled with loom's atomics.
 //!
-//! A thread that blocks forever is a deadlock, which loom reports.
+//! Loom reports a thread that blocks forever as a deadlock.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(unreachable_pub, reason = "the modules are public in the product")]
@@ -17,7 +17,8 @@ use loom::sync::{Arc, Condvar, Mutex, atomic};
 use loom::thread;
 use parking::Parking;
 
-/// What a thread blocks in. A wake-up before the wait ends it at once, as in a transport.
+/// Something for a thread to block on. As with a transport, a wake-up before the wait makes it
+/// return immediately.
 #[derive(Default)]
 struct Blocker {
     is_woken: Mutex<bool>,

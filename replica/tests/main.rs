@@ -1,4 +1,4 @@
-//! Tests of replicas on real threads and on the clock of a test.
+//! Integration tests that run replicas either on real threads or on a simulated clock.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -16,7 +16,7 @@ mod paused;
 mod recovery;
 mod removal;
 mod replies;
-mod stranger;
 mod threads;
 mod time;
 mod unequal;
+mod unidentified_peer;

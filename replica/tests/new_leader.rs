@@ -1,4 +1,5 @@
-//! When a leader is replaced, and one that takes over a large window of its predecessor.
+//! Tests when a leader is replaced, and how a new leader takes over a large window from its
+//! predecessor.
 
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
@@ -23,7 +24,8 @@ fn only_the_loss_of_both_channels_to_a_leader_starts_an_election_at_once() {
     let ballot = cluster.core(at).leader_ballot();
     let leader = members()[at];
 
-    // As in a return to RDMA. The pause keeps the leader's heartbeats from ending a campaign.
+    // This happens when a link switches back to RDMA. The pause keeps the leader's heartbeats from
+    // ending a campaign.
     for channel in [Channel::Data, Channel::Control] {
         for follower in peers_of(leader) {
             network.fail(leader, follower, channel);
@@ -42,7 +44,7 @@ fn only_the_loss_of_both_channels_to_a_leader_starts_an_election_at_once() {
 
 // Rule E6: the log does not keep a new leader from sending heartbeats.
 #[test]
-fn a_large_window_is_appended_in_several_turns_behind_the_first_heartbeat() {
+fn a_large_window_is_appended_in_several_turns_after_the_first_heartbeat() {
     let network = MemoryNetwork::new(1);
     let nodes = members().into_iter().map(|node| {
         let mut start = Start::of(node);

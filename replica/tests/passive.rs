@@ -1,5 +1,5 @@
-//! Passive followers (rules B1 to B8): three replicas over an in-memory transport whose writes
-//! complete before they are visible.
+//! Tests passive followers (rules B1 to B8), using three replicas and an in-memory transport whose
+//! writes complete before they become visible.
 
 use quorate_consensus::{Incarnation, Nanos, NodeId, Slot};
 use quorate_pmem_log::{MediumKind, open_medium};

@@ -6,7 +6,8 @@ use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 
-/// A turn that reacts to a proposal polls last, and leaves those events to the next turn.
+/// An iteration that reacts to a proposal polls last, and leaves those events for the next
+/// iteration.
 #[test]
 fn a_follower_that_was_paused_right_after_a_proposal_starts_no_election() {
     let network = MemoryNetwork::new(1);

@@ -1,4 +1,4 @@
-//! The values that a recovery from quorum loss keeps, slot by slot (rule N7).
+//! Tests which value a recovery from quorum loss keeps in each slot (rule N7).
 
 use bytes::Bytes;
 use quorate_consensus::{
@@ -146,14 +146,14 @@ fn a_majority_is_not_recovered_and_half_of_four_loses_nothing() {
     let alone = Recovery::plan(&one, &[]).unwrap();
     assert!(alone.may_lose(), "three of four are a quorum");
     let message = error(Recovery::plan(&one, &[two, three.clone()]));
-    assert!(message.contains("start them instead of recovering"), "{message}");
+    assert!(message.contains("no recovery is needed"), "{message}");
     let message = error(Recovery::plan(&one, std::slice::from_ref(&one)));
-    assert!(message.contains("named already"), "{message}");
+    assert!(message.contains("already given"), "{message}");
 
     // A replica that the configuration does not list has no vote.
-    let stranger = home.path().join("stranger");
-    std::fs::create_dir(&stranger).unwrap();
-    let more = write(&stranger, 5, 4, 1, &slots);
+    let outsider = home.path().join("outsider");
+    std::fs::create_dir(&outsider).unwrap();
+    let more = write(&outsider, 5, 4, 1, &slots);
     assert!(Recovery::plan(&one, &[more]).unwrap().may_lose());
 }
 
@@ -186,14 +186,14 @@ fn a_log_that_a_lost_snapshot_has_replaced_is_not_recovered() {
     writer.write(b"a snapshot of a peer").unwrap();
     store.install(writer.finish().unwrap(), Slot(10)).unwrap();
     drop(store);
-    damage(&directory, b"a snapshot");
+    corrupt(&directory, b"a snapshot");
 
     let message = error(Recovery::plan(&directory, &[]));
-    assert!(message.contains("its state is lost"), "{message}");
+    assert!(message.contains("state is lost"), "{message}");
 }
 
 /// Changes one bit of `text` in the file that contains it.
-fn damage(directory: &Path, text: &[u8]) {
+fn corrupt(directory: &Path, text: &[u8]) {
     for file in std::fs::read_dir(directory).unwrap().flatten() {
         let mut bytes = std::fs::read(file.path()).unwrap();
         if let Some(offset) = bytes.windows(text.len()).rposition(|window| window == text) {
@@ -205,14 +205,14 @@ fn damage(directory: &Path, text: &[u8]) {
 }
 
 #[test]
-fn a_damaged_log_is_rejected() {
+fn a_corrupt_log_is_rejected() {
     let home = tempfile::tempdir().unwrap();
     let slots: Vec<(u64, Ballot, &str)> =
         (1..=20).map(|slot| (slot, ballot(1, 1), "something of some length")).collect();
     let one = write(home.path(), 1, 3, 10, &slots);
-    damage(&one, b"something");
+    corrupt(&one, b"something");
     let message = error(Recovery::plan(&one, &[]));
-    assert!(message.contains("its log may have lost"), "{message}");
+    assert!(message.contains("this log may have lost"), "{message}");
 }
 
 /// Entries of one ballot, from slot 1 on.

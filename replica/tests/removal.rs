@@ -1,4 +1,4 @@
-//! The callers of a replica that is being removed.
+//! Tests what happens to a replica's callers while it is being removed.
 
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;

@@ -1,4 +1,5 @@
-//! Long replies and large work delay other commands, and never change their outcome.
+//! Tests that large replies and expensive commands only delay other commands, and never change
+//! their outcome.
 
 use bytes::BytesMut;
 use quorate_consensus::Nanos;
@@ -50,7 +51,7 @@ fn start() -> Driven {
 
 // Rule S7.
 #[test]
-fn commands_behind_the_long_replies_of_others_are_deferred() {
+fn commands_after_the_long_replies_of_others_are_deferred() {
     let mut cluster = start();
     let handle = cluster.node((cluster.leader().unwrap() + 1) % 3).handle();
     let pending: Vec<_> = (0..8).map(|_| handle.propose(b"long")).collect();

@@ -1,5 +1,5 @@
-//! The cluster for tests that run three replicas on threads. The logs are small and outlast a
-//! restart, and the size of a log causes no checkpoint.
+//! A test cluster of three replicas on real threads. Its logs are small and survive a restart, and
+//! their size never triggers a checkpoint.
 
 use quorate_consensus::NodeId;
 use quorate_pmem_log::{MediumKind, open_medium};

@@ -1,4 +1,4 @@
-//! Replicated time: replicas with arbitrary wall clocks.
+//! Tests replicated time on replicas with arbitrary wall clocks.
 
 use bytes::BytesMut;
 use quorate_consensus::{Nanos, NodeId};
@@ -12,7 +12,7 @@ use std::io;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Records time stamps, and has one deadline.
+/// Records timestamps, and has one deadline.
 #[derive(Clone, Default)]
 struct Stamps {
     commands: Arc<Mutex<Vec<u64>>>,
@@ -52,7 +52,7 @@ impl StateMachine for Stamps {
     }
 }
 
-/// A single replica, whose clock is that of a majority.
+/// A single replica, whose clock is therefore the majority's clock.
 struct Stepped {
     node: Node,
     now: Nanos,
@@ -70,7 +70,7 @@ impl Stepped {
         stepped
     }
 
-    /// Runs `count` turns of 1 ms.
+    /// Runs `count` iterations of 1 ms each.
     fn turns(&mut self, count: u64) {
         for _ in 0..count {
             self.now = self.now + Nanos::MILLISECOND;
@@ -86,7 +86,7 @@ impl Stepped {
     }
 }
 
-// Rule T1: time stamps never decrease, even if the clock of the leader does.
+// Rule T1: timestamps never decrease, even if the clock of the leader does.
 #[test]
 fn time_stamps_do_not_follow_a_clock_that_was_set_back() {
     let machine = Stamps::default();
@@ -100,7 +100,7 @@ fn time_stamps_do_not_follow_a_clock_that_was_set_back() {
     assert_eq!(*machine.commands.lock().unwrap(), [10_001, 20_001, 20_100, 20_190, 30_001]);
 }
 
-// Rule T3: the leader commits a time stamp at a deadline of the state machine.
+// Rule T3: the leader commits a timestamp at a deadline of the state machine.
 #[test]
 fn a_deadline_without_commands_gets_a_tick() {
     let machine = Stamps::default();
@@ -114,10 +114,10 @@ fn a_deadline_without_commands_gets_a_tick() {
     assert!(machine.advances.lock().unwrap().iter().all(|time_ms| *time_ms < deadline));
     stepped.turns(100);
     assert_eq!(machine.advances.lock().unwrap().last(), Some(&deadline));
-    assert_eq!(machine.commands.lock().unwrap().len(), 1, "a time stamp is not a command");
+    assert_eq!(machine.commands.lock().unwrap().len(), 1, "a timestamp is not a command");
     let status = handle.status();
     stepped.turns(500);
-    assert_eq!(handle.status().commit_slot, status.commit_slot, "one time stamp per deadline");
+    assert_eq!(handle.status().commit_slot, status.commit_slot, "one timestamp per deadline");
 }
 
 // Rule T5.
@@ -128,7 +128,7 @@ fn a_deadline_in_the_past_gets_a_tick() {
     let handle = stepped.node.handle();
     stepped.propose(&handle);
 
-    // The replica asks for the deadline after each task, and a query makes no time stamp.
+    // The replica asks for the deadline after each task, and a query makes no timestamp.
     *machine.deadline.lock().unwrap() = Some(1);
     let _read = handle.query(b"", Consistency::Stale);
     stepped.turns(10);
@@ -167,7 +167,7 @@ fn a_read_long_after_a_deadline_waits_for_its_tick() {
     assert_eq!(read.wait().unwrap()[..], [0]);
 }
 
-/// Proposes a command at the replica at `at`, and returns its time stamp.
+/// Proposes a command at the replica at `at`, and returns its timestamp.
 fn stamp(cluster: &mut Driven, machine: &Stamps, at: usize) -> u64 {
     let done = cluster.node(at).handle().propose(b"x");
     let before = machine.commands.lock().unwrap().len();
@@ -260,7 +260,7 @@ fn nodes_that_quiesce() -> Vec<Node> {
     members().into_iter().map(start).collect()
 }
 
-// Rule T4: the last rows before a long pause are not taken for the readings of late clocks.
+// Rule T4: the last rows before a long pause are not mistaken for readings from late clocks.
 #[test]
 fn quiescence_does_not_change_the_time() {
     let mut nodes = nodes_that_quiesce();
@@ -288,7 +288,7 @@ fn quiescence_does_not_change_the_time() {
 fn the_status_is_current_before_a_quiescent_replica_sleeps() {
     let mut nodes = nodes_that_quiesce();
 
-    // Turns at irregular times, so that some follow the last publication closely.
+    // Run iterations at irregular times, so that some closely follow the last publication.
     let mut sleeps = 0;
     for millisecond in (0..3_000).map(|turn| turn * turn / 100) {
         let clock =
@@ -307,7 +307,7 @@ fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
-// Rule T1: the time stamp of a command is not older than the command, however long its turn takes.
+// Rule T1: a command's timestamp is not older than the command, however long its iteration takes.
 #[test]
 fn a_command_that_arrives_in_the_middle_of_a_turn_gets_a_later_time_stamp() {
     let machine = Stamps::default();

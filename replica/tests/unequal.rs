@@ -1,4 +1,4 @@
-//! Replicas whose options differ, and the limit on commands that they share.
+//! Tests replicas with different options, and the command size limit that they share.
 
 use quorate_consensus::Nanos;
 use quorate_replica::{COMMAND_BYTES_LIMIT, Failure, Pending, Reason};

@@ -1,24 +1,27 @@
 //! `quorate backup`: copies the state of a running cluster into a file.
 //!
-//! The replica first reads at the current commit slot, so that it has applied every acknowledged
-//! write, then takes a checkpoint and sends its blocks. The reply to `QUORATE BACKUP` is a sequence
-//! of integers (the size of the checkpoint, which grows while it is written) and of bulk strings
-//! with the blocks. Then the connection closes. An error ends the reply early. Once the backup is
-//! durable, the client sends `QUORATE BACKUP DONE`, which sets the last-success metric: the replica
-//! cannot know whether the blocks that it sent were stored.
+//! The replica first does a read at the current commit slot, which ensures that it has applied
+//! every acknowledged write. It then takes a checkpoint and streams the checkpoint's blocks.
 //!
-//! # Why a backup is the blocks of a checkpoint
+//! The reply to `QUORATE BACKUP` is a sequence of integers and bulk strings, after which the
+//! connection closes. The integers report the size of the checkpoint, which grows while it is being
+//! written, and the bulk strings carry the blocks. An error cuts the reply short. Once the backup
+//! is durable, the client sends `QUORATE BACKUP DONE` to set the last-success metric, because the
+//! replica can't otherwise know whether the blocks were stored.
 //!
-//! A backup must contain every acknowledged write, and must not pause the cluster. An export of a
-//! stopped replica does not suffice, because it ends at the last slot that the replica recorded as
-//! committed: in a test, one of three exports lacked 33 of 3,414 acknowledged keys.
+//! # Why a backup consists of checkpoint blocks
 //!
-//! Each block has a checksum, an index and a running checksum of the image, and the last one is
-//! marked. The file therefore needs no format of its own to detect damage, truncation and foreign
-//! files. The blocks come from a checkpoint on disk, because a view of the state that was sent
-//! directly would stay in memory for as long as the slowest client needs.
+//! A backup must contain every acknowledged write, and must not pause the cluster. Exporting a
+//! stopped replica is not good enough, because the export ends at the last slot that the replica
+//! had recorded as committed. In one test, one of three such exports was missing 33 of 3,414
+//! acknowledged keys.
 //!
-//! `replica/src/offline/restore.rs` describes the way back.
+//! Each block already has a checksum, an index and a running checksum of the whole image, and the
+//! last block is marked. We can therefore detect corruption, truncation and unrelated files without
+//! a separate backup format. We read the blocks from a checkpoint on disk instead of streaming a
+//! view of the state, because a view would stay in memory for as long as the slowest client takes.
+//!
+//! See `replica/src/offline/restore.rs` for how a backup is restored.
 
 use crate::progress::{Progress, megabytes};
 use anyhow::{Context, Result, bail};
@@ -41,13 +44,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Interval between reports of the checkpoint's size.
+/// How often to report the checkpoint's size.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a backup of the replica's state.
 pub(crate) async fn send(handle: Handle, pieces: mpsc::Sender<Bytes>) {
-    // The date of a backup is that of its last slot, which on an idle cluster may be days old. This
-    // write is optional, because a backup must also work on a full disk.
+    // A backup's date comes from its last slot, which may be days old on an idle cluster, so we
+    // commit a no-op first. We ignore a failure, because backups must also work on a full disk.
     let mut nothing = BytesMut::new();
     Command::NOTHING.encode(&mut nothing);
     let _ = handle.with_timeout(REPORT_INTERVAL).propose(&nothing).await;
@@ -55,20 +58,22 @@ pub(crate) async fn send(handle: Handle, pieces: mpsc::Sender<Bytes>) {
     let out = BulkStrings(pieces.clone());
     let replica = handle.clone();
     let mut backup = tokio::task::spawn_blocking(move || replica.backup(out));
-    // Sends fail only if the client has gone, and then the next write of the backup does, too.
+    // A send only fails if the client has disconnected, in which case the backup's next write fails
+    // too.
     let failure = loop {
         match tokio::time::timeout(REPORT_INTERVAL, &mut backup).await {
             Ok(Ok(Ok(_))) => return,
             Ok(Ok(Err(failure))) => break failure.to_string(),
             Ok(Err(panic)) => break panic.to_string(),
-            // It also shows the client that the replica is alive.
+            // The size report also tells the client that the replica is still alive.
             Err(_) => drop(pieces.send(size_of_checkpoint(&handle)).await),
         }
     };
     let _ = pieces.send(format!("-ERR {failure}\r\n").into()).await;
 }
 
-/// The size of the checkpoint that is being written, or else of the newest one, as a reply.
+/// A reply with the size of the checkpoint in progress, or of the newest one if none is in
+/// progress.
 fn size_of_checkpoint(handle: &Handle) -> Bytes {
     let checkpoints = handle.status().checkpoints;
     format!(":{}\r\n", checkpoints.taking_bytes.unwrap_or(checkpoints.newest_bytes)).into()
@@ -92,8 +97,8 @@ impl Write for BulkStrings {
 /// Runs the command.
 ///
 /// # Errors
-/// When no replica delivers a backup, or the file cannot be written. The file then does not exist,
-/// or is unchanged.
+/// If no replica delivers a backup or the file cannot be written. In that case no file is created,
+/// and an existing one is left unchanged.
 pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let started = Instant::now();
     let addresses = addresses(args)?;
@@ -105,7 +110,8 @@ pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let (address, summary) =
         fetched.with_context(|| format!("no backup was written to {}", args.file.display()))?;
     if let Err(error) = admin::confirm_backup(address) {
-        tracing::warn!(%error, "the backup is complete, but {address} did not record its success");
+        tracing::warn!(%error, "the backup is complete, but {address} could not be told, so its last-backup metric \
+             was not updated");
     }
     let seconds = started.elapsed().as_secs_f64();
     // The backup is complete, whether or not this can be printed.
@@ -161,19 +167,23 @@ pub(crate) fn expiry_note(store: &Store) -> String {
     match store.expired_by(now_ms()) {
         0 => String::new(),
         count => format!(
-            "note: the TTL of {count} of these keys has run out since, so a restored cluster \
-             deletes them\n"
+            "note: {count} of these keys have expired since then, so a restored cluster will \
+             delete them\n"
         ),
     }
 }
 
 /// The replicas to try, in order.
 fn addresses(args: &BackupArgs) -> Result<Vec<String>> {
-    // Otherwise `quorate backup HOST:PORT` would back up the default cluster into that "file".
+    // Without this check, `quorate backup HOST:PORT` would back up the default cluster into a file
+    // called `HOST:PORT`.
     let name = args.file.to_string_lossy();
     let has_port = name.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     if args.replicas.is_none() && args.cluster.is_empty() && has_port && !name.contains('/') {
-        bail!("{name} looks like an address: add the name of the backup file after it");
+        bail!(
+            "{name} looks like an address, not a file name: add the name of the backup file after \
+             it"
+        );
     }
 
     let mut addresses = match &args.replicas {
@@ -206,7 +216,10 @@ impl Destination {
     pub(crate) fn of(path: &Path) -> Result<Self> {
         if path == Path::new("-") {
             if io::stdout().is_terminal() {
-                bail!("standard output is a terminal: redirect it, or name a file");
+                bail!(
+                    "refusing to write a backup to a terminal: redirect standard output, or give \
+                     a file name"
+                );
             }
             return Ok(Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()));
         }
@@ -216,7 +229,10 @@ impl Destination {
             _ => return Ok(Self::File(path.into())),
         };
         if is_foreign(&entry) {
-            bail!("it is a pipe or a device of another user: choose another name");
+            bail!(
+                "it is not a regular file and belongs to another user, who could read the backup: \
+                 choose another path"
+            );
         }
         match fs::metadata(path)?.is_file() {
             true => Ok(Self::File(path.canonicalize()?)),
@@ -286,22 +302,27 @@ impl Write for Output<'_> {
     }
 }
 
-/// Links that one path may lead through, as in Linux.
+/// Maximum number of symlinks to follow in one path, as in Linux.
 const LINKS_MAX: u32 = 40;
 
-/// Another user could have put it into a shared directory, to read a backup or to overwrite a file.
+/// Whether `entry` belongs to another user, who may have planted it in a shared directory to read
+/// the backup or to make us overwrite a file.
 fn is_foreign(entry: &fs::Metadata) -> bool {
     ![0, rustix::process::geteuid().as_raw()].contains(&entry.uid())
 }
 
-/// Refuses a path that leads through a link of another user, at any depth.
+/// Rejects a path that goes through another user's symlink, at any depth.
 fn check_links(path: &Path, depth: u32) -> Result<()> {
     for part in path.ancestors() {
         let Ok(target) = fs::read_link(part) else { continue };
         if is_foreign(&fs::symlink_metadata(part)?) {
-            bail!("{} is a link of another user: choose another name", part.display());
+            bail!(
+                "{} is a symlink that belongs to another user, so it is not safe to follow: \
+                 choose another path",
+                part.display()
+            );
         }
-        let depth = depth.checked_sub(1).context("too many levels of links")?;
+        let depth = depth.checked_sub(1).context("too many levels of symbolic links")?;
         check_links(&part.with_file_name(target), depth)?;
     }
     Ok(())
@@ -320,14 +341,17 @@ fn fetch_from_any<'a>(
                 tracing::warn!("{error:#}; trying the next replica");
             }
             Err(error) if number > 1 => {
-                let advice = "no replica delivered a backup, and `quorate status` shows why. \
-                              Without a majority, use `quorate replay DIR --export FILE`";
+                let advice = "no replica could provide a backup; run `quorate status` to see why. If a \
+                     majority is down, use `quorate replay DIR --export FILE` instead";
                 return Err(error.context(advice));
             }
             Err(error) => return Err(error),
         }
     }
-    bail!("the configuration lists no members")
+    bail!(
+        "there is no replica to back up from, because the configuration lists no members: use \
+         --addr HOST:PORT"
+    )
 }
 
 /// Writes a backup to `output`, and verifies it.
@@ -342,7 +366,8 @@ fn copy(input: impl Read, output: impl Write) -> Result<Summary> {
     Ok(Summary::read(Tee { input, output })?)
 }
 
-/// Writes a backup as an RDB file. The size in the summary is the backup's.
+/// Converts a backup to an RDB file. The returned summary has the size of the backup, not of the
+/// RDB file.
 fn convert(input: impl Read, output: impl Write) -> Result<Summary> {
     let (summary, machine) = Summary::load(input)?;
     rdb::export(machine.store(), io::BufWriter::new(output))?;
@@ -403,7 +428,7 @@ impl<R: BufRead> Read for Blocks<R> {
     }
 }
 
-/// Writes everything that is read.
+/// A reader that copies everything it reads to a writer.
 pub(crate) struct Tee<R, W> {
     pub(crate) input: R,
     pub(crate) output: W,

@@ -1,26 +1,27 @@
-//! The `quorate` server: a linearizable, durable key-value store with the Redis protocol.
+//! The `quorate` server: a linearizable, durable key-value store that speaks the Redis protocol.
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | [`node`] | `quorate serve`: one replica, with its front end and its metrics |
-//! | [`backup`] | `quorate backup`, and the replica's side of it |
+//! | [`node`] | `quorate serve`: runs one replica with its Redis front end and metrics |
+//! | [`backup`] | the client and server sides of `quorate backup` |
 //! | [`mod@bench`] | the process that `quorate bench` runs on each host |
-//! | [`offline`] | commands for the directory of a stopped replica |
+//! | [`offline`] | commands that work directly on a replica's data directory |
 //!
-//! The command line, the configuration and the other commands are in [`quorate_cli`].
+//! Argument parsing, configuration and the remaining commands are in [`quorate_cli`].
 //!
-//! The deterministic store is the crate [`quorate_store`], and the Redis protocol the crate
-//! [`quorate_resp`]. This one connects them to a replica: all writes go through the replicated log,
-//! and reads use its read index or a lease.
+//! [`quorate_store`] implements the deterministic store, and [`quorate_resp`] the Redis protocol.
+//! This crate connects the two to a replica. All writes go through the replicated log, and reads
+//! use a read index or a lease.
 //!
 //! # Why RDMA is compiled in
 //!
-//! The feature `rdma` is enabled by default here, because the build needs no headers and no
-//! library, and a server without RDMA in its configuration never loads libibverbs. In the library
-//! `quorate` it is disabled by default, so that applications choose whether to include the code.
+//! The `rdma` feature is on by default here, because building it needs no headers or libraries, and
+//! a server that is not configured for RDMA never loads libibverbs. In the `quorate` library it is
+//! off by default, so that applications choose whether to include the code.
 //!
-//! A server with `transport = "rdma"` does not start if libibverbs is missing, which is an error of
-//! the installation. Without its device, or while a port is down, it uses TCP and reports that.
+//! A server with `transport = "rdma"` refuses to start if libibverbs is missing, because that is an
+//! installation mistake. If the RDMA device is missing or its port is down, the server falls back
+//! to TCP and reports it.
 #![forbid(unsafe_code)]
 
 pub mod backup;
@@ -29,5 +30,6 @@ pub mod node;
 pub mod offline;
 mod progress;
 
-/// The only argument with which a replica starts this program to run scripts. It is no command.
+/// The argument that a replica passes to this binary to start a script worker process. It is not a
+/// public subcommand.
 pub const SCRIPT_WORKER: &str = "script-worker";

@@ -1,4 +1,4 @@
-//! The `quorate` program: a command line for the library of this package.
+//! The `quorate` binary. It parses the command line and dispatches to the library crates.
 #![forbid(unsafe_code)]
 
 use clap::Parser;
@@ -15,7 +15,7 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
 
-/// Faster than the system's for the pages of the store.
+/// mimalloc is faster than the system allocator for the store's pages.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -27,10 +27,10 @@ fn main() -> ExitCode {
     }
 
     let cli = Cli::parse();
-    // This must precede all threads, including the one for log lines.
+    // This must run before any thread starts, including the logging thread.
     let runs_replica = matches!(cli.command, Command::Serve(_) | Command::BenchAgent);
     let allocator_error = runs_replica.then(avoid_stalls).and_then(Result::err);
-    // New files contain data of users, or the way to it.
+    // The files that we create contain user data or credentials, so keep them private.
     umask(Mode::RWXG | Mode::RWXO);
     let code = run(&cli, allocator_error).unwrap_or_else(|error| {
         logging::print(&format!("error: {}", chain(&error)));
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
     code
 }
 
-/// An error and its causes, without those that an earlier text quotes.
+/// Formats an error and its causes, skipping any cause that an outer message already quotes.
 fn chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
@@ -57,7 +57,8 @@ fn chain(error: &anyhow::Error) -> String {
 }
 
 fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<ExitCode> {
-    // These commands end connections on purpose, and print what matters.
+    // These commands break connections on purpose, which would be logged as warnings, and they
+    // print their own results.
     let quiet =
         matches!(cli.command, Command::Doctor(_) | Command::BenchAgent) && cli.log == "info";
     logging::start(if quiet { "error" } else { &cli.log }, cli.log_format)?;

@@ -1,4 +1,4 @@
-//! Progress of long commands, on standard error.
+//! Prints the progress of long-running commands to standard error.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Prints how many bytes have been processed.
 pub(crate) struct Progress {
-    /// "received", "restored".
+    /// The first word of each message, such as "received" or "restored".
     verb: &'static str,
     done: u64,
     total: u64,

@@ -1,4 +1,4 @@
-//! A replica that applies a long log after a restart.
+//! Tests a replica that has to replay a long log after a restart.
 
 use crate::process::Ports;
 use quorate::options::MediumKind;

@@ -1,4 +1,4 @@
-//! Tests of the program `quorate` and its processes.
+//! Integration tests that run the `quorate` binary as real processes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -9,7 +9,6 @@ mod process_audit;
 mod process_backup;
 mod process_bad_input;
 mod process_bench;
-mod process_cards;
 mod process_checkpoint;
 mod process_clients;
 mod process_disk;
@@ -23,6 +22,7 @@ mod process_linearizability;
 mod process_log_command;
 mod process_members;
 mod process_monitoring;
+mod process_nics;
 mod process_operations;
 mod process_pages;
 mod process_partitions;

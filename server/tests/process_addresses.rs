@@ -1,5 +1,5 @@
-//! Members with changing addresses: redirects follow them, and `quorate member ensure` is
-//! idempotent.
+//! Tests changing a member's addresses. Redirects must use the new address, and
+//! `quorate member ensure` must be idempotent.
 
 use crate::process::client::{Client, Outcome};
 use crate::process::{self, Cluster, PATIENCE, quorate, wait};
@@ -51,7 +51,7 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let printed = ran(&ensure);
     assert!(printed.contains("replica 4 is a voter"), "{printed}");
     let printed = ran(&ensure);
-    assert!(printed.contains("nothing to do: all 4 replicas are members"), "{printed}");
+    assert!(printed.contains("nothing to do: all 4 replicas are already members"), "{printed}");
     let before = cluster.wait("four voters at replica 4", || {
         let members = cluster.report(four)?.configuration?;
         (process::voters(&members)? == [1, 2, 3, 4]).then_some(members.id)
@@ -75,7 +75,7 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     cluster.restart(four);
     let addresses = cluster.addresses().join(",");
     let printed = ran(&["member", "ensure", &file, "--timeout", "60", "--addr", &addresses]);
-    assert!(printed.contains(&format!("replica 4 is reached at {peer}")), "{printed}");
+    assert!(printed.contains(&format!("replica 4 now has the peer address {peer}")), "{printed}");
     wait("connections to the new address", PATIENCE, || {
         let report = quorate_cli::admin::status(&client).ok()?;
         let peers =
@@ -89,12 +89,12 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let members = report.configuration.clone().expect("members");
     assert_eq!((process::voters(&members), members.id), (Some(vec![1, 2, 3, 4]), before + 1));
 
-    // The file of replica 1 lacks replica 4, which is the leader by now.
+    // Replica 1's file does not list replica 4, which is the leader by now.
     let file = cluster.replica(1).file.to_string_lossy().into_owned();
     let printed = ran(&["member", "ensure", &file, "--timeout", "60"]);
-    assert!(printed.contains("replica 4 is a member but not in"), "{printed}");
+    assert!(printed.contains("keeping replica 4, which is a member"), "{printed}");
     let printed = ran(&["member", "ensure", &file, "--prune", "--timeout", "60"]);
-    assert!(printed.contains("does not need replica 4"), "{printed}");
+    assert!(printed.contains("no longer includes replica 4"), "{printed}");
     cluster.wait("three voters", || {
         (process::voters(&cluster.report(1)?.configuration?)? == [1, 2, 3]).then_some(())
     });

@@ -1,4 +1,4 @@
-//! The log lines that record administrative commands.
+//! Tests the audit log lines for administrative commands.
 
 use crate::process::client::{Client, Reply, read_reply};
 use crate::process::{Cluster, PATIENCE};

@@ -1,5 +1,5 @@
-//! `quorate backup` and `quorate restore`: nothing acknowledged is missing, nothing partial is
-//! used.
+//! Tests `quorate backup` and `quorate restore`. A backup must contain every acknowledged write,
+//! and a partial one must never be used.
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, QUORATE, quorate};
@@ -79,7 +79,7 @@ fn long_backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
     let printed = ran(&["restore", &text(&file), "--config", &config], 0);
     assert!(printed.contains("start all replicas"), "{printed}");
     let printed = ran(&["restore", &text(&file), "--config", &config], 2);
-    assert!(printed.contains("contains a log already"), "{printed}");
+    assert!(printed.contains("already contains a log"), "{printed}");
     cluster.start_all();
     cluster.init();
     assert!(Client::new(&cluster.address(2)).insist("SET first write").is_ok());
@@ -123,7 +123,7 @@ fn incomplete_backup_is_rejected_and_leaves_nothing() {
 
     ran(&["restore", &text(&file), "--dir", &text(&directory)], 0);
     let printed = ran(&["restore", &text(&file), "--dir", &text(&directory)], 2);
-    assert!(printed.contains("there is a cluster in"), "{printed}");
+    assert!(printed.contains("there is already a cluster in"), "{printed}");
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_restore_on_every_replica_gives_one_cluster() {
 
 #[test]
 #[ignore = "slow"]
-fn rdb_file_becomes_a_new_cluster_unless_it_is_damaged() {
+fn rdb_file_becomes_a_new_cluster_unless_it_is_corrupt() {
     let old = Cluster::start("export", "file");
     let mut client = Client::new(&old.address(1));
     for command in ["SET later there EX 100000", "RPUSH jobs a b", "MOVE jobs 7"] {
@@ -224,7 +224,7 @@ fn rdb_file_becomes_a_new_cluster_unless_it_is_damaged() {
     let restore = |config: &str, code| ran(&["restore", &text(&path), "--config", config], code);
     let file = fs::read(&path).unwrap();
     fs::write(&path, &file[..file.len() - 1]).unwrap();
-    assert!(restore(&configs[0], 2).contains("damaged"));
+    assert!(restore(&configs[0], 2).contains("corrupt"));
     assert_eq!(fs::read_dir(directory).into_iter().flatten().count(), 0);
 
     // Two machines import the file, and the third starts empty.

@@ -1,5 +1,5 @@
-//! Invalid flags, files, ports, directories and requests: each causes a useful error, and does not
-//! affect other clients.
+//! Tests invalid flags, files, ports, directories and requests. Each must produce a useful error
+//! without affecting other clients.
 
 use crate::process::client::{Client, Outcome, Reply, encode, read_reply};
 use crate::process::{Cluster, Directory, PATIENCE, Ports, config, quorate, wait};
@@ -70,7 +70,10 @@ fn invalid_flags_are_reported_with_the_valid_ones() {
 fn invalid_configuration_is_reported_with_its_file_and_key() {
     let single = Single::new("bad-configuration");
     let printed = stderr_of(&quorate(&["serve", "--config", "/nowhere/replica.toml"]));
-    assert!(printed.contains("cannot read the configuration /nowhere/replica.toml"), "{printed}");
+    assert!(
+        printed.contains("cannot read the configuration file /nowhere/replica.toml"),
+        "{printed}"
+    );
     let printed = single.start_error(&single.text().replace("threads", "treads"));
     assert!(printed.contains("did you mean `threads`?"), "{printed}");
     assert!(printed.contains("replica.toml"), "{printed}");
@@ -102,7 +105,7 @@ fn port_in_use_is_reported() {
     let printed = single.start_error(&single.text());
     assert!(printed.contains(&format!("cannot listen for clients on {address}")), "{printed}");
     assert!(
-        printed.contains("choose another") && printed.contains("stop what uses it"),
+        printed.contains("choose another") && printed.contains("stop the process that is using it"),
         "{printed}"
     );
     drop(taken);
@@ -156,7 +159,7 @@ fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
     Client::new(&cluster.address(1)).insist("SET from here");
     cluster.converged();
     let serve = |file: &Path| quorate(&["serve", "--config", &file.to_string_lossy()]);
-    // The directory of a running replica, with ports of its own.
+    // A running replica's directory, used by a second process with different ports.
     let mut second = cluster.replicas[0].config.clone();
     let ports = Ports::reserve();
     second.members[0].peer = ports.peer(1);
@@ -173,7 +176,7 @@ fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
     fs::rename(&own, &aside).expect("the directory is set aside");
     copy(&cluster.replicas[1].config.replica.directory, &own);
     let printed = stderr_of(&serve(&cluster.replicas[0].file));
-    assert!(printed.contains("belongs to replica 2, not to 1"), "{printed}");
+    assert!(printed.contains("belongs to replica 2, but this is replica 1"), "{printed}");
     assert_eq!(printed.matches("belongs to").count(), 1, "printed once: {printed}");
     fs::remove_dir_all(&own).expect("the copy goes");
     // The directory of replica 1 of another cluster: the peers reject it.
@@ -194,8 +197,8 @@ fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
     });
     let mut here = Client::new(&cluster.address(cluster.leader()));
     assert_eq!(here.insist("GET from"), Reply::text("here"));
-    let mut stranger = Client::new(&cluster.address(1));
-    let outcome = stranger.words("SET from stranger");
+    let mut intruder = Client::new(&cluster.address(1));
+    let outcome = intruder.words("SET from intruder");
     assert!(!outcome.is_ok(), "a replica of another cluster acknowledged: {outcome:?}");
     assert_eq!(here.insist("GET from"), Reply::text("here"));
     // The replica works again with its own directory.
@@ -233,7 +236,7 @@ fn garbage_on_peer_and_client_ports_has_no_effect() {
     cluster.converged();
 }
 
-/// In turn: random bytes, HTTP, absurd lengths, and a valid start with an invalid end.
+/// Cycles through random bytes, HTTP, absurd lengths, and a valid prefix with an invalid ending.
 fn garbage(round: u64, random: &mut Random) -> Vec<u8> {
     let mut noise: Vec<u8> = (0..1 + random.below(4096)).map(|_| random.below(256) as u8).collect();
     match round % 6 {
@@ -362,13 +365,13 @@ fn memory_durability_restarted_replica_does_not_vote() {
     let output = cluster.status(false);
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("does not vote until it is made a member again"), "{printed}");
+    assert!(printed.contains("cannot vote until you re-add it"), "{printed}");
     let command = format!("`quorate member replace {victim} {victim}`");
     for output in [output, cluster.status(true)] {
         let printed = String::from_utf8_lossy(&output.stdout);
         assert!(printed.contains(&command), "{printed}");
     }
-    // One of two voters is no quorum: writes must fail.
+    // One voter out of two is not a quorum, so writes must fail.
     cluster.kill(cluster.leader());
     let left = (1..=3).find(|node| *node != victim && cluster.report(*node).is_some());
     let left = left.expect("one voter is left");
@@ -390,7 +393,7 @@ fn memory_durability_replica_is_readmitted_right_after_its_restart() {
         let output = cluster.member(&["replace", &node, &node]);
         let printed =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let done = format!("replica {victim} votes again, with its new disk");
+        let done = format!("replica {victim} is voting again with its new disk");
         assert!(output.status.success() && printed.contains(&done), "{printed}");
         cluster.wait("its vote", || cluster.report(victim)?.votes.then_some(()));
     }
@@ -435,5 +438,9 @@ fn a_hint_has_its_own_line_and_file_names_stay_intact() {
 
     let single = Single::new("bad-hint");
     let printed = single.start_error(&single.text().replace("\"file\"", "\"dax\""));
-    assert!(printed.contains("\nhint: To use that medium, set durability = \"file\""), "{printed}");
+    assert!(
+        printed
+            .contains("\nhint: To switch to the `file` storage backend, set durability = \"file\""),
+        "{printed}"
+    );
 }

@@ -1,8 +1,8 @@
-//! `quorate bench`, on this machine and on hosts with simulated NICs.
+//! Tests `quorate bench`, both locally and on hosts with simulated NICs.
 
 use crate::process::{PATIENCE, QUORATE, wait};
-use quorate_cards::Cards;
-use quorate_cards::profiles::Profile;
+use quorate_nics::Nics;
+use quorate_nics::profiles::Profile;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ fn bench(root: &Path) -> Command {
     command
 }
 
-/// Returns the report, which must be all that is left.
+/// Runs the command and returns the report, checking that nothing else was left behind.
 fn report(command: &mut Command, root: &Path, exit_code: i32) -> String {
     let output = command.output().unwrap();
     assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
@@ -64,11 +64,11 @@ fn a_fallback_is_reported_as_a_failure_and_not_as_rdma() {
     let lacks_reads =
         |it: Profile| it.reads_max == 0 && it.reliable_connections && it.notifications;
     let seed = (0..1000).find(|seed| lacks_reads(Profile::random(*seed))).unwrap();
-    let cards = Cards::new(library.path()).unwrap();
+    let nics = Nics::new(library.path()).unwrap();
     let address = quorate_rig::loopback_addresses(1).remove(0);
 
     let mut command = bench(root.path());
-    command.envs(cards.environment(1, &format!("random-{seed}"), [127, 0, 0, 1].into()));
+    command.envs(nics.environment(1, &format!("random-{seed}"), [127, 0, 0, 1].into()));
     command.args(["--ssh", r#"sh -c 'eval "$1"'"#, "--port", address.rsplit(':').next().unwrap()]);
     let page = report(command.args(["127.0.0.1", "127.0.0.2"]), root.path(), 1);
     assert!(page.contains("fell back to TCP") && page.contains("IBV_WR_RDMA_READ"), "{page}");

@@ -1,5 +1,5 @@
-//! Checkpoints: they bound the disk usage under load, lagging replicas catch up with them, and
-//! `kill -9` while one is taken or received loses nothing.
+//! Tests that checkpoints bound disk usage under load and let lagging replicas catch up, and that
+//! `kill -9` while one is being taken or received loses nothing.
 
 use crate::process::client::{Client, Reply};
 use crate::process::load::{Account, Load};
@@ -31,7 +31,7 @@ fn files(directory: &Path) -> Vec<(String, u64)> {
     files.filter_map(size).collect()
 }
 
-/// Upper limit for the slots that a replica may have in memory beside its log.
+/// The most slots that a replica may cache in memory in addition to its log.
 const CACHED_SLOTS: u64 = 100;
 
 /// Runs a load until the other replicas have trimmed the slots after `had`, which `node` lacks.
@@ -95,8 +95,9 @@ fn long_disk_usage_is_bounded_and_lagging_replicas_catch_up_with_a_checkpoint() 
     cluster.converged();
     for node in 1..=3 {
         account.check(&cluster.address(node));
-        // The restarted replica may have received its checkpoints instead of taking them. Two
-        // checkpoints that are being sent are kept beside the usual two, and five for the history.
+        // The restarted replica may have received its checkpoints instead of taking them. In
+        // addition to the usual two checkpoints, a replica may keep two that are being sent and
+        // five for the history.
         cluster.wait("a vote, checkpoints and a trimmed log", || {
             let report = cluster.report(node)?;
             let found = &report.checkpoints;

@@ -1,4 +1,4 @@
-//! Client libraries as they are published: locks, rate limits and everything of redis-py.
+//! Tests unmodified third-party client libraries: locks, rate limiters and all of redis-py.
 
 use crate::process::Cluster;
 use crate::process::client::{Client, Outcome, Reply};
@@ -6,18 +6,18 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Exit code of a program if a module is not installed.
+/// The exit code of a client script if a module is not installed.
 const NO_MODULE: i32 = 77;
 
-/// Runs a program of `tests/clients` against a cluster. It prints `half` when half of its work is
-/// done, and `ok` at the end.
+/// Runs a script from `tests/clients` against a cluster. The script prints `half` when half of its
+/// work is done, and `ok` at the end.
 pub(crate) fn run(
     mut interpreter: Command,
-    program: &str,
+    script: &str,
     cluster: &mut Cluster,
     halfway: impl Fn(&mut Cluster),
 ) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients").join(program);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients").join(script);
     let child = interpreter
         .arg(path)
         .args(cluster.addresses())
@@ -40,7 +40,7 @@ pub(crate) fn run(
     child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
     let status = child.wait().unwrap();
     if status.code() == Some(NO_MODULE) {
-        quorate_support::skip(format!("modules of {program} are not installed"));
+        quorate_support::skip(format!("modules of {script} are not installed"));
         return;
     }
     assert!(status.success() && last == "ok", "{last}\n{errors}");
@@ -76,9 +76,9 @@ fn locks_and_limits_of_node_libraries_survive_a_killed_leader() {
     cluster.converged();
 }
 
-/// The scripts of the page about locks, by the file name in their first line.
+/// Finds a script on the locks documentation page by the file name in its first line.
 fn documented_script(name: &str) -> &'static str {
-    let page = include_str!("../../docs/locks.md");
+    let page = include_str!("../../docs/server/locks.md");
     let begin = format!("```lua\n-- {name}: ");
     let start = page.find(&begin).expect("the page has this script") + "```lua\n".len();
     &page[start..start + page[start..].find("```").unwrap()]
@@ -103,7 +103,7 @@ fn client_that_lost_its_lock_cannot_write_with_its_old_token() {
     let write = ["data", "lock:token", "1", "from the first client"];
     assert!(script(&mut first, "write", &write).is_ok());
 
-    // The first client does not notice that its time ends.
+    // The first client does not notice that its lock has expired.
     let token = cluster.wait("the lock expires", || {
         match script(&mut second, "acquire", &["lock", "lock:token", "b", "60000"]) {
             Reply::Integer(token) => Some(token),

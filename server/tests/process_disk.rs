@@ -1,4 +1,4 @@
-//! Disk faults: errors, slow fsyncs, full disks and short writes, injected with `strace`.
+//! Tests disk faults injected with `strace`: I/O errors, slow fsyncs, full disks and short writes.
 
 use crate::process::client::{Client, Outcome};
 use crate::process::load::{Account, Load};
@@ -39,7 +39,8 @@ fn strace_works() -> bool {
 
 /// Three replicas with `file` durability. `strace` injects `fault` at `nodes`.
 fn start(name: &str, nodes: &[u16], syscalls: &str, fault: &str) -> Cluster {
-    // Checkpoints have threads of their own, for which `strace` would begin to count anew.
+    // Avoid checkpoints, because they run on their own threads, for which `strace` would count from
+    // zero again.
     let mut cluster =
         Cluster::prepare(name, "file", |config| config.checkpoints.log_bytes = Some(0));
     for node in nodes {
@@ -48,7 +49,8 @@ fn start(name: &str, nodes: &[u16], syscalls: &str, fault: &str) -> Cluster {
         let mut arguments =
             vec!["-f", "-qq", "--seccomp-bpf", "-o", "/dev/null", "-e", &trace, "-e", &inject];
 
-        // Delays begin after a known number of flushes if the next segment's fsyncs do not count.
+        // Only count fsyncs on the first segment, so that the delays start after a known number of
+        // flushes.
         let segment = cluster.replica(*node).config.replica.directory.join(FIRST_SEGMENT);
         if fault.starts_with("delay") {
             arguments.extend(["-P", segment.to_str().expect("UTF-8")]);
@@ -84,13 +86,13 @@ fn unhealthy(cluster: &Cluster, node: u16, is_it: fn(&Problem) -> bool) -> Statu
     })
 }
 
-/// Restarts replica 1, whose log is damaged, without the others: they would repair it at once.
-/// Returns its status before it has contact to them.
-fn restart_damaged(cluster: &mut Cluster) -> Status {
+/// Restarts replica 1, whose log is corrupt, without the other replicas, which would repair it
+/// immediately. Returns its status from before it has contacted them.
+fn restart_corrupted(cluster: &mut Cluster) -> Status {
     cluster.kill(2);
     cluster.kill(3);
     cluster.restart(1);
-    let report = unhealthy(cluster, 1, |it| matches!(it, Problem::LogDamaged { .. }));
+    let report = unhealthy(cluster, 1, |it| matches!(it, Problem::LogCorrupt { .. }));
     cluster.restart(2);
     cluster.restart(3);
     report
@@ -156,9 +158,9 @@ fn write_times(name: &str, slow: &[u16]) -> Vec<Duration> {
         let mut client = Client::new(&cluster.address(1));
         wait("slow disks", PATIENCE, || {
             assert!(client.insist("SET warm up").is_ok());
-            // With reads in between, all fsyncs are those of one thread.
+            // Reading in between makes all fsyncs happen on the same thread.
             client.insist("GET warm");
-            // On a busy machine, a healthy fsync can be slow too: the count must also be reached.
+            // On a busy machine a healthy fsync can be slow too, so we also check the count.
             let begun = |node: &u16| {
                 let report = cluster.report(*node);
                 report.is_some_and(|it| {
@@ -176,7 +178,8 @@ fn write_times(name: &str, slow: &[u16]) -> Vec<Duration> {
             })
             .collect();
         println!("slow: {slow:?}: {times:?}");
-        // A busy machine can delay heartbeats until another replica leads: then it is repeated.
+        // A busy machine can delay heartbeats until another replica takes over. In that case we
+        // retry.
         if cluster.leader() == 1 {
             return times;
         }
@@ -209,12 +212,13 @@ fn long_no_change_of_the_members_relies_on_a_disk_that_hangs() {
     if !strace_works() {
         return;
     }
-    // Far longer than a change waits for a disk. The end of the test waits for the last delay.
+    // Much longer than a membership change waits for a disk. The test has to wait out the last
+    // delay when it ends.
     let hangs = format!("delay_enter=20s:when={HEALTHY_SYNCS}+");
     let mut cluster = start("disk-hangs", &[3], "fdatasync", &hangs);
     arrange(&mut cluster, 1, true);
     let mut client = Client::new(&cluster.address(1));
-    // It stays few slots behind, as in a cluster with little traffic.
+    // The replica stays only a few slots behind, as it would in a cluster with little traffic.
     wait("the disk hangs", PATIENCE, || {
         client.insist("INCR writes");
         let report = cluster.report(3)?;
@@ -233,8 +237,8 @@ fn disk_fills(name: &str, leads: bool) {
     if !strace_works() {
         return;
     }
-    // The first calls of a thread allocate the first segments. The following ones fail, one about
-    // every 20 ms, and after a number of them there is space again.
+    // A thread's first calls allocate the initial segments. The following calls fail, about one
+    // every 20 ms, until there is space again after `tries` of them.
     let tries = if leads { 300 } else { 150 };
     let fault = format!("error=ENOSPC:when=3..{}", 2 + tries);
     let mut cluster = start(name, &[1], "fallocate", &fault);
@@ -258,7 +262,7 @@ fn disk_fills(name: &str, leads: bool) {
         acknowledged.len(),
         report.unhealthy_reason()
     );
-    // Meanwhile the other replicas serve: a leader with a full disk transfers leadership.
+    // The other replicas keep serving, because a leader with a full disk transfers leadership.
     let other =
         cluster.wait("a leader with space", || Some(cluster.leader()).filter(|it| *it != 1));
     let mut elsewhere = Client::new(&cluster.address(other));
@@ -266,7 +270,7 @@ fn disk_fills(name: &str, leads: bool) {
     let still = cluster.report(1).expect("it runs");
     assert!(
         still.unhealthy_reason().contains("no space"),
-        "void: there was space again: {still:?}"
+        "inconclusive: there was space again: {still:?}"
     );
     cluster.wait("space again", || cluster.report(1).filter(|it| it.problem.is_none()));
     cluster.converged();
@@ -367,13 +371,13 @@ fn unreadable_log_records_stop_the_vote_until_they_are_repaired() {
     let pages = offsets.values().nth(5).expect("several entries") / 4096 + 1;
     // Recovery reads the whole segment, and after an error each page on its own.
     reads_fail(&mut cluster, 1, &format!("1..{}", 1 + pages), "1+", false);
-    let report = restart_damaged(&mut cluster);
+    let report = restart_corrupted(&mut cluster);
     println!("replica 1 reports: {}", report.unhealthy_reason());
     assert!(!report.votes, "it may have accepted what it cannot read: {report:?}");
-    assert!(report.unhealthy_reason().contains("does not vote"), "{}", report.unhealthy_reason());
+    assert!(report.unhealthy_reason().contains("cannot vote"), "{}", report.unhealthy_reason());
     let printed = cluster.replica(1).logged();
-    assert!(printed.contains("the device could not read a part of the log"), "{printed}");
-    // The other replicas serve, and the damaged one catches up.
+    assert!(printed.contains("the disk could not read part of the log"), "{printed}");
+    // The other replicas serve, and the corrupted one catches up.
     let load = Load::start(&cluster.addresses(), 2, 1_000_000);
     load.advance(300);
     account.add(load.stop());
@@ -446,7 +450,10 @@ fn long_read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
     println!("replica {node} reports: {}", report.unhealthy_reason());
     assert!(report.votes, "the replica has its complete state: {report:?}");
     let behind = cluster.report(3).expect("it runs");
-    assert!(behind.applied_slot < report.applied_slot, "void: it has everything: {behind:?}");
+    assert!(
+        behind.applied_slot < report.applied_slot,
+        "inconclusive: it has everything: {behind:?}"
+    );
     // One disk works again, and its replica serves the peer.
     cluster.kill(node);
     cluster.set_strace(node, &[]);
@@ -499,22 +506,22 @@ fn missing_bytes_of_short_writes_are_detected_at_the_next_start() {
     let writes: Vec<&str> = traced.lines().filter(|line| line.contains(" pwrite64(")).collect();
     let short: Vec<usize> =
         (0..writes.len()).filter(|at| writes[*at].ends_with("= 512 (INJECTED)")).collect();
-    assert!(short.len() > 10, "void: {} writes came short", short.len());
+    assert!(short.len() > 10, "inconclusive: {} writes came short", short.len());
     for at in &short {
         let ((bytes, offset), rest) =
             (extent(writes[*at]), writes.get(at + 1).map(|it| extent(it)));
         assert_eq!(rest, Some((bytes - 512, offset + 512)), "the rest of a write follows it");
     }
     cluster.set_strace(1, &[]);
-    let report = restart_damaged(&mut cluster);
+    let report = restart_corrupted(&mut cluster);
     println!("{} writes came short; replica 1 reports: {}", short.len(), report.unhealthy_reason());
     assert!(!report.votes, "it may have accepted what is missing: {report:?}");
     // The last write is indistinguishable from one that a crash interrupted.
-    let Some(Problem::LogDamaged { parts: found, .. }) = report.problem else {
+    let Some(Problem::LogCorrupt { parts: found, .. }) = report.problem else {
         panic!("{report:?}")
     };
     assert!(found == short.len() || found + 1 == short.len(), "{}", report.unhealthy_reason());
-    // The other replicas serve, and the damaged one catches up.
+    // The other replicas serve, and the corrupted one catches up.
     let load = Load::start(&cluster.addresses(), 2, 1_000_000);
     load.advance(300);
     account.add(load.stop());

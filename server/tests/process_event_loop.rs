@@ -1,4 +1,4 @@
-//! Connections that move to the replica's thread and back.
+//! Tests connections that move to the replica's thread and back.
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, PATIENCE, quorate, wait};
@@ -36,8 +36,8 @@ fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
     let process = cluster.report(leader).unwrap().process;
     let mut client = Client::new(&cluster.address(leader));
 
-    // If commands needed the runtime, each one would wake it. Timers do so, too, and more often the
-    // longer a starved machine takes. So this counts the commands without a wake-up.
+    // If commands needed the runtime, every one of them would wake it. Timers wake it too,
+    // especially on a slow machine, so we count the commands that caused no wake-up.
     wait("that 8 of 20 commands wake no other thread", PATIENCE, || {
         let undisturbed = (0..20).filter(|_| {
             let before = runtime_wake_ups(process);

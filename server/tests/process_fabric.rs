@@ -1,26 +1,27 @@
-//! Replicas on simulated cards whose links are slow, cut or gone, and what an operator sees then.
+//! Tests replicas on simulated NICs whose links are slow, cut or gone, and what the operator sees
+//! in each case.
 
 use crate::process::client::{Client, Reply};
 use crate::process::history::Clients;
 use crate::process::{Cluster, PATIENCE, environment};
-use crate::process_cards::prepare_with;
 use crate::process_linearizability::judge;
+use crate::process_nics::prepare_with;
 use quorate::NodeId;
 use quorate::status::{Problem, RoleName};
-use quorate_cards::Cards;
 use quorate_cli::config::{Config, Followers};
 use quorate_linearizability::History;
 use quorate_linearizability::generate::Random;
+use quorate_nics::Nics;
 use std::time::{Duration, Instant};
 
-fn start(card: &str, durability: &str, adjust: impl Fn(&mut Config)) -> (Cluster, Cards) {
-    let (mut cluster, cards) = prepare_with(card, durability, adjust);
+fn start(nic: &str, durability: &str, adjust: impl Fn(&mut Config)) -> (Cluster, Nics) {
+    let (mut cluster, nics) = prepare_with(nic, durability, adjust);
     cluster.start_all();
-    cluster.carried_by("rdma");
-    (cluster, cards)
+    cluster.wait_for_transport("rdma");
+    (cluster, nics)
 }
 
-/// Large values and pauses then cause no election, also on a busy machine.
+/// Slows down elections, so that large values and pauses don't trigger one even on a busy machine.
 fn slow_elections(config: &mut Config) {
     config.timers.election_timeout = Some(Duration::from_millis(2_000));
 }
@@ -42,42 +43,44 @@ fn await_problem(cluster: &Cluster, node: u16, is_expected: impl Fn(Option<&Prob
 }
 
 #[test]
-fn a_replica_starts_without_its_card_reports_that_and_uses_it_later() {
-    let (mut cluster, cards) = prepare_with("mlx5-roce", "file", |_| {});
-    cards.card(1).remove();
+fn a_replica_starts_without_its_nic_reports_that_and_uses_it_later() {
+    let (mut cluster, nics) = prepare_with("mlx5-roce", "file", |_| {});
+    nics.nic(1).remove();
     cluster.start_all();
     assert!(Client::new(&cluster.address(1)).insist("SET key value").is_ok());
     await_problem(
         &cluster,
         1,
-        |problem| matches!(problem, Some(Problem::CarrierFallback { cause, .. }) if cause.contains("no device")),
+        |problem| matches!(problem, Some(Problem::TransportFallback { cause, .. }) if cause.contains("no device")),
     );
 
-    cards.card(1).bring_back();
-    cluster.carried_by("rdma");
+    nics.nic(1).bring_back();
+    cluster.wait_for_transport("rdma");
     await_problem(&cluster, 1, |problem| problem.is_none());
 }
 
 #[test]
 #[ignore = "very slow"]
 fn long_links_follow_their_address_to_another_device() {
-    let (cluster, cards) = start("mlx5-roce", "file", |_| {});
-    cards.card(1).move_address();
-    cards.card(1).fail_requests(12, 4);
-    await_problem(&cluster, 1, |problem| matches!(problem, Some(Problem::CarrierFallback { .. })));
-    cards.card(1).fail_requests(0, 0);
-    cluster.carried_by("rdma");
+    let (cluster, nics) = start("mlx5-roce", "file", |_| {});
+    nics.nic(1).move_address();
+    nics.nic(1).fail_requests(12, 4);
+    await_problem(&cluster, 1, |problem| {
+        matches!(problem, Some(Problem::TransportFallback { .. }))
+    });
+    nics.nic(1).fail_requests(0, 0);
+    cluster.wait_for_transport("rdma");
 }
 
 #[test]
 #[ignore = "very slow"]
 fn long_a_silent_link_does_not_hold_the_send_memory_of_the_other() {
-    let (cluster, cards) = start("mlx5-roce", "memory", |config| {
+    let (cluster, nics) = start("mlx5-roce", "memory", |config| {
         config.rdma.stall_timeout = Some(Duration::from_millis(600_000));
         slow_elections(config);
     });
     let [leader, silent, _] = roles(&cluster);
-    let way = cards.way(leader.into(), silent.into());
+    let way = nics.direction(leader.into(), silent.into());
     let before = way.traffic().bytes;
     way.set_delay(Duration::from_secs(600));
 
@@ -95,7 +98,7 @@ fn long_a_silent_link_does_not_hold_the_send_memory_of_the_other() {
 #[test]
 #[ignore = "very slow"]
 fn long_a_follower_at_half_the_speed_slows_no_writes() {
-    let (cluster, cards) = start("mlx5-roce", "file", |config| {
+    let (cluster, nics) = start("mlx5-roce", "file", |config| {
         // Over TCP the follower would not be slow.
         config.rdma.stall_timeout = Some(Duration::from_millis(600_000));
         // A follower counts as catching up only when the leader's cache no longer has its values.
@@ -117,7 +120,7 @@ fn long_a_follower_at_half_the_speed_slows_no_writes() {
         bytes
     };
 
-    cards.way(leader.into(), slow.into()).set_rate(write_for(1) / 2);
+    nics.direction(leader.into(), slow.into()).set_rate(write_for(1) / 2);
     // The follower's ring must overflow, and the throttle would then wait for two seconds.
     write_for(10);
 }
@@ -126,29 +129,29 @@ fn long_a_follower_at_half_the_speed_slows_no_writes() {
 #[test]
 #[ignore = "very slow"]
 fn long_the_return_to_rdma_deposes_no_leader() {
-    let (cluster, cards) = start("mlx5-roce", "file", slow_elections);
+    let (cluster, nics) = start("mlx5-roce", "file", slow_elections);
     let ballot = |node| cluster.report(node).unwrap().ballot;
 
     for _ in 0..3 {
         // All links fall back, so that whichever replica leads afterwards has none over RDMA.
-        (1..=3).for_each(|host| cards.card(host).remove());
-        cluster.carried_by("tcp");
+        (1..=3).for_each(|host| nics.nic(host).remove());
+        cluster.wait_for_transport("tcp");
         let leader = cluster.leader();
         assert!(Client::new(&cluster.address(leader)).insist("SET key value").is_ok());
         let before = ballot(leader);
 
-        (1..=3).for_each(|host| cards.card(host).bring_back());
-        cluster.carried_by("rdma");
+        (1..=3).for_each(|host| nics.nic(host).bring_back());
+        cluster.wait_for_transport("rdma");
         (1..=3).for_each(|node| await_problem(&cluster, node, |problem| problem.is_none()));
         assert_eq!(ballot(leader), before);
     }
 }
 
 #[test]
-fn votes_are_inline_on_cards_with_a_low_limit() {
-    let (cluster, cards) = start("bnxt_re", "memory", |_| {});
+fn votes_are_inline_on_nics_with_a_low_limit() {
+    let (cluster, nics) = start("bnxt_re", "memory", |_| {});
     let [leader, follower, _] = roles(&cluster);
-    let way = cards.way(follower.into(), leader.into());
+    let way = nics.direction(follower.into(), leader.into());
     let mut client = Client::new(&cluster.address(leader));
 
     // Heartbeats are longer, and on a busy machine one vote can cover many writes.
@@ -163,9 +166,9 @@ fn votes_are_inline_on_cards_with_a_low_limit() {
 
 #[test]
 #[ignore = "very slow"]
-fn long_a_card_that_loses_completed_writes_has_no_passive_follower() {
-    let (mut cluster, cards) = prepare_with("mlx5-roce", "memory", passive);
-    cards.way(1, 1).set_placement_delay(Duration::from_secs(60));
+fn long_a_nic_that_loses_completed_writes_has_no_passive_follower() {
+    let (mut cluster, nics) = prepare_with("mlx5-roce", "memory", passive);
+    nics.direction(1, 1).set_placement_delay(Duration::from_secs(60));
     cluster.restart(1);
     cluster
         .wait("the end of the replica", || cluster.logs().contains("loses writes").then_some(()));
@@ -174,8 +177,8 @@ fn long_a_card_that_loses_completed_writes_has_no_passive_follower() {
 // Rule B9.
 #[test]
 #[ignore = "very slow"]
-fn long_a_reset_card_loses_no_acknowledged_write() {
-    let (mut cluster, cards) = start("mlx5-roce", "memory", |config| {
+fn long_a_reset_nic_loses_no_acknowledged_write() {
+    let (mut cluster, nics) = start("mlx5-roce", "memory", |config| {
         passive(config);
         config.rdma.stall_timeout = Some(Duration::from_millis(60_000));
         slow_elections(config);
@@ -187,14 +190,15 @@ fn long_a_reset_card_loses_no_acknowledged_write() {
         cluster.report(leader)?.peers.iter().all(|peer| peer.passive).then_some(())
     });
 
-    cards.way(leader.into(), other.into()).set_delay(Duration::from_secs(60));
-    cards.way(leader.into(), reset.into()).set_placement_delay(Duration::from_secs(60));
+    nics.direction(leader.into(), other.into()).set_delay(Duration::from_secs(60));
+    nics.direction(leader.into(), reset.into()).set_placement_delay(Duration::from_secs(60));
     assert!(client.insist("SET key new").is_ok());
     cluster.pause(leader);
-    cards.card(reset.into()).remove();
+    nics.nic(reset.into()).remove();
     await_problem(&cluster, reset, |problem| problem == Some(&Problem::WritesInDoubt));
 
-    // The other follower campaigns in vain: nobody is elected who lacks the write.
+    // The other follower's campaign must fail, because a replica that lacks the write can't be
+    // elected.
     cluster.wait("an attempt to elect a leader", || {
         (cluster.report(other)?.role != RoleName::Follower).then_some(())
     });
@@ -204,8 +208,8 @@ fn long_a_reset_card_loses_no_acknowledged_write() {
             .all(|node| cluster.report(*node).unwrap().leader != Some(NodeId(*node)))
     );
 
-    cards.way(leader.into(), other.into()).restore();
-    cards.card(other.into()).fail_requests(12, 1);
+    nics.direction(leader.into(), other.into()).restore();
+    nics.nic(other.into()).fail_requests(12, 1);
     cluster.resume(leader);
     assert_eq!(Client::new(&cluster.address(reset)).insist("GET key"), Reply::text("new"));
     await_problem(&cluster, reset, |problem| problem != Some(&Problem::WritesInDoubt));
@@ -214,8 +218,8 @@ fn long_a_reset_card_loses_no_acknowledged_write() {
 // Rule B9.
 #[test]
 #[ignore = "very slow"]
-fn long_followers_whose_cards_were_all_reset_elect_their_leader_again() {
-    let (mut cluster, cards) = start("mlx5-roce", "memory", passive);
+fn long_followers_whose_nics_were_all_reset_elect_their_leader_again() {
+    let (mut cluster, nics) = start("mlx5-roce", "memory", passive);
     let mut client = Client::new(&cluster.address(cluster.leader()));
     let [leader, followers @ ..] = cluster.wait("passive followers", || {
         assert!(client.insist("SET key value").is_ok());
@@ -223,10 +227,10 @@ fn long_followers_whose_cards_were_all_reset_elect_their_leader_again() {
         cluster.report(roles[0])?.peers.iter().all(|peer| peer.passive).then_some(roles)
     });
 
-    // The pauses keep the leader from curing its followers before it steps down.
+    // The pauses stop the leader from repairing its followers before it steps down.
     cluster.pause(leader);
     for follower in followers {
-        cards.card(follower.into()).remove();
+        nics.nic(follower.into()).remove();
     }
     for follower in followers {
         await_problem(&cluster, follower, |problem| problem == Some(&Problem::WritesInDoubt));
@@ -242,29 +246,32 @@ fn long_followers_whose_cards_were_all_reset_elect_their_leader_again() {
     assert_eq!(reply, Reply::text("value"));
 }
 
-/// Causes one fault after the other, for `QUORATE_STORM_SECONDS`. After each, both channels of all
-/// links must return to RDMA, and carry writes again.
+/// Injects one fault after another for `QUORATE_STORM_SECONDS`. After each fault, both channels of
+/// every link must return to RDMA and replicate writes again.
 fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
     let seconds = environment("QUORATE_STORM_SECONDS", 30);
-    let (mut cluster, cards) = start("mlx5-roce", durability, adjust);
+    let (mut cluster, nics) = start("mlx5-roce", durability, adjust);
     let clients = Clients::start(&cluster.addresses(), 6, Duration::from_millis(20), 7);
     let mut random = Random::new(seconds);
 
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
         let node = roles(&cluster)[random.below(3) as usize];
-        let card = cards.card(node.into());
-        let ways =
-            || (1..=3).filter(|peer| *peer != node).map(|peer| cards.way(node.into(), peer.into()));
+        let nic = nics.nic(node.into());
+        let ways = || {
+            (1..=3)
+                .filter(|peer| *peer != node)
+                .map(|peer| nics.direction(node.into(), peer.into()))
+        };
         let fault = random.below(5);
         println!("fault {fault} at replica {node}");
         match fault {
             0 => ways().for_each(|way| way.set_cut(true)),
             1 => ways().for_each(|way| way.set_rate(20_000)),
-            2 => card.remove(),
+            2 => nic.remove(),
             3 => {
-                card.move_address();
-                card.fail_requests(12, 1);
+                nic.move_address();
+                nic.fail_requests(12, 1);
             }
             // A replica with its log in memory would need an operator after a kill.
             _ if durability == "memory" => cluster.pause(node),
@@ -273,14 +280,14 @@ fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
         std::thread::sleep(Duration::from_millis(random.below(2_000)));
 
         ways().for_each(|way| way.restore());
-        card.bring_back();
+        nic.bring_back();
         match fault {
             4 if durability == "memory" => cluster.resume(node),
             4 => cluster.restart(node),
             _ => {}
         }
         clients.advance(20);
-        cluster.carried_by("rdma");
+        cluster.wait_for_transport("rdma");
         cluster.wait("messages over RDMA", || {
             let reports: Option<Vec<_>> = cluster.reports().into_iter().collect();
             let mut links = reports?.into_iter().flat_map(|report| report.peers);

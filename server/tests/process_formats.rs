@@ -1,4 +1,4 @@
-//! This build reads the data directory, the backup and the configuration of release 0.1.
+//! Tests that this build can read the data directory, backup and configuration from release 0.1.
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE};
@@ -95,22 +95,22 @@ fn the_data_directory_of_the_release_is_replayed_and_served() {
 }
 
 #[test]
-fn damage_below_the_checkpoint_is_reported_and_costs_a_replay_nothing() {
+fn corruption_below_the_checkpoint_is_reported_and_does_not_affect_a_replay() {
     let (mut cluster, directory) = replica();
     copy_files(&recorded("directory"), &directory);
     fs::remove_file(directory.join("segment-0000000000000001")).unwrap();
     let printed = ran(&["log", "verify", &text(&directory)], 1);
-    assert!(printed.contains("DAMAGED: ") && !printed.contains("repaired"), "{printed}");
+    assert!(printed.contains("CORRUPT: ") && !printed.contains("repaired"), "{printed}");
     assert_eq!(replay(&directory), (read("digests.txt"), read("keys.jsonl")));
 
-    // The replica gives up these entries.
+    // The replica discards these entries.
     assert_serves_the_keys(&mut cluster, &directory);
     ran(&["log", "verify", &text(&directory)], 0);
 }
 
 #[test]
-fn a_replay_does_not_stop_silently_at_damage() {
-    for (segment, expected) in [(5, "the log is damaged there"), (6, "the end of the log")] {
+fn a_replay_does_not_stop_silently_at_corruption() {
+    for (segment, expected) in [(5, "the log is corrupt there"), (6, "the end of the log")] {
         let (_cluster, directory) = replica();
         copy_files(&recorded("directory"), &directory);
         fs::remove_file(directory.join(format!("segment-{segment:016}"))).unwrap();
@@ -165,7 +165,7 @@ fn a_corrupt_backup_of_commit_99dbfce0_is_refused() {
     let file = directory.with_file_name("backup");
     fs::write(&file, backup).unwrap();
     let printed = ran(&["restore", &text(&file), "--config", &text(&replica.file)], 2);
-    assert!(printed.contains("damaged in block 1"), "{printed}");
+    assert!(printed.contains("corrupt in block 1"), "{printed}");
 }
 
 #[test]
@@ -194,14 +194,14 @@ fn a_restored_directory_without_its_checkpoint_is_not_taken_for_an_empty_one() {
     let printed = ran(&["log", "verify", &text(&directory)], 1);
     assert!(printed.contains("MISSING: slots 1 to "), "{printed}");
     let printed = ran(&["serve", "--config", &text(&cluster.replica(1).file)], 2);
-    assert!(printed.contains("restore it again"), "{printed}");
+    assert!(printed.contains("restore the backup again"), "{printed}");
 }
 
 #[test]
 fn the_keys_and_the_metrics_of_the_release_remain() {
     Config::parse(&read("replica.toml")).unwrap();
     // `process_monitoring.rs` compares that page with a replica.
-    let page = include_str!("../../docs/metrics.md");
+    let page = include_str!("../../docs/reference/metrics.md");
     for row in read("metrics.txt").lines() {
         assert!(page.contains(row), "{row}");
     }
@@ -240,7 +240,7 @@ fn record_the_files_of_the_release() {
         assert!(commands.lines().any(|line| format!("{line} ").starts_with(&name)), "{name}");
     }
 
-    // The checkpoint has every type, and the log behind it has every command.
+    // The checkpoint contains every data type, and the log after it contains every command.
     let (mut cluster, directory) = replica();
     cluster.start_all();
     let address = cluster.address(1);
@@ -251,7 +251,8 @@ fn record_the_files_of_the_release() {
     let mut subscriber = Client::new(&address);
     subscriber.reply("SUBSCRIBE channel");
     send_every_command(&mut client);
-    // A record states the commit slot of its time, so it takes a later one to commit these.
+    // A record stores the commit slot from when it was written, so we need one more to mark these
+    // as committed.
     client.insist("DEL absent");
     cluster.kill_all();
 

@@ -1,4 +1,4 @@
-//! `quorate init`, and the local cluster that needs none.
+//! Tests `quorate init`, and `quorate cluster`, which initializes itself.
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, Directory, PATIENCE, Process, QUORATE, quorate, wait};

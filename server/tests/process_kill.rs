@@ -1,5 +1,5 @@
-//! `kill -9` of replicas under load: no acknowledged write is lost, and no command is executed
-//! twice.
+//! Kills replicas with `kill -9` under load, and checks that no acknowledged write is lost and no
+//! command is executed twice.
 
 use crate::process::client::{Client, Outcome};
 use crate::process::load::{Account, Load};
@@ -81,7 +81,7 @@ fn long_replicas_killed_in_turn_under_load_lose_and_double_nothing() {
 #[ignore = "very slow"]
 fn long_replicas_killed_while_they_write_shared_memory_lose_and_double_nothing() {
     let cluster = killed_in_turn(Cluster::start_over_shared_memory("kill-shm", "file"));
-    cluster.carried_by("shm");
+    cluster.wait_for_transport("shm");
 }
 
 fn killed_in_turn(mut cluster: Cluster) -> Cluster {

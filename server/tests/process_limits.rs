@@ -1,4 +1,5 @@
-//! Replicas whose configuration files differ, and changes of the limit on values (rule S14).
+//! Tests replicas with different configuration files, and changes to the value size limit (rule
+//! S14).
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE};
@@ -23,7 +24,7 @@ fn wait_for_limit(cluster: &Cluster, bytes: usize) {
 #[test]
 #[ignore = "slow"]
 fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
-    // The rings of replica 1 have 4 MiB, and those of the others more.
+    // Replica 1's rings are 4 MiB, and the other replicas' rings are larger.
     let mut cluster = Cluster::prepare("limits-unequal", "file", |config| {
         let node = usize::from(config.replica.node);
         config.client.value_bytes_max = Some(node * MIB);
@@ -39,14 +40,14 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
         let reply = client.reply(&format!("CONFIG SET proto-max-bulk-len {wrong}"));
         assert!(matches!(&reply, Reply::Error(text) if text.contains("CONFIG SET failed")));
     }
-    // The open connection takes the new limit, too.
+    // The new limit also applies to the open connection.
     assert!(client.words("CONFIG SET proto-max-bulk-len 7mb").is_ok());
     wait_for_limit(&cluster, 7 * MIB);
     let outcome = client.call(&[b"SET", b"long", &vec![b'v'; 7 * MIB]]);
     assert!(outcome.is_ok(), "{outcome:?}");
 
-    // A replica that has restarted cannot know the limit before it has reached a leader. It neither
-    // reports that of its file, nor ends a connection because of it.
+    // A restarted replica can't know the limit until it has reached a leader. Until then it must
+    // not report the limit from its own file, or close a connection because of it.
     cluster.kill_all();
     cluster.restart(1);
     let mut alone = Client::new(&cluster.address(1));
@@ -57,7 +58,7 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
     let mut client = Client::new(&cluster.address(follower));
     client.insist("STRLEN long");
 
-    // The long value is near the end of each log when the limit falls, and when all restart.
+    // The long value is near the end of each log when we lower the limit and restart all replicas.
     assert!(client.words("CONFIG SET proto-max-bulk-len 4kb").is_ok());
     cluster.kill_all();
     cluster.start_all();
@@ -77,7 +78,8 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
 #[ignore = "slow"]
 fn the_effects_of_a_script_span_entries_and_survive_a_restart() {
     let mut cluster = Cluster::prepare("limits-parts", "file", |config| {
-        // A busy machine takes many seconds for these 34 MiB, and each election begins them again.
+        // A busy machine needs many seconds for these 34 MiB, and every election starts the
+        // transfer over.
         config.timers.election_timeout = Some(Duration::from_secs(2));
         config.client.request_timeout = Some(Duration::from_millis(60_000));
         config.client.value_bytes_max = Some(MIB);
@@ -86,7 +88,7 @@ fn the_effects_of_a_script_span_entries_and_survive_a_restart() {
     let mut client = Client::new(&cluster.address(cluster.follower(&[]))).timeout(PATIENCE);
     client.insist("LLEN list");
 
-    // Its writes, and its reply, are each longer than a message between replicas can be.
+    // Both the script's writes and its reply exceed the maximum size of a message between replicas.
     let script = "for i = 1, 34 do redis.call('rpush', 'list', string.rep('x', 2^20)) end \
                   return redis.call('lrange', 'list', 0, -1)";
     let outcome = client.call(&[b"EVAL", script.as_bytes(), b"0"]);
@@ -111,7 +113,10 @@ fn status_reports_a_maxmemory_that_differs_from_the_file_or_exceeds_the_memory()
     let mut client = Client::new(&cluster.address(1));
     for (maxmemory, expected) in [
         ("200mb", Some("Run `CONFIG SET maxmemory 104857600`, or correct the file")),
-        ("900mb", Some("maxmemory is 900.0 MiB, but this replica has memory for at most 624.9")),
+        (
+            "900mb",
+            Some("maxmemory is 900.0 MiB, but this replica only has enough memory for 624.9"),
+        ),
         ("100mb", None),
     ] {
         client.insist(&format!("CONFIG SET maxmemory {maxmemory}"));

@@ -1,4 +1,4 @@
-//! Linearizability of a cluster of processes while replicas are killed, paused and restarted.
+//! Checks that a real cluster stays linearizable while replicas are killed, paused and restarted.
 //!
 //! `QUORATE_SECONDS` and `QUORATE_OPERATIONS` set the length of the run. `QUORATE_SEED` reproduces
 //! the faults and operations, but not their timing.
@@ -139,7 +139,7 @@ fn long_history_is_linearizable_over_shared_memory() {
     check_history_with_faults(cluster, seconds, operations);
 }
 
-/// Kills and pauses replicas under load, and judges what the clients saw.
+/// Kills and pauses replicas under load, and checks the history that the clients saw.
 fn check_history_with_faults(cluster: Cluster, seconds: u64, operations: u64) {
     let seed = environment("QUORATE_SEED", 31);
     let clients = Clients::start(&cluster.addresses(), CLIENTS, PACE, seed);
@@ -172,10 +172,14 @@ fn check_history_with_faults(cluster: Cluster, seconds: u64, operations: u64) {
         count(&shared.moved),
         nemesis.faults
     );
-    assert!(nemesis.faults.rarest() >= FAULTS_MIN, "void: {:?}", nemesis.faults);
-    assert!(nemesis.faults.leader_changes >= LEADER_CHANGES_MIN, "void: {:?}", nemesis.faults);
+    assert!(nemesis.faults.rarest() >= FAULTS_MIN, "inconclusive: {:?}", nemesis.faults);
+    assert!(
+        nemesis.faults.leader_changes >= LEADER_CHANGES_MIN,
+        "inconclusive: {:?}",
+        nemesis.faults
+    );
     let answered = count(&shared.answered);
-    assert!(answered >= operations, "void: {answered} operations only");
+    assert!(answered >= operations, "inconclusive: {answered} operations only");
     let checked = Instant::now();
     judge(&history, nemesis.cluster.root.path());
     println!("checked in {:?}", checked.elapsed());

@@ -1,5 +1,5 @@
-//! `quorate log` with logs that are intact, torn, damaged, or lost by a reboot. It never changes
-//! them.
+//! Tests `quorate log` on logs that are intact, torn, corrupt or lost in a reboot, and checks that
+//! it never modifies them.
 
 use crate::process::{Directory, quorate};
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
@@ -29,7 +29,7 @@ fn write(medium: Arc<dyn Medium>, records: &[Record]) -> Log {
     let opened = Log::open_on(medium, &options, Incarnation(0xfeed), Arc::new(|| {}));
     let (mut log, _) = opened.expect("a log opens");
     for record in records {
-        let lsn = log.append(record, Slot::ZERO).expect("there is room");
+        let lsn = log.append(record, Slot::ZERO).expect("disk space");
         log.wait_durable(lsn).expect("the disk works");
     }
     log
@@ -69,10 +69,10 @@ fn on_file(root: &Directory, last: u64, closes: bool) -> PathBuf {
         return directory;
     }
     let left = root.path().join("left");
-    fs::create_dir(&left).expect("room");
+    fs::create_dir(&left).expect("disk space");
     for (path, bytes) in image(&directory) {
         let name = path.file_name().expect("a file has a name");
-        fs::write(left.join(name), bytes).expect("room");
+        fs::write(left.join(name), bytes).expect("disk space");
     }
     left
 }
@@ -98,12 +98,12 @@ fn export_prints_one_line_per_record_and_a_summary() {
     }
     let last = &lines[6];
     assert_eq!((&last["log"], &last["records"]), (&3.into(), &6.into()), "{last}");
-    assert_eq!((&last["damaged"], &last["lost_by_reboot"]), (&0.into(), &false.into()), "{last}");
+    assert_eq!((&last["corrupted"], &last["lost_by_reboot"]), (&0.into(), &false.into()), "{last}");
     assert_eq!(last["durable"], last["ends_at"], "{last}");
 }
 
 #[test]
-fn torn_tail_and_damage_are_distinguished() {
+fn torn_tail_and_corruption_are_distinguished() {
     let root = Directory::new("log-truncate");
     let directory = on_file(&root, 5, false);
     let segment = directory.join(FIRST_SEGMENT);
@@ -128,24 +128,26 @@ fn torn_tail_and_damage_are_distinguished() {
         "{printed}"
     );
     assert!(printed.contains("slot 5, ballot 7.3, 7 bytes"), "{printed}");
-    // The same in the batch before it is damage, since the last batch confirms that it was durable.
+    // The same mismatch in the previous batch is corruption, because the last batch confirms that
+    // it was durable.
     let mut bytes = whole;
     bytes[5 * PAGE + 72] ^= 1;
     fs::write(&segment, &bytes).expect("it writes");
     let (output, printed) = log("truncate-report", &directory);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("is damaged, not torn"), "{printed}");
+    assert!(printed.contains("is corrupt, not an incomplete write"), "{printed}");
     let (output, printed) = log("verify", &directory);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("DAMAGED") && printed.contains("slots 4 to 4"), "{printed}");
+    assert!(printed.contains("CORRUPT") && printed.contains("slots 4 to 4"), "{printed}");
     let (output, printed) = log("export", &directory);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    let damage = printed.lines().find(|line| line.contains("\"damage\"")).expect("a line for it");
-    let damage: Json = serde_json::from_str(damage).expect("JSON");
+    let corruption =
+        printed.lines().find(|line| line.contains("\"corruption\"")).expect("a line for it");
+    let corruption: Json = serde_json::from_str(corruption).expect("JSON");
     assert_eq!(
-        (&damage["slots"], &damage["exact"]),
+        (&corruption["slots"], &corruption["exact"]),
         (&vec![4, 4].into(), &true.into()),
-        "{damage}"
+        "{corruption}"
     );
 
     // The replica fetches the entry, and writes it again.
@@ -153,7 +155,7 @@ fn torn_tail_and_damage_are_distinguished() {
     write(medium, &records(4)[4..]).close().expect("the disk works");
     let (output, printed) = log("verify", &directory);
     assert_eq!(output.status.code(), Some(0), "{printed}");
-    assert!(printed.contains("repaired: ") && !printed.contains("DAMAGED"), "{printed}");
+    assert!(printed.contains("repaired: ") && !printed.contains("CORRUPT"), "{printed}");
 }
 
 #[test]
@@ -165,7 +167,7 @@ fn an_invalid_copy_of_the_superblock_is_reported_until_the_next_start() {
     let assert_reported = |is_invalid: bool| {
         let (output, printed) = log("verify", &directory);
         assert_eq!(output.status.code(), Some(0), "nothing is lost: {printed}");
-        assert_eq!(printed.contains("superblock is invalid"), is_invalid, "{printed}");
+        assert_eq!(printed.contains("superblock copies is invalid"), is_invalid, "{printed}");
         let (_, printed) = log("export", &directory);
         assert!(
             printed.contains(&format!("\"superblock_copy_invalid\":{is_invalid}")),
@@ -187,13 +189,13 @@ fn an_invalid_copy_of_the_superblock_is_reported_until_the_next_start() {
 }
 
 #[test]
-fn verify_reports_a_checkpoint_that_is_damaged_or_missing() {
+fn verify_reports_a_checkpoint_that_is_corrupt_or_missing() {
     const CERTIFICATE: &str = "checkpoint-0000000000000009";
     const PART: &str = "checkpoint-0000000000000009-00000000";
     for (file, flipped_byte, expected) in [
-        (PART, Some(70), "DAMAGED: the checkpoint at slot 9 is damaged in block 0"),
-        (PART, None, "DAMAGED: the checkpoint at slot 9"),
-        (CERTIFICATE, Some(20), "DAMAGED: the certificate of the checkpoint at slot 9"),
+        (PART, Some(70), "CORRUPT: the checkpoint at slot 9 is corrupt in block 0"),
+        (PART, None, "CORRUPT: cannot read the checkpoint at slot 9"),
+        (CERTIFICATE, Some(20), "CORRUPT: the certificate of the checkpoint at slot 9"),
         (CERTIFICATE, None, "MISSING: slots 1 to 9"),
     ] {
         let root = Directory::new("log-checkpoint");
@@ -207,11 +209,11 @@ fn verify_reports_a_checkpoint_that_is_damaged_or_missing() {
         if let Some(byte) = flipped_byte {
             let mut bytes = fs::read(&path).expect("it reads");
             bytes[byte] ^= 1;
-            fs::write(&path, bytes).expect("room");
+            fs::write(&path, bytes).expect("disk space");
         } else {
             fs::remove_file(&path).expect("it is there");
         }
-        // A damaged certificate is also logged, on standard error.
+        // A corrupt certificate is also logged to standard error.
         let output = quorate(&["log", "verify", &directory.to_string_lossy()]);
         let printed = String::from_utf8_lossy(&output.stdout);
         assert_eq!(output.status.code(), Some(1), "{printed}");
@@ -223,10 +225,11 @@ fn verify_reports_a_checkpoint_that_is_damaged_or_missing() {
 fn with_received_checkpoint(directory: &Path, slot: Slot) {
     let mut log = write(open_medium(MediumKind::File, directory).expect("a disk"), &records(2));
     let mut store = CheckpointStore::open(log.shared_medium(), 1).expect("it reads");
-    let mut writer = store.create(CheckpointId { slot, digest: 1, cluster: 1 }).expect("room");
-    writer.write(b"the state of a peer").expect("room");
-    store.install(writer.finish().expect("room"), slot.next()).expect("room");
-    log.supersede_below(slot.next()).expect("room");
+    let mut writer =
+        store.create(CheckpointId { slot, digest: 1, cluster: 1 }).expect("disk space");
+    writer.write(b"the state of a peer").expect("disk space");
+    store.install(writer.finish().expect("disk space"), slot.next()).expect("disk space");
+    log.supersede_below(slot.next()).expect("disk space");
     log.close().expect("the disk works");
 }
 
@@ -239,11 +242,11 @@ fn verify_reports_a_reboot_after_an_emulated_log_was_written() {
         write(Arc::new(medium), &records(2)).close().expect("the disk works");
         let (output, printed) = log("verify", &directory);
         assert_eq!(
-            printed.contains("LOST BY REBOOT: the machine was rebooted"),
+            printed.contains("LOST BY REBOOT: the host was rebooted"),
             lost_by_reboot,
             "{printed}"
         );
-        assert!(printed.contains("all checksums match"), "{printed}");
+        assert!(printed.contains("all checksums in the log segments match"), "{printed}");
         assert_eq!(output.status.code(), Some(i32::from(lost_by_reboot)), "{printed}");
         let (_, printed) = log("export", &directory);
         assert!(printed.contains(&format!("\"lost_by_reboot\":{lost_by_reboot}")), "{printed}");

@@ -1,5 +1,5 @@
-//! Membership changes under load: commits continue, and nothing is lost or executed twice. Prints
-//! the longest time without an acknowledged command.
+//! Tests membership changes under load. Commits must continue, and nothing may be lost or executed
+//! twice. The tests print the longest gap between acknowledgements.
 
 use crate::process::client::Client;
 use crate::process::history::Clients;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Gaps between acknowledgements from this length are printed one by one.
+/// Gaps between acknowledgements that are at least this long are printed individually.
 const LONG: Duration = Duration::from_millis(50);
 
 /// Interval between checks for acknowledgements.
@@ -304,13 +304,13 @@ fn fill(address: &str, mebibytes: u64) {
             command.extend([key.as_bytes(), &value[..]]);
         }
         // A slow disk can cause a failover: retry, which writes the same values again.
-        wait("room for more", PATIENCE, || client.call(&command).is_ok().then_some(()));
+        wait("capacity for more", PATIENCE, || client.call(&command).is_ok().then_some(()));
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn transfer_is_repeated_until_the_successor_can_lead() {
+fn transfer_is_retried_until_the_successor_can_lead() {
     let mut cluster = Cluster::start("members-late-successor", "file");
     let successor = cluster.follower(&[]);
     let addresses = cluster.addresses().join(",");
@@ -326,8 +326,8 @@ fn transfer_is_repeated_until_the_successor_can_lead() {
 }
 
 #[test]
-fn transfer_to_a_stranger_fails_without_a_wait() {
-    let mut cluster = Cluster::start("members-stranger", "file");
+fn transfer_to_a_non_member_fails_immediately() {
+    let mut cluster = Cluster::start("members-unknown", "file");
     let mut command = std::process::Command::new(process::QUORATE);
     command.args(["transfer", "--to", "7"]).env("QUORATE_CONFIG", &cluster.replica(1).file);
     let output = command.output().unwrap();
@@ -343,7 +343,7 @@ fn a_replica_with_readmit_votes_again_after_the_loss_of_its_disk() {
     assert!(Client::new(&cluster.address(1)).insist("SET key value").is_ok());
     cluster.converged();
 
-    // The second loss is survived only if the first replica votes again.
+    // The cluster only survives the second loss if the first replica is voting again.
     for node in [1, 2] {
         cluster.kill(node);
         std::fs::remove_dir_all(&cluster.replica(node).config.replica.directory).unwrap();

@@ -1,4 +1,4 @@
-//! The HTTP endpoint, and the files in `deploy/` that depend on its metrics.
+//! Tests the HTTP endpoint, and the files in `deploy/` that depend on its metrics.
 
 use crate::process::client::Client;
 use crate::process::{self, Cluster, wait};
@@ -48,7 +48,7 @@ pub(crate) fn start_with_endpoints(name: &str) -> (Cluster, Vec<String>) {
     (cluster, endpoints)
 }
 
-/// A file of the repository.
+/// The path of a file in the repository.
 fn repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
@@ -87,7 +87,7 @@ fn value(page: &str, name: &str) -> f64 {
     line.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no {name} in {page}"))
 }
 
-/// The names that `text` contains of this server's metrics.
+/// The names of this server's metrics that occur in `text`.
 pub(crate) fn names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("quorate_") || word.starts_with("process_")).collect()
@@ -119,7 +119,7 @@ fn probes_and_metrics_follow_the_state_of_the_cluster() {
     assert!(client.words("SET key value").is_ok());
     assert!(get(&endpoint, "/metrics").1.contains("quorate_store_keys 1\n"));
 
-    // A removed replica has no metrics, which would raise alerts forever.
+    // A removed replica must not leave metrics behind, because they would trigger alerts forever.
     let removed = cluster.member(&["remove", "3"]);
     assert!(removed.status.success(), "{removed:?}");
     cluster.kill(3);
@@ -157,7 +157,7 @@ fn page_after_requests() -> String {
         (value(&page, "quorate_client_connections") <= 1.0).then_some(page)
     });
 
-    // An error of the front end, one of the store, and a failed login.
+    // Cause a front-end error, a store error and a failed login.
     let _other = TcpStream::connect(cluster.address(1)).expect("a connection");
     assert!(!client.words("UNKNOWN").is_ok());
     assert!(!client.words("INCR key").is_ok());
@@ -184,13 +184,13 @@ fn metrics_count_clients_and_match_the_documentation_alerts_and_dashboard() {
     let page = page_after_requests();
     let typed = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metrics: BTreeSet<_> = typed.collect();
-    let documented = read("docs/metrics.md");
+    let documented = read("docs/reference/metrics.md");
     let missing: Vec<_> = metrics.difference(&names(&documented)).copied().collect();
-    assert!(missing.is_empty(), "not in docs/metrics.md: {missing:?}");
+    assert!(missing.is_empty(), "not in docs/reference/metrics.md: {missing:?}");
 
     // The samples of a histogram have suffixes.
     let samples = names(&page);
-    for file in ["docs/metrics.md", "deploy/alerts.yml", "deploy/dashboard.json"] {
+    for file in ["docs/reference/metrics.md", "deploy/alerts.yml", "deploy/dashboard.json"] {
         let text = read(file);
         let unknown: Vec<_> = names(&text).difference(&samples).copied().collect();
         assert!(unknown.is_empty(), "{file} names unknown metrics: {unknown:?}");
@@ -253,7 +253,7 @@ fn a_replica_without_its_directory_is_not_ready_and_can_be_backed_up() {
     let output = cluster.status(false);
     let printed = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("The log of replica 2 can restore"), "{printed}");
+    assert!(printed.contains("Replica 2's log allows a restore"), "{printed}");
 
     // Its peers come to the same verdict, although it still votes and applies.
     let (_, reason) = cluster
@@ -263,7 +263,7 @@ fn a_replica_without_its_directory_is_not_ready_and_can_be_backed_up() {
     let verdict = ["quorate_accepts_writes", "quorate_ready", "quorate_safe_to_stop"];
     assert_eq!(verdict.map(|name| value(&page, name)), [1.0, 1.0, 0.0]);
 
-    // The remedy, into a pipe.
+    // Follow the suggested remedy, writing the backup to a pipe.
     fs::create_dir(&directory).unwrap();
     let output = process::quorate(&["backup", &cluster.address(1), "-"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -279,6 +279,9 @@ fn an_idle_cluster_with_a_stopped_voter_is_not_ready_as_a_whole() {
     let endpoint = &endpoints[usize::from(leader) - 1];
     let (_, reason) = cluster
         .wait("a refusal", || Some(get(endpoint, "/ready/cluster")).filter(|it| it.0 == 503));
-    assert!(reason.contains(&format!("replica {follower} has not made slot")), "{reason}");
+    assert!(
+        reason.contains(&format!("replica {follower} has not persisted or applied slot")),
+        "{reason}"
+    );
     cluster.wait("a ready leader", || (get(endpoint, "/ready").0 == 200).then_some(()));
 }

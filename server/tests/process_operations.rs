@@ -1,4 +1,5 @@
-//! What the system around a replica does to it: supervisors, lost log lines, limits of the process.
+//! Tests how a replica copes with its environment: supervisors, broken log output and process
+//! limits.
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{self, Cluster, Directory, QUORATE, quorate, wait};
@@ -16,12 +17,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-/// Ports of `quorate cluster`, above those of [`process::Ports`]. A cluster uses some ports at its
-/// base port, and as many 100 and 200 above it.
+/// The ports for `quorate cluster`, above the range of [`process::Ports`]. A cluster uses a few
+/// ports starting at its base port, and the same number at offsets 100 and 200.
 const CLUSTER_PORTS_FROM: u16 = 31_200;
 const REPLICAS: u16 = 3;
 
-/// A running `quorate cluster`. Dropping it stops its replicas too, as their standard input ends.
+/// A running `quorate cluster`. Dropping it also stops its replicas, because their standard input
+/// closes.
 struct ClusterCommand {
     base_port: u16,
     child: Child,
@@ -79,18 +81,18 @@ impl ClusterCommand {
 
 impl Drop for ClusterCommand {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A base port whose ports are all free, and that no other test gets until this program ends.
+/// A base port whose ports are all free, reserved until this test binary exits.
 pub(crate) fn free_base_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    // As in `Ports`, a listener on a spare port is the lock against other test programs.
+    // As in `Ports`, a listener on a spare port acts as a lock against other test binaries.
     static LOCKS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
-    // Programs that run at the same time begin at different places.
+    // Test binaries that run concurrently start their search at different ports.
     let start = (std::process::id() % 50) as u16;
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let mut bases = (0..50).map(|_| {
@@ -142,7 +144,7 @@ fn cluster_command_continues_when_its_output_cannot_be_written() {
     });
 }
 
-/// A log whose reader is alive and reads nothing, as a stopped terminal or a stuck log collector.
+/// The log output has a reader that never reads, like a stopped terminal or a stuck log collector.
 #[test]
 fn replicas_continue_when_nothing_reads_their_log() {
     let mut cluster = Cluster::prepare("operations-blocked", "memory", |_| {});
@@ -230,7 +232,8 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
         cluster.wait("a write", || writer.call(&[b"SET", b"large", &value]).is_ok().then_some(()));
     }
 
-    // A limit below what is open has the same effect as other processes that take all.
+    // Setting the limit below the number of open files simulates other processes using up all
+    // descriptors.
     limit(10);
     let rejected = cluster.wait("a log without descriptors", || {
         match writer.call(&[b"SET", b"large", &value]) {
@@ -247,7 +250,7 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
         .wait("a healthy replica", || cluster.report(1).filter(|report| report.problem.is_none()));
 }
 
-/// Runs `quorate cluster` in `directory` to its end.
+/// Runs `quorate cluster` in `directory` until it exits.
 fn cluster_in(directory: &Path, arguments: &[&str]) -> (Option<i32>, String) {
     let directory = directory.to_string_lossy();
     let output = quorate(&[&["cluster", "--dir", &directory][..], arguments].concat());
@@ -296,7 +299,7 @@ fn cluster_command_prints_short_lines_and_no_transient_problems() {
     let first = lines();
     assert!(first.iter().any(|line| line == "starting"), "{first:#?}");
     assert!(first.len() <= 11, "{first:#?}");
-    // The path of the directory is as long as it is.
+    // We have no control over the length of the directory's path.
     let long = first.iter().find(|line| line.len() > 80 && !line.starts_with("data in "));
     assert_eq!(long, None, "{first:#?}");
 
@@ -338,7 +341,7 @@ fn replicas_continue_after_log_rotation() {
     for node in 1..=3 {
         cluster.hang_up(node);
     }
-    // A process that the signal ends is gone before it replies to ten commands.
+    // If the signal had killed the process, it would be gone before it could answer ten commands.
     for node in 1..=3 {
         let mut client = Client::new(&cluster.address(node));
         for _ in 0..10 {
@@ -378,7 +381,7 @@ fn a_lost_peer_and_a_lost_leader_are_logged_as_one_warning_each() {
         logged[start..].lines().filter(|line| line.contains("WARN") && line.contains(text)).count()
     };
     cluster.wait("the warnings", || {
-        (warnings("no leader") > 0 && warnings("channel is down") >= 2).then_some(())
+        (warnings("no leader") > 0 && warnings("lost a connection to a peer") >= 2).then_some(())
     });
-    assert_eq!(warnings("channel is down"), 2, "{}", cluster.logs());
+    assert_eq!(warnings("lost a connection to a peer"), 2, "{}", cluster.logs());
 }

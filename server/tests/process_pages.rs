@@ -1,11 +1,12 @@
-//! Executes the commands on the pages of the documentation.
+//! Runs the commands shown in the documentation.
 //!
 //! - `sh` blocks must succeed.
 //! - `console` blocks must print what they show; `…` stands for any text.
 //! - `toml` and `text` blocks that begin with a path are files on each machine.
-//! - Blocks with `no_run` need what this test does not have. The book marks them.
-//! - `rust` blocks belong to the library's tutorial, which `.ci/tutorial` executes. That of the
-//!   front page runs in `examples/front_pages`.
+//! - Blocks with `no_run` are skipped, because they need something that this test lacks. The book
+//!   marks them.
+//! - `rust` blocks belong to the library's tutorial, which `.ci/tutorial` executes. The front
+//!   page's code runs in `examples/front_pages`.
 //!
 //! `QUORATE_PAGE=backup` selects the pages with this word in their path.
 
@@ -17,8 +18,8 @@ use std::process::Command;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Programs whose commands cannot run here. `soft-roce/tests/machines/tutorial.rs` runs those of
-/// the RDMA tutorial.
+/// Tools that are not available here. `soft-roce/tests/machines/tutorial.rs` runs the RDMA
+/// tutorial's commands instead.
 const MISSING: [&str; 11] = [
     "helm ",
     "cargo publish ",
@@ -34,25 +35,25 @@ const MISSING: [&str; 11] = [
 ];
 
 /// The page whose first commands create the secured cluster that other pages use.
-const DEPLOY: &str = "docs/deploy.md";
+const DEPLOY: &str = "docs/operating/deploy.md";
 /// The page with the configuration of a cluster without TLS and users.
-const TUTORIAL: &str = "docs/tutorials/server.md";
+const TUTORIAL: &str = "docs/start/server.md";
 /// The pages whose clients need that cluster.
-const PLAINTEXT: [&str; 1] = ["docs/locks.md"];
+const PLAINTEXT: [&str; 1] = ["docs/server/locks.md"];
 
 /// The pages whose Rust code `.ci/tutorial` executes, or a test of the library compares with code
 /// that runs.
 const RUST: [&str; 6] = [
-    "docs/reads.md",
-    "docs/tutorials/etcd.md",
-    "docs/tutorials/library.md",
-    "docs/tutorials/sqlite.md",
-    "docs/transports.md",
-    "docs/shards.md",
+    "docs/library/reads.md",
+    "docs/library/etcd.md",
+    "docs/start/library.md",
+    "docs/library/sqlite.md",
+    "docs/library/transports.md",
+    "docs/library/shards.md",
 ];
 
 /// The pages that walk through the C and C++ examples, which need a build of the library.
-const C: [&str; 2] = ["docs/tutorials/c.md", "docs/tutorials/rocksdb.md"];
+const C: [&str; 2] = ["docs/start/c.md", "docs/library/rocksdb.md"];
 
 struct Block {
     /// The page and the line.
@@ -131,7 +132,7 @@ fn steps(blocks: &[Block]) -> String {
             }
             // `process_clients.rs` runs the scripts.
             "lua" => {}
-            "rust,no_run" if place.starts_with("README.md") => {}
+            "rust,no_run" | "cpp" if place.starts_with("README.md") => {}
             "rust" | "rust,no_run" => assert!(
                 RUST.iter().any(|page| place.starts_with(page)),
                 "{place}: no test compiles this"
@@ -142,7 +143,7 @@ fn steps(blocks: &[Block]) -> String {
     steps
 }
 
-/// A pattern of bash, in single quotes.
+/// Converts expected output to a single-quoted bash pattern.
 fn pattern(output: &str) -> String {
     let mut pattern = String::new();
     for character in output.chars() {
@@ -156,14 +157,46 @@ fn pattern(output: &str) -> String {
     pattern
 }
 
-/// `README.md`, and the pages in `docs` that have commands.
+/// `README.md`, and the pages in the directories of `docs`.
 fn pages() -> Vec<PathBuf> {
-    let files = |directory: &str| fs::read_dir(Path::new(ROOT).join(directory)).unwrap();
-    let files = files("docs").chain(files("docs/tutorials")).map(|file| file.unwrap().path());
-    let mut pages: Vec<_> =
-        files.filter(|file| file.extension().is_some_and(|it| it == "md")).collect();
+    let entries =
+        |directory: PathBuf| fs::read_dir(directory).unwrap().map(|it| it.unwrap().path());
+    let directories = entries(Path::new(ROOT).join("docs")).filter(|it| it.is_dir());
+    let is_page = |file: &PathBuf| file.extension().is_some_and(|it| it == "md");
+    let mut pages: Vec<_> = directories.flat_map(entries).filter(is_page).collect();
     pages.push(Path::new(ROOT).join("README.md"));
     pages
+}
+
+/// Appends the Rust code under `path` to `code`, leaving out tests and joining continued strings.
+fn read_product_code(path: &Path, code: &mut String) {
+    if path.file_stem().is_some_and(|name| name == "tests") {
+        return;
+    }
+    if path.is_dir() {
+        fs::read_dir(path).unwrap().for_each(|it| read_product_code(&it.unwrap().path(), code));
+    } else if path.extension().is_some_and(|extension| extension == "rs") {
+        let text = fs::read_to_string(path).unwrap().replace("\\\"", "\"");
+        let product = text.split("\nmod tests {").next().unwrap();
+        code.extend(product.split("\\\n").map(str::trim_start));
+    }
+}
+
+/// Operators find an entry by searching for the message that they saw, so the quotes must be exact.
+#[test]
+fn the_troubleshooting_page_quotes_real_messages() {
+    let mut code = String::new();
+    let crates = "consensus ffi pmem-log quorate replica server transport-rdma transport-tcp";
+    for name in crates.split(' ') {
+        read_product_code(&Path::new(ROOT).join(name), &mut code);
+    }
+
+    let page = include_str!("../../docs/operating/troubleshooting.md");
+    let quotes = page.lines().filter_map(|line| line.strip_prefix("> "));
+    let fragments: Vec<&str> = quotes.flat_map(|quote| quote.split('…')).map(str::trim).collect();
+    assert!(fragments.len() > 100, "the page has lost its quotes");
+    let missing: Vec<_> = fragments.iter().filter(|it| !code.contains(**it)).collect();
+    assert!(missing.is_empty(), "no message contains {missing:#?}");
 }
 
 #[test]
@@ -213,8 +246,8 @@ fn long_commands_on_the_pages_work() {
     });
 }
 
-/// Each page has a cluster with the default timers. With all pages at once, forty replicas would
-/// wait for one disk and a few processors for longer than an election timeout.
+/// Each page gets a cluster with the default timers. If we ran all pages at once, forty replicas
+/// would compete for one disk and a few CPUs, and stall for longer than an election timeout.
 const PAGES_AT_ONCE: usize = 3;
 
 /// Options of `unshare`.

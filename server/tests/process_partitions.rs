@@ -1,6 +1,6 @@
-//! Partitions of a network that loses packets without an error, as between machines. Service must
-//! return within two seconds after they heal, however long they lasted. `PARTITION_SECONDS=120`
-//! makes them longer than here.
+//! Tests network partitions that drop packets silently, as real ones do. Service must return within
+//! two seconds after a partition heals, no matter how long it lasted. Set `PARTITION_SECONDS=120`
+//! for longer partitions.
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE, environment, wait};
@@ -34,7 +34,7 @@ fn long_service_returns_after_partitions() {
     let all = [1, 2, 3];
     assert_resumes(&cluster, &all, "the start");
 
-    // All links, for the time in the environment.
+    // Cut all links for `PARTITION_SECONDS`.
     let lasted = Duration::from_secs(environment("PARTITION_SECONDS", 5));
     cluster.network().cut(&all, lasted);
     assert_resumes(&cluster, &all, &format!("{lasted:?} without any link"));
@@ -50,7 +50,7 @@ fn long_service_returns_after_partitions() {
     cluster.restart(leader);
     cluster.converged();
 
-    // Links that come and go: one, which leaves a majority, and two in turn.
+    // Flapping links: first one at a time, which leaves a majority, then two alternately.
     for round in 0..30 {
         let hosts = [all[round % 3], all[(round + 1) % 3]];
         cluster.network().cut(&hosts[..1 + round % 2], Duration::from_millis(150));
@@ -85,7 +85,7 @@ fn long_requests_that_have_waited_in_a_paused_process_take_no_effect() {
     });
     writer.write_all(b"SET key old\r\n").unwrap();
     drop((worker, writer));
-    // The length of the fault: the server takes more than 5 s for a pause.
+    // This is the length of the fault. The server treats a gap of more than 5 s as a pause.
     std::thread::sleep(Duration::from_secs(6));
     client.insist("SET key new");
     client.insist("LPUSH jobs job");

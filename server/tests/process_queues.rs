@@ -1,4 +1,4 @@
-//! Job queues: scripts, collections and blocking pops while leaders are killed.
+//! Tests job queues (scripts, collections and blocking pops) while leaders are killed.
 
 use crate::process::client::{Client, Outcome, Reply, encode, read_reply};
 use crate::process::{Cluster, PATIENCE};
@@ -9,7 +9,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Its effect differs between any two runs: a replica that ran it itself would diverge.
+/// This script has a different effect on every run, so a replica that executed it again would
+/// diverge.
 const ENQUEUE: &[u8] = b"local id = redis.call('incr', 'id') \
     redis.call('hset', 'jobs', id, tostring({}) .. math.random()) \
     return redis.call('rpush', 'queue', id) == id and id";
@@ -32,7 +33,7 @@ fn produce(address: &str, progress: &AtomicUsize, stop: &AtomicBool) -> (Vec<i64
     (ids, unknown)
 }
 
-/// Stops the producers also if the test fails.
+/// Stops the producers even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -91,7 +92,8 @@ fn blocking_pops_that_were_given_up_during_an_outage_take_nothing() {
     for _ in 0..3 {
         TcpStream::connect(&address).unwrap().write_all(b"BRPOP jobs 1\r\n").unwrap();
     }
-    // This is the length of the outage, and waits for nothing. It must exceed `SLOW_READ`.
+    // This sleep sets the length of the outage and is not waiting for anything. It must exceed
+    // `SLOW_READ`.
     std::thread::sleep(Duration::from_millis(300));
     cluster.restart(other);
     cluster.restart(leader);
@@ -133,7 +135,7 @@ fn long_workers_that_only_wait_take_nothing_while_their_replica_is_cut_off() {
     cluster.pause(other);
     let replies = workers.map(|mut worker| read_reply(&mut worker).map_err(|it| it.kind()));
 
-    // The majority gets the jobs before anything that the replica has kept for it.
+    // The majority receives the jobs before any requests that the isolated replica has buffered.
     cluster.pause(lonely);
     cluster.resume(leader);
     cluster.resume(other);
@@ -142,7 +144,7 @@ fn long_workers_that_only_wait_take_nothing_while_their_replica_is_cut_off() {
     cluster.resume(lonely);
     client.insist("SET behind the-pops");
     assert_eq!(client.insist("LLEN jobs"), pushed, "{replies:?}");
-    // An error reply would end the workers of Celery and RQ.
+    // An error reply would make Celery and RQ workers exit.
     assert_eq!(replies, [0; 3].map(|_| Err(std::io::ErrorKind::UnexpectedEof)));
 }
 
@@ -170,8 +172,9 @@ fn scripts_whose_replies_exceed_a_log_entry_together_run_once_and_in_order() {
     Client::new(&address).insist("SETRANGE job 3000000 x");
     Client::new(&address).insist("EVAL return 0");
 
-    // The script alone would fit behind a transaction that does not. The job bypasses the
-    // interpreter, which has started: unoptimized and under load, it could run out of time.
+    // The script alone would fit into an entry, after a transaction that does not. The job bypasses
+    // the interpreter, which has already started, because an unoptimized build under load could
+    // time out.
     let clients = ["a", "b", "c"].map(|key| {
         let script = encode(&["EVAL", "return redis.call('incr', KEYS[1])", "1", key]);
         let round = [&b"MULTI\r\n"[..], &script, b"GET job\r\nEXEC\r\n", &script].concat();
@@ -276,7 +279,7 @@ fn no_client_publishes_on_the_channels_of_sentinel() {
     client.insist("EVAL return 0");
     let assert_refused = |outcome: Outcome| {
         let text = format!("{outcome:?}");
-        assert!(text.contains("belongs to Sentinel"), "{text}");
+        assert!(text.contains("reserved for Sentinel"), "{text}");
     };
 
     let script = b"return redis.call('publish', ARGV[1], 'mymaster')";

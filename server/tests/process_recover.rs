@@ -1,5 +1,5 @@
-//! `quorate recover`: three of five replicas lose their disks. A new cluster starts from the
-//! surviving ones, grows again, and rejects replicas of the old cluster.
+//! Tests `quorate recover` after three of five replicas lose their disks. A new cluster starts from
+//! the surviving ones, grows again, and rejects replicas of the old cluster.
 //!
 //! Rule N7.
 
@@ -62,7 +62,7 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let file = cluster.replica(3).file.to_string_lossy().into_owned();
     let printed = ran(&["recover", "--config", &file], 2);
     assert!(printed.contains("is in use by process"), "{printed}");
-    // Replicas 2 and 3 keep their disks. That of replica 4 reappears later.
+    // Replicas 2 and 3 keep their disks. Replica 4's disk reappears later.
     cluster.kill_all();
     let directory = |cluster: &Cluster, node: u16| {
         cluster.replicas[usize::from(node) - 1].config.replica.directory.clone()
@@ -92,7 +92,7 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     }
     let printed = ran(&["recover", "--config", &file, "--accept-loss", "0123456789abcdef"], 2);
     assert!(printed.contains("nothing was changed"), "{printed}");
-    // Recovery is rejected when the directories are a quorum.
+    // Recovery is rejected if the surviving directories form a quorum.
     let fourth = old.to_string_lossy().into_owned();
     let printed = ran(&["recover", "--config", &file, "--merge", &second, "--merge", &fourth], 2);
     assert!(printed.contains("enough for a majority"), "{printed}");
@@ -135,8 +135,8 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
         cluster.kill(node);
         fs::remove_dir_all(directory(&cluster, node)).expect("its old disk goes");
     }
-    // With empty disks they can join. Replica 3 has taken a checkpoint for them, since one of the
-    // old cluster is not valid in the new one.
+    // With empty disks they can join. Replica 3 has taken a new checkpoint for them, because the
+    // old cluster's checkpoints are not valid in the new one.
     let report = wait("a checkpoint and a trimmed log", PATIENCE, || {
         cluster.report(3).filter(|it| it.checkpoints.taken > 0 && it.checkpoints.log_first.0 > 1)
     });
@@ -197,7 +197,7 @@ fn status_names_the_survivor_and_recover_refuses_a_replacement_disk() {
     }
     cluster.spawn_all();
     let problem = || Some(cluster.report(3)?.problem?.to_string());
-    let unfinished = "the recovery is not finished: the cluster has 1 voter(s), and replica 1, 2";
+    let unfinished = "the recovery is not finished: the cluster has 1 voter(s), and the configuration file also lists replica 1, 2";
     cluster.wait("the report", || problem().filter(|text| text.contains(unfinished)));
     let printed = ran(&["status", "--addr", &cluster.address(3), "--require", "safe-to-stop"], 1);
     assert_eq!(printed.matches(unfinished).count(), 1, "{printed}");

@@ -1,4 +1,5 @@
-//! `quorate replay`: the state as of any slot, without changes to the directory.
+//! Tests that `quorate replay` can reconstruct the state at any slot without modifying the
+//! directory.
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::load::{Account, Load};
@@ -57,7 +58,7 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
     });
     cluster.start_all();
     let leader = cluster.leader();
-    // A change of the leader, so that sessions change and slots are written twice.
+    // Change the leader, so that sessions change and slots are written twice.
     let mut account = Account::default();
     for round in 0..2 {
         let load = Load::start(&cluster.addresses(), 1, round);
@@ -111,7 +112,7 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
         assert!(early.contains("from the beginning of the log"), "{early}");
         assert_eq!(early.lines().filter(|line| line.starts_with("    ")).count(), 20, "{early}");
         let printed = error_of(&["replay", directory, "--to", "1000000"]);
-        assert!(printed.contains("slot 1000000 is not known to be chosen here"), "{printed}");
+        assert!(printed.contains("slot 1000000 is not known to be committed"), "{printed}");
         assert!(before == contents(Path::new(directory)), "{directory} was changed");
     }
     // Export as of a slot that is certainly committed in the log.
@@ -160,7 +161,7 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
     let report = cluster.report(2).expect("it answers");
     cluster.kill(2);
     let printed = error_of(&["replay", &directory, "--to", "5"]);
-    assert!(printed.contains("slot 5 cannot be reached"), "{printed}");
+    assert!(printed.contains("cannot replay to slot 5"), "{printed}");
     assert!(printed.contains("Reachable slots: "), "{printed}");
     let printed = error_of(&["replay", &directory, "--to", "2020-01-01T00:00:00Z"]);
     assert!(printed.contains("the history reaches back to slot"), "{printed}");
@@ -170,7 +171,10 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
     let time = format_time(history.history_time_ms.expect("a time"));
     let start = format!("reaches back to slot {} at {time}", history.history_slot.expect("a slot"));
     let printed = replayed(&["log", "inspect", &directory, "--command", "flushall"]);
-    assert!(printed.contains(&start) && printed.contains("no such command"), "{start}: {printed}");
+    assert!(
+        printed.contains(&start) && printed.contains("no matching command"),
+        "{start}: {printed}"
+    );
     replayed(&["replay", &directory, "--to", &time]);
 
     // The first slot of the available range works.
@@ -261,7 +265,7 @@ fn find(directory: &str, command: &str) -> Vec<(String, String)> {
     rows.map(row).collect()
 }
 
-// Rule K16. This is the procedure "Undo a FLUSHALL" in docs/backup.md.
+// Rule K16. This is the procedure "Undo a FLUSHALL" in docs/operating/backup.md.
 #[test]
 #[ignore = "slow"]
 fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
@@ -305,7 +309,7 @@ fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
     assert!(command == "FLUSHALL" && !position.ends_with(".1"), "{found:?}");
     let printed = replayed(&["replay", &directory, "--before", position, "--export", &file]);
     assert!(printed.contains("before FLUSHALL"), "{printed}");
-    assert!(printed.contains("the TTL of 1 of these keys has run out"), "{printed}");
+    assert!(printed.contains("1 of these keys have expired"), "{printed}");
 
     let mut acknowledged = writers.stop();
     let mut keys = all_keys(&address);
@@ -407,7 +411,7 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     let listed = replayed(&["log", "inspect", &directory]);
     assert!(listed.contains("Z  commands: EXEC, SET, FLUSHALL"), "{listed}");
     for (arguments, expected) in [
-        (["log", "inspect", &directory, "--command=FLUSHAL"], "not a command"),
+        (["log", "inspect", &directory, "--command=FLUSHAL"], "not a write command"),
         (["replay", &directory, "--to", "2020-01-01T00:00:00Z"], "before the first write"),
         (["replay", &directory, "--before", "3.99"], "no command number 99"),
     ] {

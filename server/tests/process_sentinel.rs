@@ -1,4 +1,4 @@
-//! The separate Sentinel port.
+//! Tests the separate Sentinel port.
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE};

@@ -1,4 +1,5 @@
-//! What packages and supervisors use: notifications to systemd, and commands for installed files.
+//! Tests what packages and supervisors rely on: systemd notifications, and the commands that check
+//! or generate installed files.
 
 use crate::process::client::Client;
 use crate::process::{self, Directory, Ports, QUORATE, config, quorate, wait};

@@ -1,4 +1,5 @@
-//! `quorate setup`, and the checks of certificates and file modes on the generated clusters.
+//! Tests `quorate setup`, and the certificate and file mode checks on the clusters that it
+//! generates.
 
 use crate::process::{Directory, PATIENCE, Ports, Process, QUORATE, wait};
 use crate::process_monitoring::get;
@@ -17,8 +18,8 @@ use std::time::{Duration, SystemTime};
 
 const BOTH: &[ExtendedKeyUsagePurpose] = &[ServerAuth, ClientAuth];
 
-/// A generated cluster. Each replica has a loopback address of its own, so that a certificate for
-/// the wrong one fails.
+/// A generated cluster. Each replica has its own loopback address, so that a certificate for the
+/// wrong address fails.
 struct Generated {
     replicas: Vec<Process>,
     ports: Ports,
@@ -64,7 +65,7 @@ impl Generated {
         self.replicas.push(Process::serve(Command::new(QUORATE), &config, &log).unwrap());
     }
 
-    /// A command as on the host of replica 1.
+    /// Builds a command as if it ran on replica 1's host.
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(QUORATE);
         command.args(line.split(' ')).current_dir(self.root.path());
@@ -107,7 +108,7 @@ impl Generated {
         Config::read(&self.file(1, "replica.toml")).unwrap().metrics.listen.unwrap()
     }
 
-    /// A load balancer keeps replica 1, but a rolling restart stops.
+    /// Asserts that a load balancer would keep replica 1, but a rolling restart would stop.
     fn assert_serves_but_is_unsafe(&self) {
         let address = self.http_address();
         wait("a ready replica", PATIENCE, || (get(&address, "/ready").0 == 200).then_some(()));
@@ -152,7 +153,7 @@ fn chmod(path: &Path, mode: u32) {
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
-/// A certificate that began ten days ago, and ends in `days`.
+/// A certificate that became valid ten days ago and expires in `days`.
 fn params(name: &str, days: i32) -> CertificateParams {
     const DAY: Duration = Duration::from_secs(24 * 3600);
     let mut params = CertificateParams::default();
@@ -212,7 +213,7 @@ fn setup_refuses_what_would_split_the_cluster() {
     let before = cluster.snapshot();
     cluster.fail("setup a a", "given twice");
     cluster.fail("setup localhost:7000 127.0.0.1:7100", "would both use port 7100");
-    cluster.fail("setup --remove b", "is not in");
+    cluster.fail("setup --remove b", "is not listed in");
     cluster.fail("setup --dir elsewhere --renew", "no hosts");
     assert!(!cluster.root.path().join("elsewhere").exists());
     for name in ["ca.key", "secret", "members.toml"] {
@@ -248,7 +249,7 @@ fn setup_copies_edited_originals_but_keeps_edited_copies() {
     };
     edit(cluster.shared("secret"), "the original", 1);
     edit(cluster.file(2, "secret"), "a copy", 2);
-    assert!(cluster.succeed("setup").contains("warning: kept"));
+    assert!(cluster.succeed("setup").contains("warning: did not overwrite"));
     assert_eq!([1, 2].map(|node| read(&cluster.file(node, "secret"))), ["the original", "a copy"]);
 }
 
@@ -310,7 +311,7 @@ fn config_check_reports_files_that_everybody_can_read() {
     chmod(&cluster.file(1, "secret"), 0o644);
     assert!(cluster.succeed("config check").contains("chmod o="));
     chmod(&cluster.file(1, "replica.key"), 0o644);
-    cluster.fail("config check", "replica.key: run `chmod o=");
+    cluster.fail("config check", "replica.key is accessible to every user on this host");
 }
 
 #[test]
@@ -362,11 +363,12 @@ fn a_generated_cluster_grows_and_renews_its_certificates() {
     cluster.succeed(&format!("member ensure {}", cluster.file(4, "replica.toml").display()));
     cluster.wait_for_status(true, &cluster.host(4));
 
-    let refused = || (1..=4).map(|node| cluster.log(node).matches("connection refused").count());
+    let refused = || (1..=4).map(|node| cluster.log(node).matches("rejected a connection").count());
     let before: Vec<_> = refused().collect();
     cluster.succeed("setup --renew");
     wait("a handshake with every peer", PATIENCE, || {
-        let passed = |node| cluster.log(node).matches("accepts the changed TLS files").count();
+        let passed =
+            |node| cluster.log(node).matches("with the reloaded TLS files succeeded").count();
         (1..=4).all(|node| passed(node) == 3).then_some(())
     });
     cluster.wait_until_healthy();
@@ -389,10 +391,10 @@ fn status_fails_after_a_renewal_that_would_cut_a_replica_off() {
 
     // The files are consistent now, but the peers do not trust the new CA yet.
     cluster.issue(&new, &host, BOTH, "");
-    cluster.wait_for_status(false, "new connections to replica 2 fail");
+    cluster.wait_for_status(false, "new connections to replica 2 have been failing");
     cluster.assert_serves_but_is_unsafe();
     trust(2, &both);
-    cluster.wait_for_status(false, "new connections to replica 3 fail");
+    cluster.wait_for_status(false, "new connections to replica 3 have been failing");
     trust(3, &both);
     wait("a warning about the CA", PATIENCE, || {
         text(&cluster.run("status")).contains("replica.tls_ca expires in 71 h").then_some(())
@@ -400,7 +402,7 @@ fn status_fails_after_a_renewal_that_would_cut_a_replica_off() {
 
     // Now it is this replica that rejects its peers.
     trust(1, &new.pem());
-    cluster.wait_for_status(false, "new connections to replica 2 fail");
+    cluster.wait_for_status(false, "new connections to replica 2 have been failing");
 }
 
 #[test]
@@ -456,8 +458,9 @@ fn every_test_that_the_security_policy_cites_exists() {
         sources(&root.join(directory), &mut code);
     }
     let policy = read(&root.join("SECURITY.md"));
-    let cells = policy.lines().filter_map(|row| row.rsplit('|').nth(1));
-    let names: Vec<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    // Test names have at least four words, unlike the settings that the page also mentions.
+    let is_test = |name: &&str| name.matches('_').count() >= 3;
+    let names: Vec<_> = policy.split('`').skip(1).step_by(2).filter(is_test).collect();
     assert!(!names.is_empty());
     for name in names {
         assert!(code.contains(&format!("fn {name}(")), "SECURITY.md cites {name}");

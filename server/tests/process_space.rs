@@ -1,4 +1,5 @@
-//! Disks that fill up: commands that add data fail while everything that frees space still works.
+//! Tests full disks. Commands that add data must fail, while everything that frees space keeps
+//! working.
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE};
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 const MIB: u64 = 1 << 20;
 static VALUE: [u8; 200_000] = [b'v'; 200_000];
 
-/// A file system of a fixed size. It is unmounted when the last process has left it.
+/// A fixed-size file system. It is unmounted once no process is using it.
 struct Disk(PathBuf);
 
 impl Drop for Disk {
@@ -22,8 +23,9 @@ impl Drop for Disk {
     }
 }
 
-/// Starts a cluster whose replicas have disks of these sizes, and the default policy for
-/// checkpoints, which alone would need far larger ones. `None` where nothing can be mounted.
+/// Starts a cluster whose replicas have disks of these sizes. It uses the default checkpoint
+/// policy, which on its own would need much larger disks. Returns `None` if we can't mount file
+/// systems.
 fn start(name: &str, sizes_mib: [u64; 3]) -> Option<(Cluster, Vec<Disk>)> {
     let mut cluster = Cluster::prepare(name, "emulated", |config| {
         config.unstable.segment_bytes = 2 * MIB;
@@ -55,7 +57,7 @@ fn is_disk_low(outcome: &Outcome) -> bool {
     format!("{outcome:?}").contains("OOM command not allowed when disk space is low")
 }
 
-/// Pushes jobs until that is refused for the disks. Returns their number.
+/// Pushes jobs until the cluster rejects one for lack of disk space. Returns how many were pushed.
 fn fill(client: &mut Client) -> i64 {
     let mut jobs = 0;
     loop {
@@ -136,7 +138,7 @@ fn long_a_small_disk_limits_the_data_while_its_replica_is_down_until_that_is_rem
 #[test]
 #[ignore = "very slow"]
 fn long_neither_scripts_nor_one_large_step_fill_the_disks() {
-    let Some((cluster, _disks)) = start("space-ceiling", [48, 48, 48]) else { return };
+    let Some((cluster, _disks)) = start("space-hard-limit", [48, 48, 48]) else { return };
     let mut client = client(&cluster, 1);
     client.insist("EVAL return 0");
     // The disks have reported their limits.

@@ -1,4 +1,4 @@
-//! `quorate status` with healthy and degraded clusters of real processes.
+//! Tests `quorate status` against healthy and degraded clusters.
 
 use crate::process::client::Client;
 use crate::process::{self, Cluster, quorate};
@@ -31,7 +31,7 @@ fn healthy_cluster_has_one_leader_in_the_table_and_exit_code_zero() {
     assert_eq!(printed.matches("follower").count(), 2, "{printed}");
     assert_eq!(printed.matches(env!("CARGO_PKG_VERSION")).count(), 3, "{printed}");
     assert_eq!(printed.matches(" B  file      tcp\n").count(), 3, "{printed}");
-    assert!(printed.contains("any point since the creation of the cluster"), "{printed}");
+    assert!(printed.contains("any point since the cluster was created"), "{printed}");
     assert!(printed.ends_with("It is safe to stop one replica.\n"), "{printed}");
     // The leader may write entries of its own: compare while nothing changes.
     let (converged, reports, code) = cluster.wait("equal reports before and after", || {
@@ -67,8 +67,8 @@ fn killed_replica_is_reported_and_the_others_continue() {
     assert_eq!(output.status.code(), Some(1), "{printed}");
     let problem = format!("! {} is unreachable", cluster.address(victim));
     assert!(printed.contains(&problem), "{printed}");
-    assert!(printed.contains("The others continue without it"), "{printed}");
-    assert!(printed.contains("Restart it with its own data directory"), "{printed}");
+    assert!(printed.contains("The other replicas continue without it"), "{printed}");
+    assert!(printed.contains("Restart it with its existing data directory"), "{printed}");
     assert!(!printed.contains("NO LEADER"), "{printed}");
     let (reports, code) = json(&cluster);
     assert_eq!(code, Some(1));
@@ -124,7 +124,7 @@ fn long_paused_replica_is_unreachable_and_catches_up_after_it_resumes() {
     assert_eq!(printed.matches("1500").count(), 2, "in the table too: {printed}");
 }
 
-/// Waits for a table without problems: a status is slightly old.
+/// Waits for a table without problems. This needs polling because statuses lag slightly.
 fn without_problems(cluster: &Cluster) -> String {
     cluster.wait("a table without problems", || {
         let output = cluster.status(false);
@@ -161,7 +161,7 @@ fn current_members_are_judged_whichever_replicas_are_asked() {
     assert!(output.status.success(), "{}", text(&output));
     cluster.kill(old);
 
-    // The replaced replica is gone for good, and each of the others leads to all of them.
+    // The replaced replica is gone for good, and asking any of the others finds all members.
     let all = cluster.addresses().join(",");
     // The new member may lead, which `Cluster::follower` would not notice.
     let follows = |node: &u16| cluster.report(*node).is_some_and(|it| it.role != RoleName::Leader);
@@ -198,14 +198,14 @@ fn quorum_loss_is_reported_with_the_number_of_missing_replicas() {
     assert_eq!(output.status.code(), Some(1), "{printed}");
     assert!(printed.contains("NO LEADER: 1 of 3 replicas are up"), "{printed}");
     assert!(printed.contains("2 are needed"), "{printed}");
-    assert!(printed.contains("Start the missing replicas with their own data"), "{printed}");
-    assert!(!printed.contains("The others continue"), "{printed}");
+    assert!(printed.contains("Start the missing replicas with their existing data"), "{printed}");
+    assert!(!printed.contains("The other replicas continue"), "{printed}");
 
     // The survivor knows the members, and their addresses although no change has replicated them.
     let output = quorate(&["member", "list", "--addr", &cluster.address(1)]);
     let printed = text(&output);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("no leader replies"), "{printed}");
+    assert!(printed.contains("no leader is responding"), "{printed}");
     assert_eq!(printed.matches(" voter ").count(), 3, "{printed}");
     assert!(printed.contains(&cluster.address(3)), "{printed}");
 
@@ -222,8 +222,8 @@ fn a_write_from_before_a_majority_hung_is_no_evidence() {
     (1..=3).filter(|node| *node != leader).for_each(|node| cluster.pause(node));
 
     let printed = text(&cluster.status(false));
-    assert!(printed.contains("is unreachable (no reply in time)"), "{printed}");
-    assert!(!printed.contains("The others continue"), "{printed}");
+    assert!(printed.contains("is unreachable (timed out waiting for a reply)"), "{printed}");
+    assert!(!printed.contains("The other replicas continue"), "{printed}");
 }
 
 #[test]
@@ -288,12 +288,13 @@ fn a_server_problem_keeps_its_kind_and_its_hint_in_json() {
     let reason = replica["unhealthy_reason"].as_str().unwrap();
     assert_eq!(reason.matches("`CONFIG SET maxmemory`").count(), 1, "{reason}");
 
-    // Clients are affected, but a rolling restart, which may bring more memory, can go on.
+    // Clients are affected, but a rolling restart can go ahead, and may be how the operator adds
+    // memory.
     cluster
         .wait("a safe restart", || (require(&cluster, "safe-to-stop").0 == Some(0)).then_some(()));
     let (code, printed) = require(&cluster, "healthy");
     assert_eq!(code, Some(1), "{printed}");
-    assert!(printed.contains("! replicas 1, 2, 3: the data has reached"), "{printed}");
+    assert!(printed.contains("! replicas 1, 2, 3: the data set has reached"), "{printed}");
     assert!(!printed.contains("serves reads and writes"), "{printed}");
     assert!(json(&cluster).0.iter().all(|replica| replica["verdict"]["accepts_writes"] == false));
 }

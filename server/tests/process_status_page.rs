@@ -1,4 +1,4 @@
-//! The status page at the level of HTTP. `tests/system/status-page` tests it in a browser.
+//! Tests the status page at the HTTP level. `tests/system/status-page` tests it in a browser.
 
 use crate::process_monitoring::{get, get_with_head, names, send_get, start_with_endpoints};
 use std::collections::BTreeMap;

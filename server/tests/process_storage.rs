@@ -1,4 +1,4 @@
-//! Files that change while their replica is stopped, and replicas whose states differ.
+//! Tests files that change while their replica is stopped, and replicas whose state has diverged.
 
 use crate::process::Cluster;
 use crate::process::client::{Client, Outcome, Reply};
@@ -44,15 +44,15 @@ fn offset_of(segment: &Path, key: u32) -> u64 {
     bytes.windows(value.len()).rposition(|found| found == value.as_bytes()).unwrap() as u64
 }
 
-/// Replica 2 and the leader alone hold the last writes, and then the log of 2 loses them.
-fn loses_its_end(name: &str, damage: impl Fn(&Path)) {
+/// Only replica 2 and the leader have the last writes, and then replica 2's log loses them.
+fn loses_its_end(name: &str, corruption: impl Fn(&Path)) {
     let mut cluster = Cluster::start(name, "file");
     write(&cluster, 0..10);
     cluster.converged();
     cluster.kill(3);
     write(&cluster, 10..30);
     cluster.kill_all();
-    damage(&directory(&mut cluster, 2).join(FIRST_SEGMENT));
+    corruption(&directory(&mut cluster, 2).join(FIRST_SEGMENT));
 
     cluster.restart(2);
     cluster.restart(3);
@@ -82,7 +82,7 @@ fn a_missing_segment_loses_no_write() {
 // Rule A10.
 #[test]
 #[ignore = "slow"]
-fn replicas_that_are_all_damaged_repair_each_other() {
+fn replicas_that_are_all_corrupted_repair_each_other() {
     let mut cluster = Cluster::start("storage-all", "file");
     write(&cluster, 0..40);
     cluster.converged();
@@ -156,7 +156,7 @@ fn a_replica_that_differs_stops_serving_until_it_is_rebuilt() {
     );
     ran(&["rebuild", &cluster.address(1)], 2);
 
-    // Without a majority to compare with, it remembers.
+    // The replica remembers that it has diverged, even without a majority to compare with.
     cluster.kill(2);
     cluster.kill(3);
     cluster.restart(3);

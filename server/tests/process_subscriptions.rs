@@ -1,4 +1,4 @@
-//! Publish/subscribe between clients of different replicas.
+//! Tests publish/subscribe between clients of different replicas.
 
 use crate::process::client::{Client, Reply, TIMEOUT, encode, read_reply};
 use crate::process::{Cluster, PATIENCE};
@@ -203,7 +203,7 @@ fn long_subscriber_stays_while_its_replica_is_updated_through_another_follower()
     let mut subscriber = Subscriber::start(&cluster, follower, "SUBSCRIBE news");
     cluster.network().separate(leader, follower);
 
-    // Longer than a replica without updates keeps its subscribers.
+    // Wait longer than a replica keeps its subscribers when it receives no updates.
     let mut client = Client::new(&cluster.address(leader));
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(7) {

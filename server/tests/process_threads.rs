@@ -1,4 +1,4 @@
-//! What runs on the replica's thread, and what must stay off it.
+//! Tests which work runs on the replica's thread, and which must stay off it.
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, PATIENCE};

@@ -1,4 +1,4 @@
-//! `quorate reset-time`, after the clocks of all machines were ahead.
+//! Tests `quorate reset-time` after the clocks on all hosts ran ahead.
 
 use crate::process::Cluster;
 use crate::process::client::{Client, Reply};
@@ -17,12 +17,13 @@ fn libfaketime() -> Option<PathBuf> {
 // Rule T6.
 #[test]
 #[ignore = "needs libfaketime"]
-fn a_reset_ends_the_lead_and_keys_keep_their_time_to_live_across_a_restart() {
+fn a_reset_moves_time_back_and_keys_keep_their_time_to_live_across_a_restart() {
     let Some(library) = libfaketime() else {
         return quorate_support::skip("no libfaketime here");
     };
     let mut cluster = Cluster::prepare("reset-time", "file", |config| {
-        // The leader then reads on another thread, which computes the time by itself.
+        // With a lease, the leader serves reads on another thread, which computes the time
+        // independently.
         config.timers.lease = Some(Duration::from_millis(100));
     });
     let ahead = [
@@ -48,7 +49,7 @@ fn a_reset_ends_the_lead_and_keys_keep_their_time_to_live_across_a_restart() {
     });
     let addresses = cluster.addresses().join(",");
     assert!(ran(&["status", "--addr", &addresses], 1).contains("`quorate reset-time`"));
-    assert!(ran(&["reset-time", "--addr", &addresses], 0).contains("agrees with the clocks again"));
+    assert!(ran(&["reset-time", "--addr", &addresses], 0).contains("matches the clocks again"));
     assert!(ran(&["reset-time", "--addr", &addresses], 0).contains("nothing to reset"));
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();

@@ -1,4 +1,4 @@
-//! TLS on the client port. The certificates come from `quorate setup`.
+//! Tests TLS on the client port, with certificates from `quorate setup`.
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, Directory, PATIENCE, QUORATE, Replica, quorate, wait};
@@ -32,7 +32,7 @@ impl Certificates {
         certificates
     }
 
-    /// Replaces all files, also the CA.
+    /// Replaces all files, including the CA.
     fn renew(&self) {
         let new = Self::create();
         for file in [CA, CERTIFICATE, KEY] {
@@ -76,7 +76,7 @@ impl Certificates {
         Ok(BufReader::new(StreamOwned::new(connection, stream)))
     }
 
-    /// Runs the program with TLS.
+    /// Runs the binary with TLS.
     fn quorate(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(QUORATE);
         command.args(arguments).env("QUORATE_TLS_CA", self.path(CA)).output().unwrap()
@@ -168,11 +168,15 @@ fn administrative_commands_use_tls() {
     cluster.spawn_all();
     let addresses = cluster.addresses().join(",");
 
-    // A handshake without a reply is no rejection, so the command waits for that replica.
+    // An unanswered handshake is not a rejection, so the command waits for that replica.
     cluster.wait("an open port", || TcpStream::connect(cluster.address(3)).ok());
     cluster.pause(3);
     let output = certificates.quorate(&["init", "--addr", &cluster.address(3), "--timeout", "0"]);
-    assert!(text(&output).contains("timed out (--timeout)"), "{}", text(&output));
+    assert!(
+        text(&output).contains("timed out before the cluster could be created"),
+        "{}",
+        text(&output)
+    );
     cluster.resume(3);
 
     let output = certificates.quorate(&["init", "--addr", &addresses]);
@@ -212,7 +216,7 @@ fn administrative_commands_use_tls() {
         assert!(text(&output).contains("set QUORATE_TLS_CA=FILE"), "{}", text(&output));
     }
 
-    // A replica that does not answer the question may be running.
+    // A replica that does not answer may still be running.
     cluster.kill(1);
     let config = cluster.replicas[0].file.clone();
     let recover = ["recover", "--config", config.to_str().unwrap()];
@@ -239,7 +243,7 @@ fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
     plaintext.read_to_string(&mut reply).unwrap();
     assert_eq!(reply, "-ERR this port requires TLS\r\n");
     wait("a warning", PATIENCE, || {
-        cluster.replicas[0].logged().contains("it does not use TLS").then_some(())
+        cluster.replicas[0].logged().contains("the client sent plaintext").then_some(())
     });
 
     // Some clients send nothing, the others a part of a handshake.
@@ -303,8 +307,8 @@ fn long_changed_certificate_is_used_without_a_restart() {
     wait("the new certificate", PATIENCE, || ping(certificates.connect(&address, false)).ok());
     assert_eq!(call(&mut old, &[b"PING"]).unwrap(), pong());
 
-    std::fs::write(certificates.path(KEY), "damaged").unwrap();
-    let warning = "has no valid private key";
+    std::fs::write(certificates.path(KEY), "corrupt").unwrap();
+    let warning = "contains no valid private key";
     let logged = |replica: &Replica| replica.logged().matches(warning).count();
     wait("a warning", PATIENCE, || (logged(&cluster.replicas[0]) > 0).then_some(()));
     assert_eq!(ping(certificates.connect(&address, false)).unwrap(), pong());
@@ -329,13 +333,13 @@ fn start_fails_with_the_name_of_an_unusable_file() {
 
     let missing = error(&|config| config.client.tls_key = Some("missing.key".into()));
     assert!(
-        missing.contains("client.tls_key: cannot read") && missing.contains("missing.key"),
+        missing.contains("the file for client.tls_key") && missing.contains("missing.key"),
         "{missing}"
     );
     let mismatch = error(&|config| config.client.tls_key = Some(certificates.path("ca.key")));
     assert!(mismatch.contains("ca.key: ") && mismatch.contains("Use the key"), "{mismatch}");
     let invalid = error(&|config| config.client.tls_ca = Some(certificates.path(KEY)));
-    assert!(invalid.contains("replica.key has no valid certificate"), "{invalid}");
+    assert!(invalid.contains("replica.key contains no valid certificate"), "{invalid}");
 }
 
 #[test]
@@ -352,7 +356,8 @@ fn replicas_encrypt_their_connections() {
     let [certificate, key, ca] =
         [&mut config.tls_certificate, &mut config.tls_key, &mut config.tls_ca].map(Option::take);
     cluster.spawn_all();
-    let refused = |cluster: &Cluster| cluster.replicas[0].logged().contains("connection refused");
+    let refused =
+        |cluster: &Cluster| cluster.replicas[0].logged().contains("rejected a connection");
     cluster.wait("a rejected greeting", || refused(&cluster).then_some(()));
     assert!(cluster.reports().into_iter().flatten().all(|report| report.leader.is_none()));
 
@@ -375,9 +380,9 @@ fn replicas_encrypt_their_connections() {
 // Rule N10.
 #[test]
 #[ignore = "slow"]
-fn a_stranger_with_only_a_certificate_prevents_a_new_cluster_and_is_no_peer() {
+fn a_peer_with_only_a_certificate_prevents_a_new_cluster_and_is_rejected() {
     let certificates = Certificates::create();
-    let mut cluster = Cluster::prepare("tls-stranger", "memory", |config| {
+    let mut cluster = Cluster::prepare("tls-non-member", "memory", |config| {
         config.replica.secret_file = None;
         config.replica.tls_certificate = Some(certificates.path(CERTIFICATE));
         config.replica.tls_key = Some(certificates.path(KEY));

@@ -1,5 +1,5 @@
-//! A rolling upgrade under load: a new protocol version becomes active after the last replica was
-//! upgraded.
+//! Tests a rolling upgrade under load. A new protocol version becomes active once the last replica
+//! has been upgraded.
 //!
 //! Rules V1, V2, V3.
 
@@ -40,7 +40,8 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
             let status = cluster.status(false);
             let printed = String::from_utf8_lossy(&status.stdout).into_owned();
             let old = format!("replica {node} (1)");
-            let waits = printed.contains(&format!("Protocol version 1; {NEW} becomes active when"));
+            let waits = printed
+                .contains(&format!("Protocol version 1. Version {NEW} will become active once"));
             (node == 1 || waits && printed.contains(&old)).then_some(())
         });
         assert!(!status.contains(&format!("Protocol version {NEW}")), "{status}");
@@ -72,19 +73,19 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
         let newest = format!("Protocol version {NEW}, the newest that all replicas support");
         printed.contains(&newest).then_some(())
     });
-    // An old program rejects the log of a newer one.
+    // An old binary rejects a log written by a newer one.
     let follower = cluster.follower(&[]);
     restart(&mut cluster, follower, Some(1));
     wait("it ends", PATIENCE, || cluster.ended(follower));
     let printed = cluster.replica(follower).logged();
     assert!(
         printed.contains(&format!("uses protocol version {NEW}"))
-            && printed.contains("supports only 1")
+            && printed.contains("only supports up to 1")
             && printed.contains("`protocol_max`"),
         "{printed}"
     );
     restart(&mut cluster, follower, None);
-    // A replica with an old program cannot become a voter.
+    // A replica that runs an old binary cannot become a voter.
     cluster.converged();
     let node = cluster.join_with(|config| config.replica.protocol_max = Some(1));
     let peer = cluster.ports.peer(node);
@@ -95,40 +96,40 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
     let add = quorate(&[&["member", "add", &number, &peer, &client][..], &ask].concat());
     let printed = String::from_utf8_lossy(&add.stderr).into_owned();
     assert!(
-        !add.status.success() && printed.contains(&format!("version {NEW} is active")),
+        !add.status.success() && printed.contains(&format!("the cluster uses version {NEW}")),
         "{printed}"
     );
     let mut client = Client::new(&leader).timeout(PATIENCE);
     let rejected = client.call(&[b"QUORATE", b"MEMBERS", b"voter 4@@"]);
     let Outcome::Reply(Reply::Error(rejected)) = rejected else { panic!("{rejected:?}") };
-    assert!(rejected.contains("supports the protocol up to version 1"), "{rejected}");
+    assert!(rejected.contains("only supports protocol versions up to 1"), "{rejected}");
     account.check(&leader);
 }
 
-/// `.ci/upgrade` builds the program of the release, and names it in `QUORATE_RELEASED`.
+/// `.ci/upgrade` builds the released binary, and passes its path in `QUORATE_RELEASED`.
 #[test]
 #[ignore = "needs a build of the release: `.ci/run upgrade`"]
 fn a_cluster_of_the_release_is_upgraded_and_downgraded_under_load() {
-    let released = std::env::var("QUORATE_RELEASED").expect("the program of the release");
+    let released = std::env::var("QUORATE_RELEASED").expect("the released binary");
     let mut cluster = Cluster::prepare("upgrade-release", "file", |config| {
-        // Each program has to read checkpoints of the other one, and to fetch them from it.
+        // Each binary has to read the other's checkpoints, and fetch them from it.
         config.unstable.checkpoint_slots = Some(100);
         config.checkpoints.log_bytes = Some(64 << 10);
         config.unstable.segment_bytes = 64 << 10;
         config.replica.protocol_max = Some(RELEASED_PROTOCOL);
     });
-    cluster.replicas.iter_mut().for_each(|replica| replica.program.clone_from(&released));
+    cluster.replicas.iter_mut().for_each(|replica| replica.binary.clone_from(&released));
     cluster.start_all();
     let load = Load::start(&cluster.addresses(), 2, 0);
 
     let held_back = Some(RELEASED_PROTOCOL);
-    for (program, protocol_max) in [(QUORATE, held_back), (&released, held_back), (QUORATE, None)] {
+    for (binary, protocol_max) in [(QUORATE, held_back), (&released, held_back), (QUORATE, None)] {
         for node in 1..=3 {
             cluster.kill(node);
             load.advance(2_000);
-            cluster.replica(node).program = program.into();
+            cluster.replica(node).binary = binary.into();
             restart(&mut cluster, node, protocol_max);
-            // So each program leads the other one at some time.
+            // This way, each binary gets to lead the other at some point.
             let (to, address) = (node.to_string(), cluster.address(node));
             let transfer = || quorate(&["transfer", "--to", &to, "--addr", &address]);
             cluster.wait("it leads", || transfer().status.success().then_some(()));

@@ -1,4 +1,4 @@
-//! Users of the client port.
+//! Tests users and authentication on the client port.
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE, QUORATE, wait};
@@ -74,7 +74,7 @@ fn a_replica_beyond_loopback_needs_a_secret_and_users() {
 
     assert!(check("127.0.0.1", "").status.success());
     let error = check("127.0.0.1", "[client]\nlisten_rdma = '127.0.0.1:6379'").stderr;
-    assert!(String::from_utf8(error).unwrap().contains("reaches an RDMA device"));
+    assert!(String::from_utf8(error).unwrap().contains("reach this host's RDMA devices"));
 }
 
 #[test]
@@ -97,20 +97,20 @@ fn two_rolling_restarts_change_the_secret() {
     cluster.restart(1);
     cluster.wait("a status that names the cause", || {
         let output = cluster.status(false);
-        String::from_utf8_lossy(&output.stdout).contains("another secret").then_some(())
+        String::from_utf8_lossy(&output.stdout).contains("different secret").then_some(())
     });
     assert!(!Client::new(&cluster.address(1)).words("SET key other").is_ok());
 }
 
 #[test]
 #[ignore = "slow"]
-fn strangers_keep_no_user_from_any_port() {
-    let directory = crate::process::Directory::new("strangers-users");
+fn unauthenticated_connections_cannot_lock_users_out_of_any_port() {
+    let directory = crate::process::Directory::new("pending-logins-users");
     let users = directory.path().join("users");
     std::fs::write(&users, "user default off\nuser ops on >key +@all ~*").unwrap();
     let metrics = quorate_rig::loopback_addresses(1).remove(0);
     let peer = std::cell::OnceCell::new();
-    let mut cluster = Cluster::prepare("strangers", "memory", |config| {
+    let mut cluster = Cluster::prepare("pending-logins", "memory", |config| {
         config.client.users = Some(users.clone());
         config.client.connections_max = Some(20);
         config.metrics.listen = (config.replica.node == 1).then(|| metrics.to_string());
@@ -120,9 +120,9 @@ fn strangers_keep_no_user_from_any_port() {
     let ports = [cluster.address(1), metrics.to_string(), peer.get().unwrap().clone()];
     let connect =
         |address: &String| wait("the port", PATIENCE, || TcpStream::connect(address).ok());
-    let strangers: Vec<_> = ports.iter().flat_map(|port| [port; 80].map(connect)).collect();
+    let pending_logins: Vec<_> = ports.iter().flat_map(|port| [port; 80].map(connect)).collect();
 
-    // Each port has fewer places than strangers.
+    // There are more unauthenticated connections than any port has capacity for.
     (2..=3).for_each(|node| cluster.restart(node));
     let mut ops = Client::new(&cluster.address(1));
     assert!(ops.insist("AUTH ops key").is_ok());
@@ -133,10 +133,14 @@ fn strangers_keep_no_user_from_any_port() {
     probe.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").unwrap();
     assert!(std::io::read_to_string(probe).unwrap().contains("200 OK"));
 
-    for mut stranger in strangers {
-        stranger.set_read_timeout(Some(PATIENCE)).unwrap();
-        let end = stranger.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-        assert_ne!(end, Err(std::io::ErrorKind::WouldBlock), "{stranger:?} is still connected");
+    for mut pending_login in pending_logins {
+        pending_login.set_read_timeout(Some(PATIENCE)).unwrap();
+        let end = pending_login.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert_ne!(
+            end,
+            Err(std::io::ErrorKind::WouldBlock),
+            "{pending_login:?} is still connected"
+        );
     }
     assert!(ops.insist("SET key value").is_ok());
 }

@@ -1,4 +1,4 @@
-//! Large values, which arrive in many reads.
+//! Tests large values, which take many socket reads to arrive.
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE, wait};
@@ -113,7 +113,7 @@ fn the_dump_of_a_large_value_is_restored() {
 }
 
 #[test]
-fn a_watch_that_meets_a_ceiling_names_it() {
+fn a_watch_that_exceeds_a_hard_limit_reports_that_limit() {
     let (_cluster, mut client) = alone("values-watch");
     assert!(client.insist("CONFIG SET command-time-limit 10").is_ok());
     let keys: String = (0..30_000).map(|key| format!(" {key}")).collect();

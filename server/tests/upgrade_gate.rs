@@ -1,4 +1,4 @@
-//! The gate for newer commands follows the active protocol version of a running cluster.
+//! Tests that newer commands are gated on a running cluster's active protocol version.
 
 use crate::process::Ports;
 use quorate::Replica;
@@ -68,7 +68,7 @@ fn command_is_rejected_until_the_last_replica_is_upgraded() {
     wait_for(&first, &mixed);
     wait_for(&second, &mixed);
     let rejected = mixed.check("setbit", 2).unwrap_err();
-    assert!(rejected.ends_with("the cluster uses 1: upgrade replica 3"), "{rejected}");
+    assert!(rejected.ends_with("still on version 1. Upgrade replica 3"), "{rejected}");
 
     third.stop();
     let third = start(3, &peers, &root, newer);

@@ -1,4 +1,5 @@
-//! Guest side of the control channel: sets the machine up, then runs programs for the host.
+//! The guest's side of the control channel. It sets up the virtual machine, and then runs programs
+//! on the host's behalf.
 
 use crate::machine::{FORWARD_MAC, LAB_MAC};
 use crate::rxe::{self, Device, tool};
@@ -29,19 +30,21 @@ pub const RESULTS: &str = "/quorate/results";
 /// Name of the RDMA device in a guest.
 pub const DEVICE: &str = "rxe0";
 
-/// Time limit for a device to appear: seconds, or more on a busy machine.
+/// How long to wait for a device to appear. That normally takes seconds, but can take longer on a
+/// busy machine.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time limit for remaining output after a program has ended: a grandchild may keep it open.
+/// How long to wait for remaining output after a program exits, since a grandchild may keep the
+/// pipe open.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Configuration of the guests of a lab, stored in the share next to the script that starts the
-/// agent.
+/// The configuration for a lab's guests. It is stored in the shared directory, next to the script
+/// that starts the agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Setup {
     pub(crate) hosts: u16,
     pub(crate) device: bool,
     pub(crate) disk: bool,
-    /// Whether there is persistent memory (`Some`), and whether it is stored in a file (`true`).
+    /// `None` if there is no persistent memory. Otherwise, whether it is backed by a file.
     pub(crate) pmem: Option<bool>,
     pub(crate) forwards: bool,
     pub(crate) results: bool,
@@ -56,14 +59,18 @@ pub fn address(host: u16) -> Ipv4Addr {
     Ipv4Addr::from_bits(Ipv4Addr::new(10, 77, 0, 0).to_bits() + u32::from(host))
 }
 
-/// Serves the host until it requests a power-off.
+/// Handles the host's requests until it asks us to power off.
 ///
 /// # Errors
-/// This machine is not a guest of a lab.
+/// Fails if this machine is not a guest in a lab.
 pub fn run() -> Result<()> {
     let command_line = fs::read_to_string("/proc/cmdline")?;
     let host = command_line.split_whitespace().find_map(|word| word.strip_prefix("quorate.host="));
-    let host: u16 = host.context("this machine is not a guest of a lab")?.parse()?;
+    let host: u16 = host
+        .context(
+            "the `agent` command only works inside a virtual machine started by quorate-soft-roce",
+        )?
+        .parse()?;
 
     let input = open_port()?;
     let output = Arc::new(Mutex::new(input.try_clone()?));
@@ -90,19 +97,21 @@ fn open_port() -> Result<File> {
             }
         }
         if Instant::now() > deadline {
-            bail!("there is no serial port to the host");
+            bail!("cannot find the serial port that connects this guest to the host");
         }
         std::thread::park_timeout(Duration::from_millis(10));
     }
 }
 
 fn set_up(host: u16) -> Result<Ready> {
-    let setup = fs::read(Path::new(SHARE).join(SETUP)).context("cannot read the configuration")?;
-    let setup: Setup = serde_json::from_slice(&setup).context("invalid configuration")?;
+    let setup = fs::read(Path::new(SHARE).join(SETUP))
+        .context("cannot read the guest's configuration from the shared directory")?;
+    let setup: Setup =
+        serde_json::from_slice(&setup).context("the guest's configuration is invalid")?;
 
     // RDMA pins memory.
     let unlimited = Rlimit { current: None, maximum: None };
-    setrlimit(Resource::Memlock, unlimited).context("cannot raise the limit of locked memory")?;
+    setrlimit(Resource::Memlock, unlimited).context("cannot raise the locked memory limit")?;
 
     tool("ip", &["link", "set", "lo", "up"])?;
     let own = address(host);
@@ -156,7 +165,7 @@ fn netdev(mac: &str) -> Result<String> {
             return Ok(entry.file_name().to_string_lossy().into_owned());
         }
     }
-    bail!("no network interface has the address {mac}")
+    bail!("no network interface in the guest has the MAC address {mac}")
 }
 
 fn interface(netdev: &str, address: &str) -> Result<()> {
@@ -176,14 +185,17 @@ fn mount(device: &str, path: &str, options: &[&str]) -> Result<()> {
 fn pmem(kept: bool) -> Result<()> {
     const DEVICE: &str = "/dev/pmem0";
     let namespace = "/sys/bus/nd/devices/namespace0.0";
-    // The kernel's name of the mode that ndctl calls fsdax.
+    // `memory` is the kernel's name for the mode that ndctl calls fsdax.
     let is_fsdax =
         fs::read_to_string(format!("{namespace}/mode")).is_ok_and(|m| m.trim() == "memory");
 
     if kept && !is_fsdax {
-        // Creating a namespace erases the memory: do it only if the memory is new.
+        // Creating a namespace erases the memory, so only do it if the memory is new.
         if fs::exists(DEVICE)? && has_file_system(DEVICE)? {
-            bail!("{DEVICE} has a file system in a namespace without direct access");
+            bail!(
+                "{DEVICE} already has a file system, but its namespace does not support direct \
+                 access (DAX). Use a new persistent memory file"
+            );
         }
         tool("ndctl", &["create-namespace", "-f", "-e", "namespace0.0", "-m", "fsdax"])?;
     }
@@ -191,7 +203,7 @@ fn pmem(kept: bool) -> Result<()> {
     let deadline = Instant::now() + DEVICE_TIMEOUT;
     while !fs::exists(DEVICE)? {
         if Instant::now() > deadline {
-            bail!("{DEVICE} did not appear");
+            bail!("timed out waiting for {DEVICE} to appear");
         }
         std::thread::park_timeout(Duration::from_millis(20));
     }
@@ -226,10 +238,11 @@ fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
     let groups = Groups::default();
     loop {
         let Frame { kind, id, payload } =
-            wire::read(&mut input).context("the control channel is broken")?;
+            wire::read(&mut input).context("lost the control channel to the host")?;
         match kind {
             Kind::Run => {
-                let program = serde_json::from_slice(&payload).context("invalid program")?;
+                let program = serde_json::from_slice(&payload)
+                    .context("the host sent an invalid request to run a program")?;
                 start(program, host, id, output, &groups);
             }
             Kind::Signal => {
@@ -237,19 +250,20 @@ fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
                 let signal = number.and_then(Signal::from_named_raw);
                 let group = groups.lock().get(&id).copied();
                 if let (Some(signal), Some(group)) = (signal, group) {
-                    // Fails if the group has just ended.
+                    // This fails if the process group has just exited.
                     let _ = kill_process_group(group, signal);
                 }
             }
             Kind::PowerOff => {
                 for path in [DISK, PMEM] {
-                    // Fails if the file system is in use. The sync below covers it.
+                    // This fails if the file system is in use, in which case the sync below takes
+                    // care of it.
                     let _ = tool("umount", &[path]);
                 }
                 rustix::fs::sync();
                 rustix::system::reboot(rustix::system::RebootCommand::PowerOff)?;
             }
-            _ => bail!("unexpected frame from the host"),
+            _ => bail!("the host sent an unexpected frame on the control channel"),
         }
     }
 }
@@ -260,7 +274,7 @@ fn start(program: Program, host: u16, id: u32, output: &Output, groups: &Groups)
         send(output, Kind::Exit, id, &status);
     };
     let Some((name, arguments)) = program.argv.split_first() else {
-        return reject("no program".into());
+        return reject("the command line is empty".into());
     };
 
     let mut command = Command::new(name);
@@ -293,7 +307,7 @@ fn start(program: Program, host: u16, id: u32, output: &Output, groups: &Groups)
     });
 }
 
-/// Forwards the output of a program until it ends. Returns its status.
+/// Forwards a program's output until it exits, and returns its status.
 fn follow(mut child: Child, id: u32, output: &Output) -> Status {
     let (done, ends) = channel();
     if let Some(stdout) = child.stdout.take() {
@@ -306,7 +320,7 @@ fn follow(mut child: Child, id: u32, output: &Output) -> Status {
     let status = child.wait();
     let deadline = Instant::now() + OUTPUT_TIMEOUT;
     for _ in 0..2 {
-        // Processes that keep the output open do not delay the result beyond the time limit.
+        // If other processes keep the pipes open, give up on them after the timeout.
         let _ = ends.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     }
 
@@ -326,7 +340,7 @@ fn pump(mut from: impl Read + Send + 'static, kind: Kind, id: u32, to: &Output, 
         while let Ok(length @ 1..) = from.read(&mut buffer) {
             send(&to, kind, id, &buffer[..length]);
         }
-        // Fails after the time limit.
+        // This fails if the receiver has already timed out.
         let _ = done.send(());
     });
 }

@@ -1,22 +1,22 @@
-//! Faults of hosts and the network while a command runs: `quorate-soft-roce run --fault 'SECONDS
-//! FAULT'`.
+//! Injects host and network faults while a command runs, for
+//! `quorate-soft-roce run --fault 'SECONDS FAULT'`.
 
 use anyhow::{Result, anyhow, bail};
 use quorate_soft_roce::{Fault, Lab, Traffic};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// A fault with its time after the start of the command.
+/// A fault, and how long after the command starts it is injected.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Planned {
     at: Duration,
     text: String,
-    act: Act,
+    action: Action,
 }
 
 /// A fault.
 #[derive(Clone, PartialEq, Debug)]
-enum Act {
+enum Action {
     Kill(u16),
     Restart(u16),
     Pause(u16),
@@ -33,13 +33,15 @@ enum Act {
 }
 
 /// List of all faults, for error messages.
-pub(crate) const VERBS: &str = "kill H, restart H, pause H, resume H, interface-down H, \
-     interface-up H, device-down H, device-up H, netem H ARGUMENTS (none ends it), cut FROM TO, \
-     cut-rdma FROM TO, loss FROM TO SHARE, fail-pair FROM TO, heal";
+pub(crate) const VERBS: &str = "kill H, restart H, pause H, resume H, interface-down H, interface-up H, device-down H, \
+     device-up H, netem H ARGUMENTS (none removes the rule), cut FROM TO, cut-rdma FROM TO, loss \
+     FROM TO SHARE, fail-pair FROM TO, heal";
 
 /// Parses `SECONDS FAULT`.
 pub(crate) fn planned(text: &str) -> Result<Planned> {
-    let wrong = || anyhow!("invalid fault {text:?}: expected SECONDS and one of: {VERBS}");
+    let wrong = || {
+        anyhow!("invalid fault {text:?}: expected a time in seconds, followed by one of: {VERBS}")
+    };
 
     let mut words = text.split_whitespace();
     let at = words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
@@ -47,54 +49,54 @@ pub(crate) fn planned(text: &str) -> Result<Planned> {
     let verb = words.next().ok_or_else(wrong)?;
     let mut host = || words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong);
 
-    let act = match verb {
-        "kill" => Act::Kill(host()?),
-        "restart" => Act::Restart(host()?),
-        "pause" => Act::Pause(host()?),
-        "resume" => Act::Resume(host()?),
-        "interface-down" => Act::Interface(host()?, false),
-        "interface-up" => Act::Interface(host()?, true),
-        "device-down" => Act::Device(host()?, false),
-        "device-up" => Act::Device(host()?, true),
+    let action = match verb {
+        "kill" => Action::Kill(host()?),
+        "restart" => Action::Restart(host()?),
+        "pause" => Action::Pause(host()?),
+        "resume" => Action::Resume(host()?),
+        "interface-down" => Action::Interface(host()?, false),
+        "interface-up" => Action::Interface(host()?, true),
+        "device-down" => Action::Device(host()?, false),
+        "device-up" => Action::Device(host()?, true),
         "netem" => {
             let host = host()?;
             let rest = words.by_ref().collect::<Vec<_>>().join(" ");
-            Act::Netem(host, Some(rest).filter(|rest| !rest.is_empty()))
+            Action::Netem(host, Some(rest).filter(|rest| !rest.is_empty()))
         }
-        "cut" => Act::Cut(host()?, host()?, false),
-        "cut-rdma" => Act::Cut(host()?, host()?, true),
+        "cut" => Action::Cut(host()?, host()?, false),
+        "cut-rdma" => Action::Cut(host()?, host()?, true),
         "loss" => {
             let from = host()?;
             let to = host()?;
             let share = words.next().and_then(|word| word.parse().ok());
             let share = share.filter(|share| (0.0..=1.0).contains(share)).ok_or_else(wrong)?;
-            Act::Loss(from, to, share)
+            Action::Loss(from, to, share)
         }
-        "fail-pair" => Act::FailPair(host()?, host()?),
-        "heal" => Act::Heal,
+        "fail-pair" => Action::FailPair(host()?, host()?),
+        "heal" => Action::Heal,
         _ => return Err(wrong()),
     };
 
     if words.next().is_some() {
         return Err(wrong());
     }
-    Ok(Planned { at, text: text.to_owned(), act })
+    Ok(Planned { at, text: text.to_owned(), action })
 }
 
 impl Planned {
     fn hosts(&self) -> Vec<u16> {
-        match &self.act {
-            Act::Kill(host)
-            | Act::Restart(host)
-            | Act::Pause(host)
-            | Act::Resume(host)
-            | Act::Interface(host, _)
-            | Act::Device(host, _)
-            | Act::Netem(host, _) => vec![*host],
-            Act::Cut(from, to, _) | Act::Loss(from, to, _) | Act::FailPair(from, to) => {
+        match &self.action {
+            Action::Kill(host)
+            | Action::Restart(host)
+            | Action::Pause(host)
+            | Action::Resume(host)
+            | Action::Interface(host, _)
+            | Action::Device(host, _)
+            | Action::Netem(host, _) => vec![*host],
+            Action::Cut(from, to, _) | Action::Loss(from, to, _) | Action::FailPair(from, to) => {
                 vec![*from, *to]
             }
-            Act::Heal => Vec::new(),
+            Action::Heal => Vec::new(),
         }
     }
 }
@@ -106,7 +108,7 @@ pub(crate) struct Plan {
     begin: Instant,
 }
 
-/// A change of power of a host that the command runs on.
+/// A host being powered off or on, which the caller has to react to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Power {
     Cut(u16),
@@ -120,20 +122,29 @@ impl Plan {
         sorted.sort_by_key(|planned| planned.at);
         for planned in &sorted {
             if planned.hosts().iter().any(|host| *host == 0 || *host > hosts) {
-                bail!("{:?}: valid hosts are 1 to {hosts}", planned.text);
+                bail!(
+                    "the fault {:?} refers to a host that does not exist: valid hosts are 1 to \
+                     {hosts}",
+                    planned.text
+                );
             }
 
-            let network =
-                matches!(planned.act, Act::Cut(..) | Act::Loss(..) | Act::FailPair(..) | Act::Heal);
+            let network = matches!(
+                planned.action,
+                Action::Cut(..) | Action::Loss(..) | Action::FailPair(..) | Action::Heal
+            );
             if network && hosts == 1 {
-                bail!("{:?}: network faults require --hosts 2 or more", planned.text);
+                bail!(
+                    "the fault {:?} needs a network between hosts. Pass --hosts 2 or more",
+                    planned.text
+                );
             }
         }
         Ok(Self { coming: sorted.into(), begin: Instant::now() })
     }
 
     /// Injects the next fault that is due.
-    pub(crate) fn act(&mut self, lab: &Lab, log: impl Fn(&str)) -> Result<Option<Power>> {
+    pub(crate) fn inject_next(&mut self, lab: &Lab, log: impl Fn(&str)) -> Result<Option<Power>> {
         let due = |planned: &Planned| planned.at <= self.begin.elapsed();
         if !self.coming.front().is_some_and(due) {
             return Ok(None);
@@ -142,30 +153,30 @@ impl Plan {
         log(&planned.text);
 
         let mut power = None;
-        match planned.act {
-            Act::Kill(host) => {
+        match planned.action {
+            Action::Kill(host) => {
                 lab.host(host).kill();
                 power = Some(Power::Cut(host));
             }
-            Act::Restart(host) => {
+            Action::Restart(host) => {
                 lab.restart(host)?;
                 power = Some(Power::Back(host));
             }
-            Act::Pause(host) => lab.host(host).pause()?,
-            Act::Resume(host) => lab.host(host).resume()?,
-            Act::Interface(host, up) => lab.host(host).interface(up)?,
-            Act::Device(host, present) => lab.host(host).device(present)?,
-            Act::Netem(host, arguments) => lab.host(host).netem(arguments.as_deref())?,
-            Act::Cut(from, to, rdma) => {
+            Action::Pause(host) => lab.host(host).pause()?,
+            Action::Resume(host) => lab.host(host).resume()?,
+            Action::Interface(host, up) => lab.host(host).interface(up)?,
+            Action::Device(host, present) => lab.host(host).device(present)?,
+            Action::Netem(host, arguments) => lab.host(host).netem(arguments.as_deref())?,
+            Action::Cut(from, to, rdma) => {
                 let traffic = if rdma { Traffic::Rdma } else { Traffic::All };
                 lab.network().set(from, to, traffic, Fault { cut: true, ..Fault::default() });
             }
-            Act::Loss(from, to, loss) => {
+            Action::Loss(from, to, loss) => {
                 let fault = Fault { loss, ..Fault::default() };
                 lab.network().set(from, to, Traffic::All, fault);
             }
-            Act::FailPair(from, to) => lab.network().fail_pair(from, to),
-            Act::Heal => lab.network().heal(),
+            Action::FailPair(from, to) => lab.network().fail_pair(from, to),
+            Action::Heal => lab.network().heal(),
         }
         Ok(power)
     }
@@ -177,16 +188,16 @@ mod tests {
 
     #[test]
     fn parsing_of_faults() {
-        let act = |text: &str| planned(text).unwrap().act;
+        let action = |text: &str| planned(text).unwrap().action;
         assert_eq!(planned("2.5 heal").unwrap().at, Duration::from_millis(2500));
-        assert_eq!(act("0 interface-down 3"), Act::Interface(3, false));
-        assert_eq!(act("1 cut-rdma 1 2"), Act::Cut(1, 2, true));
-        assert_eq!(act("1 loss 2 1 0.25"), Act::Loss(2, 1, 0.25));
+        assert_eq!(action("0 interface-down 3"), Action::Interface(3, false));
+        assert_eq!(action("1 cut-rdma 1 2"), Action::Cut(1, 2, true));
+        assert_eq!(action("1 loss 2 1 0.25"), Action::Loss(2, 1, 0.25));
         assert_eq!(
-            act("1 netem 1 delay 5ms loss 1%"),
-            Act::Netem(1, Some("delay 5ms loss 1%".into()))
+            action("1 netem 1 delay 5ms loss 1%"),
+            Action::Netem(1, Some("delay 5ms loss 1%".into()))
         );
-        assert_eq!(act("9 netem 1"), Act::Netem(1, None));
+        assert_eq!(action("9 netem 1"), Action::Netem(1, None));
 
         for wrong in
             ["", "1", "kill 1", "1 kil 1", "1 kill", "1 kill 1 2", "-1 heal", "1 loss 1 2 3"]
@@ -205,6 +216,6 @@ mod tests {
 
         let mut two =
             Plan::new(&[planned("9 heal").unwrap(), planned("3 kill 1").unwrap()], 2).unwrap();
-        assert_eq!(two.coming.pop_front().unwrap().act, Act::Kill(1), "not sorted by time");
+        assert_eq!(two.coming.pop_front().unwrap().action, Action::Kill(1), "not sorted by time");
     }
 }

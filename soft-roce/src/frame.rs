@@ -1,4 +1,4 @@
-//! Receiver and traffic class of Ethernet frames, for the switch.
+//! Parses Ethernet frames just enough for the switch to find their receiver and traffic class.
 
 /// UDP port of RoCE v2 (InfiniBand Architecture Specification, Annex A17).
 const ROCE_PORT: u16 = 4791;
@@ -23,14 +23,15 @@ pub(crate) fn class(frame: &[u8]) -> Class {
     }
 }
 
-/// Host number of the receiver: the last byte of its MAC address. `None` for a group address.
+/// Returns the receiver's host number, which is the last byte of its MAC address, or `None` for a
+/// multicast or broadcast address.
 pub(crate) fn receiver(frame: &[u8]) -> Option<u8> {
     let group = frame.first()? & 1 == 1;
     if group { None } else { frame.get(5).copied() }
 }
 
-/// Protocol number and payload of the IP packet in a frame. IPv6 extension headers are not
-/// supported: no guest sends them.
+/// Returns the protocol number and payload of the IP packet in a frame. IPv6 extension headers are
+/// not supported, because no guest sends them.
 fn transport(frame: &[u8]) -> Option<(u8, &[u8])> {
     let packet = frame.get(14..)?;
     match word(frame, 12)? {

@@ -1,4 +1,4 @@
-//! Host side of the control channel: starts programs in a guest and receives their output.
+//! The host's side of the control channel. It starts programs in a guest and receives their output.
 
 use crate::wire::{self, Frame, Kind, Program, Ready, Status};
 use anyhow::{Context, Result, anyhow, bail};
@@ -11,24 +11,24 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Maximum output of a program that is kept. The rest is discarded.
+/// How much of a program's output we keep. The rest is discarded.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
-/// An event of a program.
+/// Something that a running program did.
 #[derive(Debug)]
 pub enum Event {
     /// Data on standard output.
     Stdout(Vec<u8>),
     /// Data on standard error.
     Stderr(Vec<u8>),
-    /// The program has ended.
+    /// The program has exited.
     Exit(Status),
 }
 
 /// Complete result of a program.
 #[derive(Clone, Debug)]
 pub struct Output {
-    /// How the program ended.
+    /// How the program exited.
     pub status: Status,
     /// Standard output.
     pub stdout: String,
@@ -40,7 +40,7 @@ impl Output {
     /// Returns standard output if the exit code is 0.
     ///
     /// # Errors
-    /// The program failed. The error contains its status and output.
+    /// Fails if the program did. The error contains its status and output.
     pub fn success(self) -> Result<String> {
         if !self.status.success() {
             bail!("{}\n{}\n{}", self.status, self.stdout.trim(), self.stderr.trim());
@@ -61,8 +61,8 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
-    /// Accepts the connection of a machine and waits until its setup is complete. Gives up early
-    /// when `alive` returns `false`.
+    /// Accepts a virtual machine's connection and waits until its setup is complete. Gives up early
+    /// if `alive` returns `false`.
     pub(crate) fn accept(
         listener: &UnixListener,
         deadline: Instant,
@@ -74,7 +74,7 @@ impl Guest {
                 break stream;
             }
             if !alive() || Instant::now() > deadline {
-                bail!("the machine did not connect to the control channel");
+                bail!("the virtual machine never connected to the control channel");
             }
             std::thread::park_timeout(Duration::from_millis(10));
         };
@@ -86,7 +86,7 @@ impl Guest {
         let programs = Programs::default();
         let known = Arc::clone(&programs);
 
-        // The thread ends with the machine, which closes the channel.
+        // The thread exits when the virtual machine does, because that closes the channel.
         std::thread::Builder::new().name("guest".into()).spawn(move || {
             if first.send(wire::read(&mut reader)).is_ok() {
                 forward_events(&mut reader, &known);
@@ -95,13 +95,18 @@ impl Guest {
 
         let frame = loop {
             match frame.recv_timeout(Duration::from_millis(50)) {
-                Ok(frame) => break frame.context("the machine ended before it was ready")?,
-                Err(RecvTimeoutError::Disconnected) => bail!("the control channel is broken"),
+                Ok(frame) => {
+                    break frame
+                        .context("the virtual machine exited before it finished booting")?;
+                }
+                Err(RecvTimeoutError::Disconnected) => {
+                    bail!("lost the control channel to the virtual machine")
+                }
                 Err(RecvTimeoutError::Timeout) if !alive() => {
-                    bail!("the machine ended before it was ready");
+                    bail!("the virtual machine exited before it finished booting");
                 }
                 Err(RecvTimeoutError::Timeout) if Instant::now() > deadline => {
-                    bail!("the machine was not ready before the time limit");
+                    bail!("timed out waiting for the virtual machine to boot");
                 }
                 Err(RecvTimeoutError::Timeout) => {}
             }
@@ -109,9 +114,10 @@ impl Guest {
 
         let Frame { kind, payload, .. } = frame;
         if kind != Kind::Ready {
-            bail!("setup failed: {}", String::from_utf8_lossy(&payload));
+            bail!("setting up the virtual machine failed: {}", String::from_utf8_lossy(&payload));
         }
-        let ready = serde_json::from_slice(&payload).context("invalid description of the guest")?;
+        let ready = serde_json::from_slice(&payload)
+            .context("the virtual machine sent an invalid ready message")?;
 
         stream.set_write_timeout(Some(Duration::from_secs(120)))?;
         let channel = Arc::new(Mutex::new(stream));
@@ -128,10 +134,11 @@ impl Guest {
         Ok(running)
     }
 
-    /// Requests the machine to sync its file systems and power off.
+    /// Asks the virtual machine to sync its file systems and power off.
     pub(crate) fn power_off(&self) -> Result<()> {
         let mut channel = self.channel.lock();
-        wire::write(&mut *channel, Kind::PowerOff, 0, &[]).context("the machine has ended")
+        wire::write(&mut *channel, Kind::PowerOff, 0, &[])
+            .context("the virtual machine is no longer running")
     }
 }
 
@@ -141,7 +148,9 @@ fn forward_events(reader: &mut UnixStream, programs: &Programs) {
             Kind::Stdout => Event::Stdout(payload),
             Kind::Stderr => Event::Stderr(payload),
             Kind::Exit => Event::Exit(serde_json::from_slice(&payload).unwrap_or_else(|error| {
-                Status::NotStarted(format!("no status from the guest: {error}"))
+                Status::NotStarted(format!(
+                    "cannot parse the exit status sent by the guest: {error}"
+                ))
             })),
             _ => continue,
         };
@@ -156,7 +165,7 @@ fn forward_events(reader: &mut UnixStream, programs: &Programs) {
             programs.remove(&id);
         }
     }
-    // Disconnects the remaining programs, whose handles then report that the machine has ended.
+    // Disconnect the remaining programs, so that their handles report that the machine has stopped.
     programs.lock().clear();
 }
 
@@ -171,33 +180,37 @@ pub struct Running {
 impl Running {
     fn send(&self, kind: Kind, payload: &[u8]) -> Result<()> {
         let mut channel = self.channel.lock();
-        wire::write(&mut *channel, kind, self.id, payload).context("the machine has ended")
+        wire::write(&mut *channel, kind, self.id, payload)
+            .context("the virtual machine is no longer running")
     }
 
     /// Sends a signal to the program's process group.
     ///
     /// # Errors
-    /// The machine has ended.
+    /// Fails if the virtual machine is no longer running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         self.send(Kind::Signal, &signal.as_raw().to_le_bytes())
     }
 
-    /// Returns the next event, or `None` after the time limit.
+    /// Returns the next event, or `None` if there is none within `limit`.
     ///
     /// # Errors
-    /// The machine has ended.
+    /// Fails if the virtual machine is no longer running.
     pub fn next(&self, limit: Duration) -> Result<Option<Event>> {
         match self.events.recv_timeout(limit) {
             Ok(event) => Ok(Some(event)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
-            Err(RecvTimeoutError::Disconnected) => Err(anyhow!("the machine has ended")),
+            Err(RecvTimeoutError::Disconnected) => {
+                Err(anyhow!("the virtual machine is no longer running"))
+            }
         }
     }
 
-    /// Waits until the program ends.
+    /// Waits for the program to exit.
     ///
     /// # Errors
-    /// The program exceeds the time limit and is killed, or the machine has ended.
+    /// Fails if the program runs for longer than `limit`, in which case it is killed, or if the
+    /// virtual machine is no longer running.
     pub fn wait(self, limit: Duration) -> Result<Output> {
         let deadline = Instant::now() + limit;
         let mut stdout = Vec::new();
@@ -216,7 +229,7 @@ impl Running {
                     return Ok(Output { status, stdout: text(stdout), stderr: text(stderr) });
                 }
                 None => bail!(
-                    "time limit of {limit:?} exceeded; output so far:\n{}\n{}",
+                    "the program timed out after {limit:?}. Its output so far:\n{}\n{}",
                     String::from_utf8_lossy(&stdout).trim(),
                     String::from_utf8_lossy(&stderr).trim()
                 ),
@@ -227,7 +240,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Fails if the program or the machine has ended.
+        // This fails if the program or the virtual machine has already exited.
         let _ = self.signal(Signal::KILL);
     }
 }

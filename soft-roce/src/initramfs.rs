@@ -1,4 +1,5 @@
-//! Initial file system of a virtual machine: BusyBox, the first kernel modules and a script.
+//! Builds a virtual machine's initramfs, which contains BusyBox, the kernel modules needed for
+//! booting, and an init script.
 
 use crate::programs;
 use anyhow::{Context, Result, bail};
@@ -53,14 +54,15 @@ poweroff -f
 /// # Errors
 /// BusyBox is missing, or a file cannot be copied.
 pub(crate) fn build(script: &str, modules: &[PathBuf], target: &Path) -> Result<()> {
-    let busybox =
-        programs::locate("busybox").context("no static busybox: install busybox-static")?;
+    let busybox = programs::locate("busybox")
+        .context("cannot find a statically linked busybox. Install the busybox-static package")?;
     let tree = target.with_extension("tree");
     for root in ["bin", "modules"] {
         fs::create_dir_all(tree.join(root))?;
     }
 
-    fs::copy(&busybox, tree.join("bin/busybox")).context("cannot copy busybox")?;
+    fs::copy(&busybox, tree.join("bin/busybox"))
+        .context("cannot copy busybox into the initramfs")?;
     fs::set_permissions(tree.join("bin/busybox"), fs::Permissions::from_mode(0o755))?;
     fs::write(tree.join("init"), script)?;
     fs::set_permissions(tree.join("init"), fs::Permissions::from_mode(0o755))?;
@@ -78,13 +80,17 @@ pub(crate) fn build(script: &str, modules: &[PathBuf], target: &Path) -> Result<
 /// Copies a module and decompresses it, because BusyBox loads only uncompressed modules. Returns
 /// the file name.
 fn copy_module(module: &Path, root: &Path) -> Result<String> {
-    let name = module.file_name().context("a module without a name")?.to_string_lossy();
+    let name =
+        module.file_name().context("a kernel module's path has no file name")?.to_string_lossy();
     let compression = match name.rsplit_once('.') {
         Some((_, "ko")) => None,
         Some((plain, "xz")) => Some((plain, "xz")),
         Some((plain, "zst")) => Some((plain, "zstd")),
         Some((plain, "gz")) => Some((plain, "gzip")),
-        _ => bail!("unknown compression of {name}"),
+        _ => bail!(
+            "the kernel module {name} uses an unsupported compression format. Set QUORATE_KERNEL \
+             to another kernel"
+        ),
     };
 
     let Some((plain, program)) = compression else {
@@ -95,7 +101,14 @@ fn copy_module(module: &Path, root: &Path) -> Result<String> {
 
     let out = File::create(root.join(plain))?;
     let status = Command::new(program).arg("-dc").arg(module).stdout(out).status();
-    if !status.with_context(|| format!("install {program} to decompress the modules"))?.success() {
+    if !status
+        .with_context(|| {
+            format!(
+                "cannot run {program} to decompress the kernel modules. Check that it is installed"
+            )
+        })?
+        .success()
+    {
         bail!("{program} cannot decompress {}", module.display());
     }
     Ok(plain.to_owned())
@@ -118,7 +131,7 @@ fn archive(busybox: &Path, tree: &Path, target: &Path) -> Result<()> {
     if !status.success() {
         bail!("busybox cannot write {}", target.display());
     }
-    // The surrounding temporary directory is removed later in any case.
+    // Ignore errors, because the enclosing temporary directory will be removed anyway.
     let _ = fs::remove_dir_all(tree);
     Ok(())
 }

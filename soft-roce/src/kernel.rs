@@ -13,7 +13,8 @@ const MODULE_DIRECTORIES: [&str; 2] = ["lib/modules", "usr/lib/modules"];
 /// The necessary modules that minimal and cloud kernels tend to lack.
 pub const ESSENTIAL_MODULES: [&str; 4] = ["rdma_rxe", "9pnet_virtio", "9p", "nd_e820"];
 
-/// The series that `QUORATE_LINUX` selects, such as `6.12`, instead of Debian's default one.
+/// Returns the kernel series that `QUORATE_LINUX` selects in place of Debian's default, such as
+/// `6.12`.
 fn series() -> Option<String> {
     std::env::var("QUORATE_LINUX").ok().filter(|series| !series.is_empty())
 }
@@ -35,29 +36,31 @@ fn kernels() -> Result<PathBuf> {
 /// A kernel with its modules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kernel {
-    /// The image, uncompressed if possible: it boots in half the time.
+    /// The kernel image. It is uncompressed if possible, which halves the boot time.
     pub image: PathBuf,
     /// `lib/modules/RELEASE`.
     pub modules: PathBuf,
 }
 
-/// Cache directory of this program: `$XDG_CACHE_HOME/quorate/soft-roce`.
+/// Returns this tool's cache directory, `$XDG_CACHE_HOME/quorate/soft-roce`.
 ///
 /// # Errors
-/// There is no home directory.
+/// Fails if there is no home directory.
 pub fn cache() -> Result<PathBuf> {
     // XDG Base Directory Specification.
     let named = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let cache = named("XDG_CACHE_HOME").or_else(|| named("HOME").map(|home| home.join(".cache")));
-    let cache = cache.context("no home directory for the cache: set XDG_CACHE_HOME")?;
+    let cache = cache.context(
+        "cannot locate the cache directory. Set HOME or XDG_CACHE_HOME to an absolute path",
+    )?;
     Ok(cache.join("quorate").join("soft-roce"))
 }
 
-/// Returns the kernel that `QUORATE_KERNEL` names, or else one from [`fetch`], or else the host's
-/// if it is readable and has the necessary modules.
+/// Finds a kernel to boot. It tries the one that `QUORATE_KERNEL` points to, then one downloaded by
+/// [`fetch`], and finally the host's own, if that is readable and has the necessary modules.
 ///
 /// # Errors
-/// If the named kernel is not usable.
+/// Fails if `QUORATE_KERNEL` points to a kernel that is not usable.
 pub fn find() -> Result<Option<Kernel>> {
     if let Some(path) = std::env::var_os("QUORATE_KERNEL").filter(|path| !path.is_empty()) {
         let kernel = named(Path::new(&path));
@@ -78,23 +81,28 @@ fn installed() -> Option<Kernel> {
         .min_by_key(|kernel| kernel.release() != running)
 }
 
-/// `path` is a kernel image, or the root of an unpacked package or another system.
+/// Loads the kernel at `path`, which can be a kernel image, an unpacked package, or the root of
+/// another system.
 fn named(path: &Path) -> Result<Kernel> {
     let path = path.canonicalize()?;
     let kernel = if path.is_dir() {
-        kernels_in(&path)
-            .into_iter()
-            .next()
-            .context("it has no readable boot/vmlinuz-RELEASE with lib/modules/RELEASE")?
+        kernels_in(&path).into_iter().next().context(
+            "the directory has no readable boot/vmlinuz-RELEASE with a matching \
+                 lib/modules/RELEASE",
+        )?
     } else {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let by_name = name.strip_prefix("vmlinux-").map(String::from);
         let release =
-            release_of(&fs::read(&path)?).or(by_name).context("it is not a kernel image")?;
+            release_of(&fs::read(&path)?).or(by_name).context("the file is not a kernel image")?;
         let places = path.ancestors().flat_map(|root| MODULE_DIRECTORIES.map(|it| root.join(it)));
         let modules = places.map(|it| it.join(&release)).find(|it| it.is_dir());
-        let modules =
-            modules.with_context(|| format!("no directory above it has lib/modules/{release}"))?;
+        let modules = modules.with_context(|| {
+            format!(
+                "cannot find the kernel's modules: no parent directory of the image contains \
+                 lib/modules/{release}"
+            )
+        })?;
         Kernel { image: path, modules }
     };
     kernel.index_modules()?;
@@ -144,9 +152,13 @@ fn kernels_in(root: &Path) -> Vec<Kernel> {
 /// If apt has no such package, or the cache cannot be written.
 pub fn fetch() -> Result<()> {
     let cache = kernels()?;
-    fs::create_dir_all(&cache)
-        .with_context(|| format!("cannot create {}: set XDG_CACHE_HOME", cache.display()))?;
-    eprintln!("Downloading a kernel into {}. This happens once.", cache.display());
+    fs::create_dir_all(&cache).with_context(|| {
+        format!(
+            "cannot create {} (set XDG_CACHE_HOME to use another cache directory)",
+            cache.display()
+        )
+    })?;
+    eprintln!("Downloading a kernel into {}. This only happens once.", cache.display());
     // Unpack in a temporary directory, so that other processes find only complete kernels.
     let work = tempfile::Builder::new().prefix("unpacking-").tempdir_in(&cache)?;
     let tree = work.path().join("tree");
@@ -155,10 +167,12 @@ pub fn fetch() -> Result<()> {
         programs::run(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
     }
 
-    let kernel = named(&tree).context("the kernel package is not usable")?;
+    let kernel = named(&tree).context("the downloaded kernel package is not usable")?;
     let uncompressed = tree.join(format!("boot/vmlinux-{}", kernel.release()));
     if let Err(error) = unpack_image(&kernel.image, &uncompressed) {
-        eprintln!("Note: the kernel stays compressed, and boots a little more slowly: {error:#}");
+        eprintln!(
+            "Note: cannot decompress the kernel, so it will boot a little more slowly: {error:#}"
+        );
     }
     let target = cache.join(packages.last().and_then(|it| it.file_stem()).unwrap_or_default());
     // Another process may have fetched the same kernel meanwhile.
@@ -196,15 +210,21 @@ fn download(directory: &Path) -> Result<Vec<PathBuf>> {
         return Ok(entries(directory, "linux-"));
     }
     updated?;
-    bail!("apt finds no {}: check the network, or set QUORATE_KERNEL", meta_packages().join(" or "))
+    bail!(
+        "apt cannot find the kernel package {}. Check your network connection, or set \
+         QUORATE_KERNEL to a kernel that you already have",
+        meta_packages().join(" or ")
+    )
 }
 
-/// Decompresses the kernel within a `bzImage`. In an emulator its own loader does this slowly.
+/// Decompresses the kernel inside a `bzImage`, because the image's own loader is slow at that under
+/// emulation.
 ///
-/// The offsets are those of Documentation/x86/boot.rst, protocol 2.08.
+/// The offsets come from Documentation/x86/boot.rst, protocol 2.08.
 fn unpack_image(image: &Path, target: &Path) -> Result<()> {
     let bytes = fs::read(image).with_context(|| format!("cannot read {}", image.display()))?;
-    let (payload, program) = payload(&bytes).context("no compressed kernel in the image")?;
+    let (payload, program) =
+        payload(&bytes).context("cannot find the compressed kernel inside the image")?;
 
     programs::locate(program).with_context(|| format!("{program} is not installed"))?;
     let compressed = target.with_extension("compressed");
@@ -239,7 +259,8 @@ fn payload(image: &[u8]) -> Option<(&[u8], &'static str)> {
     let begin = (setup_sectors + 1) * 512 + word(0x248)?;
     let payload = image.get(begin..begin + word(0x24c)?)?;
 
-    // The last four bytes are the decompressed length. Only in gzip they belong to the format.
+    // The last four bytes hold the decompressed length. Only gzip treats them as part of its
+    // format.
     let without_length = &payload[..payload.len().checked_sub(4)?];
     let (payload, program) = match payload {
         [0xfd, b'7', b'z', b'X', ..] => (without_length, "xz"),
@@ -256,13 +277,14 @@ impl Kernel {
         if self.modules.join("modules.dep").exists() {
             return Ok(());
         }
-        // Each build of depmod knows only one layout, so it gets a root with both.
+        // Each build of depmod supports only one directory layout, so give it a root that has both.
         let root = tempfile::tempdir()?;
         for directory in MODULE_DIRECTORIES.map(|it| root.path().join(it)) {
             fs::create_dir_all(&directory)?;
             std::os::unix::fs::symlink(&self.modules, directory.join(self.release()))?;
         }
-        let depmod = programs::locate("depmod").context("depmod is missing: install kmod")?;
+        let depmod =
+            programs::locate("depmod").context("cannot find `depmod`. Install the kmod package")?;
         programs::run(Command::new(depmod).arg("-b").arg(root.path()).arg(self.release())).map(drop)
     }
 
@@ -300,9 +322,9 @@ fn load_order(dependencies: &str, builtin: &str, wanted: &[&str]) -> Result<Vec<
     let mut order = Vec::new();
     for name in wanted.iter().filter(|name| !builtin.contains(**name)) {
         let mut lines = dependencies.lines().filter_map(|line| line.split_once(':'));
-        let (file, needs) = lines
-            .find(|(file, _)| stem(file) == *name)
-            .with_context(|| format!("this kernel has no module {name}"))?;
+        let (file, needs) = lines.find(|(file, _)| stem(file) == *name).with_context(|| {
+            format!("this kernel has no module {name}. Set QUORATE_KERNEL to a kernel that has it")
+        })?;
         let files = needs.split_whitespace().rev().chain([file]);
         for file in files {
             if !order.iter().any(|known| known == file) {

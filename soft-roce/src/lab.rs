@@ -1,4 +1,4 @@
-//! Labs: virtual machines as hosts, with a network between them.
+//! A lab is a set of virtual machines that act as hosts, with a simulated network between them.
 
 use crate::agent::{self, SETUP, Setup};
 use crate::guest::{Guest, Output, Running};
@@ -19,16 +19,16 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of hosts in a lab.
 pub const HOSTS_MAX: u16 = 9;
-/// Time limit from power-on until the setup of a machine is complete.
+/// How long a machine may take from power-on until its setup is complete.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
-/// How often a host is started again whose emulator crashes during the boot. QEMU 7.2 does that now
-/// and then if it emulates two processors on a busy machine, even twice in a row.
+/// How often we restart a host whose emulator crashes during boot. QEMU 7.2 occasionally does that
+/// when it emulates two CPUs on a busy machine, sometimes twice in a row.
 const BOOT_RETRIES: u32 = 5;
-/// Time limit for a clean power-off.
+/// Timeout for a clean power-off.
 const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time limit for a command that reconfigures a guest.
+/// Timeout for a command that reconfigures a guest.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
-/// Room for RDMA packets of 4096 bytes with their headers.
+/// Large enough for 4096-byte RDMA packets plus their headers.
 const MTU: u32 = 4500;
 
 /// Modules of every machine, in load order.
@@ -45,7 +45,7 @@ const PMEM_MODULES: [&str; 4] = ["ext4", "nd_e820", "nfit", "nd_pmem"];
 pub struct Builder {
     hosts: u16,
     memory_mebibytes: u32,
-    processors: u32,
+    cpus: u32,
     device: bool,
     disk_mebibytes: u32,
     pmem: Option<Pmem>,
@@ -57,14 +57,14 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// One host with Soft-RoCE, one processor and 768 MiB of memory. `agent` is the path of the
-    /// `quorate-soft-roce` program, which also runs in the guests.
+    /// Creates a builder for one host with Soft-RoCE, one CPU and 768 MiB of memory. `agent` is the
+    /// path to the `quorate-soft-roce` binary, which also runs inside the guests.
     #[must_use]
     pub fn new(agent: impl Into<PathBuf>) -> Self {
         Self {
             hosts: 1,
             memory_mebibytes: 768,
-            processors: 1,
+            cpus: 1,
             device: true,
             disk_mebibytes: 0,
             pmem: None,
@@ -90,10 +90,10 @@ impl Builder {
         self
     }
 
-    /// Processors per host.
+    /// CPUs per host.
     #[must_use]
-    pub fn processors(mut self, processors: u32) -> Self {
-        self.processors = processors;
+    pub fn cpus(mut self, cpus: u32) -> Self {
+        self.cpus = cpus;
         self
     }
 
@@ -104,7 +104,8 @@ impl Builder {
         self
     }
 
-    /// Adds a disk to each host, mounted at [`agent::DISK`]. It survives restarts of the host.
+    /// Adds a disk to each host, mounted at [`agent::DISK`]. Its contents survive when the host
+    /// restarts.
     #[must_use]
     pub fn disk_mebibytes(mut self, mebibytes: u32) -> Self {
         self.disk_mebibytes = mebibytes;
@@ -119,28 +120,30 @@ impl Builder {
         self
     }
 
-    /// Forwards a TCP port of the guests to this machine. [`Host::forwarded`] returns the address.
+    /// Forwards one of the guests' TCP ports to this machine. Use [`Host::forwarded`] to get the
+    /// address.
     #[must_use]
     pub fn forward(mut self, port: u16) -> Self {
         self.forwards.push(port);
         self
     }
 
-    /// A directory of this machine that guests can write to, mounted at `/quorate/results`.
+    /// Lets the guests write to a directory on this machine, which they see at `/quorate/results`.
     #[must_use]
     pub fn results(mut self, root: impl Into<PathBuf>) -> Self {
         self.results = Some(root.into());
         self
     }
 
-    /// Virtualization of the guests. By default KVM if a test guest runs on it.
+    /// Sets how the guests are virtualized. The default is KVM, provided that a test guest boots
+    /// with it.
     #[must_use]
     pub fn accelerator(mut self, accelerator: Accelerator) -> Self {
         self.accelerator = Some(accelerator);
         self
     }
 
-    /// Seed of random network faults.
+    /// Sets the seed for random network faults.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
@@ -150,16 +153,18 @@ impl Builder {
     /// Boots all hosts in parallel and waits until their setup is complete.
     ///
     /// # Errors
-    /// A requirement is missing, or a machine did not start. The error contains the end of its
-    /// console output.
+    /// Fails if a requirement is missing or a machine does not start. In the latter case, the error
+    /// includes the end of the machine's console output.
     pub fn start(self) -> Result<Lab> {
         if self.hosts == 0 || self.hosts > HOSTS_MAX {
-            bail!("a lab has 1 to {HOSTS_MAX} hosts, not {}", self.hosts);
+            bail!("the number of hosts must be between 1 and {HOSTS_MAX}, but is {}", self.hosts);
         }
         if let Some(Pmem::Volatile { mebibytes } | Pmem::Kept { mebibytes, .. }) = &self.pmem
             && (*mebibytes == 0 || mebibytes % 16 != 0)
         {
-            bail!("the size of persistent memory must be a multiple of 16 MiB, not {mebibytes}");
+            bail!(
+                "the persistent memory size must be a multiple of 16 MiB, but is {mebibytes} MiB"
+            );
         }
 
         let found = requirements::check()?;
@@ -167,10 +172,12 @@ impl Builder {
             bail!(found.summary());
         }
         if matches!(self.pmem, Some(Pmem::Kept { .. })) && programs::locate("ndctl").is_none() {
-            bail!("persistent memory in a file requires ndctl: install that package");
+            bail!(
+                "storing persistent memory in a file requires `ndctl`. Install the ndctl package"
+            );
         }
 
-        let kernel = found.kernel.context("no kernel")?;
+        let kernel = found.kernel.context("there is no kernel to boot. Set QUORATE_KERNEL")?;
         let accelerator = match self.accelerator {
             Some(accelerator) => accelerator,
             None => machine::accelerator(&kernel)?,
@@ -240,13 +247,15 @@ impl Builder {
         let modules = fs::canonicalize(&kernel.modules)?;
         fs::write(
             share.join("modules"),
-            modules.to_str().context("the path of the kernel modules is not UTF-8")?,
+            modules.to_str().context("the path to the kernel modules is not valid UTF-8")?,
         )?;
 
         let agent = fs::canonicalize(&self.agent)
             .with_context(|| format!("cannot find {}", self.agent.display()))?;
-        let agent =
-            agent.to_str().context("the path of the program is not UTF-8")?.replace('\'', r"'\''");
+        let agent = agent
+            .to_str()
+            .context("the path to the quorate-soft-roce binary is not valid UTF-8")?
+            .replace('\'', r"'\''");
         let script = format!(
             "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/tmp\n\
              '{agent}' agent\n\
@@ -258,7 +267,7 @@ impl Builder {
     }
 }
 
-/// Prefix of a lab's directory. The ID of its process follows.
+/// The prefix of a lab's directory name, which is followed by the process ID.
 const DIRECTORY_PREFIX: &str = "quorate-lab-";
 
 /// Removes the directories of labs whose process was killed.
@@ -284,7 +293,7 @@ struct Shared {
     _directory: tempfile::TempDir,
 }
 
-/// Running hosts. When this value is dropped, their power is cut and their files are removed.
+/// A set of running hosts. Dropping it cuts their power and removes their files.
 #[derive(Debug)]
 pub struct Lab {
     hosts: Vec<Host>,
@@ -314,16 +323,16 @@ impl Lab {
     /// If there is only one host.
     #[must_use]
     pub fn network(&self) -> &Switch {
-        self.switch.as_ref().expect("a lab of one host has no network")
+        self.switch.as_ref().expect("a lab with only one host has no network")
     }
 
-    /// Virtualization of the guests.
+    /// How the guests are virtualized.
     #[must_use]
     pub fn accelerator(&self) -> Accelerator {
         self.shared.accelerator
     }
 
-    /// The directory of this machine that is mounted in guests at [`agent::SHARE`].
+    /// The directory on this machine that the guests mount at [`agent::SHARE`].
     #[must_use]
     pub fn share(&self) -> &Path {
         &self.shared.share
@@ -368,7 +377,7 @@ impl Lab {
             let signal = host.machine().as_mut().and_then(Machine::fatal_signal);
             let Some(signal) = signal else { return Err(error) };
             if retries == BOOT_RETRIES {
-                return Err(error.context(format!("the emulator was ended by signal {signal}")));
+                return Err(error.context(format!("the emulator was killed by signal {signal}")));
             }
             retries += 1;
             listener = host.power_on(&self.shared, self.switch.as_ref())?;
@@ -376,7 +385,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Powers all hosts off cleanly, and cuts the power of those that exceed the time limit.
+    /// Shuts all hosts down cleanly, and cuts the power to any that take too long.
     pub fn power_off(self) {
         for host in &self.hosts {
             if let Some(guest) = host.guest().as_ref() {
@@ -404,7 +413,7 @@ pub struct Host {
     errors: PathBuf,
     disk: Option<PathBuf>,
     pmem: Option<Pmem>,
-    /// Port on the loopback interface of this machine, and port in the guest.
+    /// Pairs of a loopback port on this machine and the guest port that it forwards to.
     forwards: Vec<(u16, u16)>,
 }
 
@@ -461,7 +470,7 @@ impl Host {
         // Left by the previous boot.
         let _ = fs::remove_file(&self.control);
         let listener = UnixListener::bind(&self.control)
-            .context("cannot create the socket of the control channel")?;
+            .context("cannot create the control channel's socket")?;
         let network = switch.map(|switch| switch.sockets(self.number));
         if let Some((own, _)) = &network {
             let _ = fs::remove_file(own);
@@ -472,7 +481,7 @@ impl Host {
             initramfs: &shared.initramfs,
             accelerator: shared.accelerator,
             memory_mebibytes: shared.builder.memory_mebibytes,
-            processors: shared.builder.processors,
+            cpus: shared.builder.cpus,
             host: self.number,
             share: &shared.share,
             results: shared.builder.results.as_deref(),
@@ -496,9 +505,12 @@ impl Host {
         if !ports.is_empty()
             && let Some(machine) = self.machine().as_ref()
         {
-            // Without this permission simultaneous connections are slow.
+            // If we aren't permitted to do this, simultaneous connections are just slower.
             machine.raise_backlog(&ports).unwrap_or_else(|error| {
-                eprintln!("cannot raise the backlog of forwarded ports: {error:#}")
+                eprintln!(
+                    "cannot raise the listen backlog of the forwarded ports, so simultaneous \
+                     connections may be slow: {error:#}"
+                )
             });
         }
 
@@ -506,7 +518,7 @@ impl Host {
         Ok(())
     }
 
-    /// The last lines of output of the emulator and the guest's kernel.
+    /// Returns the last lines of output from the emulator and the guest's kernel.
     #[must_use]
     pub fn console_end(&self) -> String {
         let mut text = fs::read_to_string(&self.errors).unwrap_or_default();
@@ -527,15 +539,15 @@ impl Host {
         agent::address(self.number)
     }
 
-    /// Description of the guest, as of its setup.
+    /// Returns the details that the guest reported when its setup completed.
     ///
     /// # Errors
-    /// The power is off.
+    /// Fails if the host is powered off.
     pub fn ready(&self) -> Result<Ready> {
         Ok(self.up()?.ready.clone())
     }
 
-    /// Address of a forwarded port of the guest on this machine.
+    /// Returns the address on this machine that forwards to the guest's `port`.
     ///
     /// # Panics
     /// If the port is not forwarded.
@@ -550,21 +562,22 @@ impl Host {
     }
 
     fn up(&self) -> Result<Arc<Guest>> {
-        self.guest().clone().with_context(|| format!("the power of host {} is off", self.number))
+        self.guest().clone().with_context(|| format!("host {} is powered off", self.number))
     }
 
     /// Starts a program.
     ///
     /// # Errors
-    /// The power is off.
+    /// Fails if the host is powered off.
     pub fn spawn(&self, program: &Program) -> Result<Running> {
         self.up()?.spawn(program)
     }
 
-    /// Runs a program and waits until it ends.
+    /// Runs a program and waits for it to exit.
     ///
     /// # Errors
-    /// The program exceeds the time limit, or the machine has ended.
+    /// Fails if the program runs for longer than `limit`, or if the virtual machine is no longer
+    /// running.
     pub fn run(&self, program: &Program, limit: Duration) -> Result<Output> {
         self.spawn(program)?
             .wait(limit)
@@ -590,20 +603,21 @@ impl Host {
     /// Pauses the machine.
     ///
     /// # Errors
-    /// The power is off.
+    /// Fails if the host is powered off.
     pub fn pause(&self) -> Result<()> {
-        self.machine().as_mut().context("the power is off")?.pause(true)
+        self.machine().as_mut().context("the host is powered off")?.pause(true)
     }
 
     /// Resumes the machine.
     ///
     /// # Errors
-    /// The power is off.
+    /// Fails if the host is powered off.
     pub fn resume(&self) -> Result<()> {
-        self.machine().as_mut().context("the power is off")?.pause(false)
+        self.machine().as_mut().context("the host is powered off")?.pause(false)
     }
 
-    /// Sets the link state of the interface to the other hosts, like a pulled cable.
+    /// Brings the interface to the other hosts up or down, as if its cable were plugged in or
+    /// pulled.
     ///
     /// # Errors
     /// The command failed in the guest.
@@ -614,7 +628,7 @@ impl Host {
     }
 
     /// Shapes the traffic from this guest to the other hosts, in the guest's kernel. The arguments
-    /// are those of tc-netem(8), such as `delay 5ms 2ms loss 1%`; `None` removes the rule.
+    /// are passed to tc-netem(8), such as `delay 5ms 2ms loss 1%`. `None` removes the rule.
     ///
     /// # Errors
     /// The command failed in the guest.
@@ -629,8 +643,8 @@ impl Host {
         self.shell(&line, COMMAND_TIMEOUT).map(drop)
     }
 
-    /// Removes the RDMA device, or creates it again. The removal waits until no program has the
-    /// device open: Soft-RoCE cannot take it away from them.
+    /// Removes the RDMA device, or creates it again. Removal blocks until no process has the device
+    /// open, because Soft-RoCE cannot take a device away from its users.
     ///
     /// # Errors
     /// The command failed in the guest.

@@ -1,14 +1,16 @@
-//! Soft-RoCE and emulated persistent memory on any Linux machine.
+//! Provides Soft-RoCE and emulated persistent memory on any Linux machine, by booting virtual
+//! machines.
 //!
-//! A [`Lab`] always boots virtual machines with a [`kernel`] of their own. The commands `run` and
-//! `demo` use the running kernel instead if it has Soft-RoCE.
+//! A [`Lab`] always boots virtual machines with their own [`kernel`]. The `run` and `demo` commands
+//! use the running kernel instead if it has Soft-RoCE.
 //!
-//! The machines see the files of this one read-only, so that every program built here runs in
-//! them; their changes stay in memory. Use one virtual machine to run several processes on one RDMA
-//! device, and several to get separate hosts that can be killed, paused and partitioned.
+//! The guests see the host's file system read-only, so they can run any binary that you built on
+//! the host. Their own changes are kept in memory. Use one virtual machine to run several processes
+//! on one RDMA device, and several to get separate hosts that can be killed, paused and
+//! partitioned.
 //!
-//! This crate is a test tool and no part of the product. Tests use [`Builder`] and [`Lab`]; the
-//! program `quorate-soft-roce` is for interactive use. See `README.md`.
+//! This crate is a test tool and not part of the product. Tests use [`Builder`] and [`Lab`], and
+//! the `quorate-soft-roce` binary is for interactive use. See `README.md`.
 //!
 //! ```no_run
 //! use quorate_soft_roce::{Builder, Program, Traffic};
@@ -24,10 +26,10 @@
 //! # }
 //! ```
 //!
-//! Virtual machines never outlive their handle, nor the process that started them.
+//! Virtual machines never outlive their handle or the process that started them.
 //!
-//! Do not use it for benchmarks: emulated processors are 10 to 30 times slower than real ones. Only
-//! ratios within the same guest are meaningful.
+//! Don't use this for benchmarks, because emulated CPUs are 10 to 30 times slower than real ones.
+//! Only ratios within the same guest are meaningful.
 #![forbid(unsafe_code)]
 
 pub mod agent;

@@ -1,4 +1,4 @@
-//! A virtual machine as an emulator process that never outlives this one.
+//! Runs a virtual machine in an emulator process, which never outlives the current process.
 
 use crate::kernel::Kernel;
 use crate::programs;
@@ -15,7 +15,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-/// Virtualization of the guests.
+/// How the guests are virtualized.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Accelerator {
     /// Hardware virtualization.
@@ -24,15 +24,15 @@ pub enum Accelerator {
     Tcg,
 }
 
-/// Storage of an emulated persistent memory.
+/// Where emulated persistent memory is stored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Pmem {
-    /// In memory: lost when the machine ends.
+    /// In RAM, so its contents are lost when the machine stops.
     Volatile {
         /// Size in MiB.
         mebibytes: u32,
     },
-    /// In a file: the next machine can use it again, also after a kill.
+    /// In a file, so the next machine can reuse it even if this one is killed.
     Kept {
         /// The file. It is created if missing.
         file: PathBuf,
@@ -51,24 +51,24 @@ pub(crate) struct Parts<'a> {
     pub(crate) initramfs: &'a Path,
     pub(crate) accelerator: Accelerator,
     pub(crate) memory_mebibytes: u32,
-    pub(crate) processors: u32,
+    pub(crate) cpus: u32,
     pub(crate) host: u16,
-    /// Files from here on are in the lab's directory.
+    /// This file and the ones below are in the lab's directory.
     pub(crate) share: &'a Path,
     pub(crate) results: Option<&'a Path>,
     pub(crate) console: &'a Path,
     pub(crate) control: &'a Path,
     pub(crate) disk: Option<&'a Path>,
     pub(crate) pmem: Option<&'a Pmem>,
-    /// Paths of the machine's socket and of the switch's.
+    /// The paths of the machine's socket and the switch's socket.
     pub(crate) network: Option<(PathBuf, PathBuf)>,
     pub(crate) mtu: u32,
     /// Port on the host's loopback interface, and port in the guest.
     pub(crate) forwards: &'a [(u16, u16)],
 }
 
-/// Prefixes of the MAC addresses of the interface to the other hosts and of the one for forwarded
-/// ports. The last byte is the host number.
+/// The MAC address prefixes for the interface to the other hosts and for the interface that handles
+/// forwarded ports. The last byte is the host number.
 pub(crate) const LAB_MAC: &str = "52:54:00:51:4c";
 pub(crate) const FORWARD_MAC: &str = "52:54:00:51:46";
 
@@ -93,20 +93,20 @@ impl Parts<'_> {
         add(list, &["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
         let has_nvdimm = matches!(self.pmem, Some(Pmem::Kept { .. }));
         add(list, &["-M", if has_nvdimm { "q35,nvdimm=on" } else { "q35" }]);
-        // Emulated processors have CRC-32C and the flushes of persistent memory, but no wide
+        // Give emulated CPUs CRC-32C and the persistent memory flush instructions, but no wide
         // vectors, which would be slow.
-        let processor = match self.accelerator {
+        let cpu = match self.accelerator {
             Accelerator::Kvm => ["-accel", "kvm", "-cpu", "host"],
             Accelerator::Tcg => {
                 ["-accel", "tcg,thread=multi", "-cpu", "Nehalem,+rdrand,+clflushopt,+clwb"]
             }
         };
-        add(list, &processor);
-        add(list, &["-smp", &self.processors.to_string()]);
+        add(list, &cpu);
+        add(list, &["-smp", &self.cpus.to_string()]);
     }
 
-    /// Size of the volatile persistent memory, and its start. Both ends are aligned so that the
-    /// kernel can map it in one piece.
+    /// Returns the size and start of the volatile persistent memory. Both ends are aligned so that
+    /// the kernel can map it in one piece.
     fn volatile_pmem(&self) -> (u32, u32) {
         let start = self.memory_mebibytes.next_multiple_of(128);
         match self.pmem {
@@ -120,8 +120,8 @@ impl Parts<'_> {
             "console=ttyS0 quiet panic=-1 random.trust_cpu=on mitigations=off no_timer_check",
         );
         if self.accelerator == Accelerator::Tcg {
-            // The kernel calibrates the TSC and the local timer wrongly, by a factor of several,
-            // when the emulator has to wait for a processor. The HPET has a known rate.
+            // When the emulator has to wait for a CPU, the kernel miscalibrates the TSC and the
+            // local timer by a large factor. Use the HPET instead, whose rate is known.
             line += " tsc=unstable clocksource=hpet nolapic_timer";
         }
         let (volatile, start) = self.volatile_pmem();
@@ -176,7 +176,8 @@ impl Parts<'_> {
     fn add_disk(&self, list: &mut Vec<OsString>) -> Result<()> {
         let Some(disk) = self.disk else { return Ok(()) };
         let disk = escaped(disk)?;
-        // A flush of the guest ends in the host's page cache, which survives the emulator.
+        // A flush in the guest only needs to reach the host's page cache, which survives the
+        // emulator.
         let drive = format!("if=none,id=disk0,format=raw,cache.no-flush=on,file={disk}");
         add(list, &["-drive", &drive, "-device", "virtio-blk-pci,drive=disk0"]);
         Ok(())
@@ -222,19 +223,21 @@ fn add(list: &mut Vec<OsString>, arguments: &[&str]) {
 }
 
 fn text(path: &Path) -> Result<String> {
-    let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
+    let text =
+        path.to_str().with_context(|| format!("the path {} is not valid UTF-8", path.display()))?;
     Ok(text.to_owned())
 }
 
-/// A path within an option of the emulator, which requires commas to be doubled.
+/// Escapes a path for use in an emulator option, where commas must be doubled.
 fn escaped(path: &Path) -> Result<String> {
     Ok(text(path)?.replace(',', ",,"))
 }
 
-/// A command that is killed when the thread that started it ends (setpriv(1), prctl(2)
+/// Returns a command that is killed when the thread that started it exits (setpriv(1), prctl(2)
 /// `PR_SET_PDEATHSIG`), and that does not receive the terminal's Ctrl-C.
 fn bound_command(program: &str) -> Result<Command> {
-    let setpriv = programs::locate("setpriv").context("setpriv is missing: install util-linux")?;
+    let setpriv = programs::locate("setpriv")
+        .context("cannot find `setpriv`. Install the util-linux package")?;
     let program =
         programs::locate(program).with_context(|| format!("{program} is not installed"))?;
     let mut command = Command::new(setpriv);
@@ -244,15 +247,15 @@ fn bound_command(program: &str) -> Result<Command> {
 
 type Order = (Command, Sender<std::io::Result<Child>>);
 
-/// Starts a process from a thread that runs until this program ends: the death signal of
-/// [`bound_command`] is sent when the thread that started the child ends.
+/// Starts a process from a thread that lives as long as our own process. This matters because
+/// [`bound_command`] kills the child as soon as the thread that started it exits.
 fn spawn(command: Command) -> Result<Child> {
     static SPAWNER: OnceLock<Mutex<Sender<Order>>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
         let (orders, incoming) = channel::<Order>();
         std::thread::spawn(move || {
             for (mut command, answer) in incoming {
-                // If the caller has gone, it cannot own the child.
+                // If the caller is gone, nobody owns the child, so kill it.
                 if let Err(lost) = answer.send(command.spawn())
                     && let Ok(mut child) = lost.0
                 {
@@ -265,14 +268,14 @@ fn spawn(command: Command) -> Result<Child> {
 
     let (answer, result) = channel();
     let orders = spawner.lock().map_err(|_| anyhow::anyhow!("the spawner thread panicked"))?;
-    orders.send((command, answer)).context("the spawner thread has ended")?;
+    orders.send((command, answer)).context("the spawner thread has exited")?;
     drop(orders);
 
-    let child = result.recv().context("the spawner thread has ended")?;
+    let child = result.recv().context("the spawner thread has exited")?;
     child.with_context(|| format!("cannot start {EMULATOR}"))
 }
 
-/// Backlog of a forwarded port.
+/// The listen backlog for a forwarded port.
 const BACKLOG: i32 = 1024;
 
 /// A running machine. Its power is cut when this value is dropped.
@@ -285,7 +288,7 @@ pub(crate) struct Machine {
 impl Machine {
     /// Cuts the power.
     pub(crate) fn kill(&mut self) {
-        // Fails if the process has already ended.
+        // This fails if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -300,9 +303,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Raises the backlog of the forwarded ports. The emulator listens with a backlog of 1: further
-    /// simultaneous connections are dropped and retried after 1, 2 and 4 seconds, so that clients
-    /// of a busy machine would wait for the host and not for the guest.
+    /// Raises the listen backlog of the forwarded ports. The emulator listens with a backlog of 1,
+    /// so further simultaneous connections are dropped and only retried after 1, 2 and 4 seconds.
+    /// On a busy machine, clients would then be waiting for the host instead of the guest.
     pub(crate) fn raise_backlog(&self, ports: &[u16]) -> Result<()> {
         let process = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let process = pidfd_open(process.context("invalid process ID")?, PidfdFlags::empty())?;
@@ -333,14 +336,14 @@ impl Machine {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// The signal that has ended the emulator, if one has. Its connections close a moment before
-    /// its status is known, so this waits up to a second.
+    /// Returns the signal that killed the emulator, if any. Its connections close a moment before
+    /// its exit status is available, so this waits for up to a second.
     pub(crate) fn fatal_signal(&mut self) -> Option<i32> {
         self.wait(Duration::from_secs(1));
         self.child.try_wait().ok()??.signal()
     }
 
-    /// Waits until the machine ends by itself. Returns whether it did.
+    /// Waits for the machine to stop on its own. Returns `false` on timeout.
     pub(crate) fn wait(&mut self, limit: Duration) -> bool {
         let deadline = std::time::Instant::now() + limit;
         while !self.has_ended() {
@@ -359,17 +362,17 @@ impl Drop for Machine {
     }
 }
 
-/// Time limit of the KVM test. A working guest is faster, and a broken one hangs.
+/// Timeout for the KVM test. A working guest finishes sooner, and a broken one hangs.
 const PROBE_LIMIT: Duration = Duration::from_secs(12);
 const PROBE_FILE: &str = "kvm-probe";
 
-/// KVM if a guest actually runs on it, otherwise software emulation.
+/// Returns KVM if a guest actually runs on it, and software emulation otherwise.
 ///
-/// On some machines `/dev/kvm` exists, but guests hang. Therefore a guest is booted once per boot
-/// of this machine, with a time limit.
+/// On some machines `/dev/kvm` exists but guests hang. To find out, we boot a test guest with a
+/// timeout, and cache the result until this machine reboots.
 ///
 /// # Errors
-/// No virtual machine can be started.
+/// Fails if no virtual machine can be started at all.
 pub fn accelerator(kernel: &Kernel) -> Result<Accelerator> {
     if std::fs::File::options().write(true).open("/dev/kvm").is_err() {
         return Ok(Accelerator::Tcg);
@@ -385,7 +388,7 @@ pub fn accelerator(kernel: &Kernel) -> Result<Accelerator> {
 
     let found = if probe(kernel)? { Accelerator::Kvm } else { Accelerator::Tcg };
     let name = if found == Accelerator::Kvm { "kvm" } else { "tcg" };
-    // Without this file only the next start takes longer.
+    // Ignore errors. Without the cache file, the next start just takes longer.
     let _ = std::fs::create_dir_all(crate::kernel::cache()?);
     let _ = std::fs::write(&cached, format!("{} {name}\n", boot.trim()));
     Ok(found)
@@ -420,7 +423,8 @@ pub(crate) fn make_disk(file: &Path, mebibytes: u32) -> Result<()> {
         bail!("{} already exists", file.display());
     }
     std::fs::File::create(file)?.set_len(u64::from(mebibytes) << 20)?;
-    let mke2fs = programs::locate("mke2fs").context("mke2fs is missing: install e2fsprogs")?;
+    let mke2fs = programs::locate("mke2fs")
+        .context("cannot find `mke2fs`. Install the e2fsprogs package")?;
     programs::run(Command::new(mke2fs).args(["-q", "-F", "-t", "ext4"]).arg(file)).map(drop)
 }
 
@@ -437,7 +441,7 @@ mod tests {
             initramfs: Path::new("/l/initramfs"),
             accelerator: Accelerator::Tcg,
             memory_mebibytes: 512,
-            processors: 1,
+            cpus: 1,
             host: 2,
             share: Path::new("/l/a,b"),
             results: None,

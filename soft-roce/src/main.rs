@@ -13,8 +13,8 @@ use std::process::ExitCode;
 
 /// Run programs with Soft-RoCE and emulated persistent memory on any Linux machine.
 ///
-/// Virtual machines boot this host's kernel, or a packaged one that is downloaded once. To choose
-/// another, set QUORATE_KERNEL to its image or its unpacked package.
+/// The virtual machines boot this host's kernel, or a packaged kernel that is downloaded once. To
+/// use a different kernel, set QUORATE_KERNEL to its image or to its unpacked package.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-soft-roce", version)]
 struct Cli {
@@ -24,20 +24,23 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show RDMA at work: start three replicas, write, kill the leader, read everything back, and
-    /// print the kernel's counters. Fails if any replication traffic uses TCP.
+    /// Demonstrate replication over RDMA: start three replicas, write some values, kill the leader,
+    /// read everything back, and print the kernel's counters. Fails if any replication traffic uses
+    /// TCP.
     Demo(demo::DemoArgs),
-    /// List the requirements and report which are missing. Exit code 0: virtual machines can run.
+    /// Check the requirements and report any that are missing. Exits with code 0 if virtual
+    /// machines can run.
     Check {
-        /// Install missing packages (as root) and download a kernel into the user's cache.
+        /// Install missing packages (requires root) and download a kernel into your cache
+        /// directory.
         #[arg(long)]
         install: bool,
     },
-    /// Run a command with an RDMA device, on this kernel or in virtual machines. Output and exit
-    /// code are passed through. Files that the command writes in a virtual machine are lost, except
-    /// those in --results.
+    /// Run a command with an RDMA device, either on this kernel or in virtual machines. The
+    /// command's output and exit code are passed through. Files that it writes in a virtual machine
+    /// are discarded, except those in the --results directory.
     Run(RunArgs),
-    /// Serve the host inside a virtual machine.
+    /// Run inside a virtual machine and execute commands for the host.
     #[command(hide = true)]
     Agent,
 }
@@ -45,8 +48,8 @@ enum Command {
 /// Where to run a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Location {
-    /// On this kernel if it supports Soft-RoCE and no option requires virtual machines; otherwise
-    /// in a virtual machine.
+    /// On this kernel if it supports Soft-RoCE and no other option needs a virtual machine,
+    /// otherwise in a virtual machine.
     Auto,
     /// On this kernel.
     Here,
@@ -54,10 +57,10 @@ enum Location {
     Vm,
 }
 
-/// Virtualization of the guests.
+/// How the guests are virtualized.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Accelerator {
-    /// KVM if a test guest runs on it, otherwise emulation.
+    /// Use KVM if a test guest boots with it, otherwise software emulation.
     Auto,
     /// Hardware virtualization.
     Kvm,
@@ -67,12 +70,12 @@ enum Accelerator {
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// Number of virtual machines, connected by a network. The command runs on each, with
-    /// QUORATE_HOST=1 and so on.
+    /// Number of virtual machines to start and connect to one network. The command runs on each of
+    /// them, with QUORATE_HOST set to 1, 2 and so on.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
     hosts: u16,
-    /// Add emulated persistent memory of this size, such as 256M, to each machine. It is mounted at
-    /// /quorate/pmem with direct access (DAX), and lost at the end unless --pmem-file is set.
+    /// Give each machine emulated persistent memory of this size, such as 256M. It is mounted at
+    /// /quorate/pmem with direct access (DAX), and is discarded on exit unless you set --pmem-file.
     #[arg(long, value_name = "SIZE", value_parser = mebibytes)]
     pmem: Option<u32>,
     /// Store the persistent memory in this file, so that the next run can use it again.
@@ -84,33 +87,34 @@ struct RunArgs {
     /// Memory per machine.
     #[arg(long, value_name = "SIZE", default_value = "768M", value_parser = mebibytes)]
     memory: u32,
-    /// Processors per machine.
+    /// CPUs per machine.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
     cpus: u32,
-    /// Directory that the machines can write to, mounted at /quorate/results.
+    /// A host directory that the machines can write to. It is mounted at /quorate/results.
     #[arg(long, value_name = "DIR")]
     results: Option<PathBuf>,
-    /// Set an environment variable of the command. LANG, RUST_*, CARGO_* and QUORATE_* are always
-    /// passed.
+    /// Set an environment variable for the command. LANG, RUST_*, CARGO_* and QUORATE_* are always
+    /// passed through.
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = variable)]
     environment: Vec<(String, String)>,
-    /// Inject a fault while the command runs, such as '5 cut-rdma 1 2', '7.5 kill 1' or '20 heal':
-    /// seconds after the start, and the fault. `--fault help` lists all faults.
+    /// Inject a fault while the command runs. Give the number of seconds after the start and then
+    /// the fault, such as '5 cut-rdma 1 2', '7.5 kill 1' or '20 heal'. `--fault help` lists all
+    /// faults.
     #[arg(long = "fault", value_name = "SECONDS VERB", value_parser = faults::planned)]
     faults: Vec<faults::Planned>,
-    /// Time limit in seconds. Then the command is killed and the exit code is 124.
+    /// Timeout in seconds. When it expires, the command is killed and the exit code is 124.
     #[arg(long, value_name = "SECONDS", default_value_t = 1800)]
     time_limit: u64,
     /// Where to run the command.
     #[arg(long = "in", value_enum, default_value = "auto")]
     place: Location,
-    /// Virtualization of the machines.
+    /// How the machines are virtualized.
     #[arg(long, value_enum, default_value = "auto")]
     accelerator: Accelerator,
     /// Install missing requirements first, like `check --install`.
     #[arg(long)]
     install: bool,
-    /// Print only the output of the command.
+    /// Print only the command's output.
     #[arg(long, short)]
     quiet: bool,
     /// Command and arguments.
@@ -127,7 +131,7 @@ fn mebibytes(text: &str) -> Result<u32> {
     let invalid = || anyhow!("invalid size {text}: expected a value such as 256M or 1G");
     let number: u32 = digits.parse().map_err(|_| invalid())?;
     let size = number.checked_mul(factor).filter(|size| (1..=65_536).contains(size));
-    size.with_context(|| format!("size {text} is out of range: use 1M to 64G"))
+    size.with_context(|| format!("size {text} is out of range: it must be between 1M and 64G"))
 }
 
 fn variable(text: &str) -> Result<(String, String)> {
@@ -165,7 +169,10 @@ fn check(install: bool) -> Result<ExitCode> {
     }
 
     if !found.missing_for_tests.is_empty() {
-        println!("Only the tests also need: {}", found.missing_for_tests.join(" "));
+        println!(
+            "Running this repository's tests also requires these packages: {}",
+            found.missing_for_tests.join(" ")
+        );
     }
     if !found.complete() {
         println!("Virtual machines cannot run yet.\n{}", found.summary());
@@ -175,7 +182,10 @@ fn check(install: bool) -> Result<ExitCode> {
     if let Some(kernel) = &found.kernel {
         kernel.modules(&quorate_soft_roce::kernel::ESSENTIAL_MODULES)?;
         let accelerator = quorate_soft_roce::accelerator(kernel)?;
-        println!("Virtual machines can run: Linux {}, {accelerator:?}.", kernel.release());
+        println!(
+            "Virtual machines can run (Linux {}, accelerator {accelerator:?}).",
+            kernel.release()
+        );
     }
     Ok(ExitCode::SUCCESS)
 }

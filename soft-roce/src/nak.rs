@@ -1,8 +1,8 @@
-//! Conversion of an RDMA acknowledgement (ACK) into a negative one (NAK), which makes the receiving
-//! queue pair fail.
+//! Turns an RDMA acknowledgement (ACK) into a negative one (NAK), which makes the receiving queue
+//! pair fail.
 //!
-//! InfiniBand Architecture Specification, volume 1, sections 9.2 (BTH), 9.3.5 (AETH), 7.8.1 (ICRC)
-//! and Annex A17 (RoCE v2). The fields that the checksum masks are those of Linux' `rxe_icrc.c`.
+//! See the InfiniBand Architecture Specification, volume 1, sections 9.2 (BTH), 9.3.5 (AETH), 7.8.1
+//! (ICRC) and Annex A17 (RoCE v2). The checksum masks the same fields as Linux's `rxe_icrc.c`.
 
 use crate::frame::{Class, class};
 
@@ -82,9 +82,9 @@ pub(crate) mod tests {
         later[IP + 8] -= 1;
         assert!(to_nak(&later).is_some());
 
-        let mut damaged = frame;
-        damaged[BTH + 11] ^= 1;
-        assert_eq!(to_nak(&damaged), None, "invalid checksum");
+        let mut corrupted = frame;
+        corrupted[BTH + 11] ^= 1;
+        assert_eq!(to_nak(&corrupted), None, "invalid checksum");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Finding and running the programs of the host.
+//! Finds and runs tools that are installed on the host.
 
 use anyhow::{Context, Result, bail};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ pub fn locate(name: &str) -> Option<PathBuf> {
         return directories.iter().map(|it| Path::new(it).join(name)).find(|path| path.exists());
     }
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    // On Debian, PATH of normal users lacks the sbin directories, which are readable nevertheless.
+    // On Debian, a normal user's PATH doesn't include the sbin directories, even though they are
+    // readable.
     let directories = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
     let mut candidates = directories.map(|root| root.join(name)).filter(|path| path.is_file());
     candidates.find(|path| name != "busybox" || is_static(path))
@@ -37,7 +38,8 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Whether an executable is statically linked: the initial file system has no loader.
+/// Whether an executable is statically linked, which it must be because the initramfs has no
+/// dynamic loader.
 pub(crate) fn is_static(path: &Path) -> bool {
     let loader = b"/ld-linux";
     std::fs::read(path).is_ok_and(|bytes| !bytes.windows(loader.len()).any(|at| at == loader))

@@ -1,4 +1,4 @@
-//! What virtual machines need, and how to install it.
+//! Checks for the tools that the virtual machines need, and helps to install them.
 
 use crate::kernel::{self, Kernel};
 use crate::programs::{locate, run};
@@ -12,7 +12,7 @@ pub const EMULATOR: &str = "qemu-system-x86_64";
 /// The known package managers, with their commands to install a package.
 const MANAGERS: [(&str, &str); 3] = [("apt-get", "install"), ("dnf", "install"), ("pacman", "-S")];
 
-/// A program or a file, and its package for each of the [`MANAGERS`].
+/// Each required binary or file, with the package that provides it for each of the [`MANAGERS`].
 const REQUIRED: [(&str, [&str; 3]); 12] = [
     (EMULATOR, ["qemu-system-x86"; 3]),
     ("busybox", ["busybox-static", "busybox", "busybox"]),
@@ -28,7 +28,7 @@ const REQUIRED: [(&str, [&str; 3]); 12] = [
     ("librdmacm.so.1", ["librdmacm1", "librdmacm", "rdma-core"]),
 ];
 
-/// What this repository's tests also need, with the Debian packages.
+/// Additional tools that this repository's tests need, with their Debian packages.
 const FOR_TESTS: [(&str, &str); 7] = [
     ("sshd", "openssh-server"),
     ("ibv_rc_pingpong", "ibverbs-utils"),
@@ -65,7 +65,10 @@ impl Found {
         let mut lines = Vec::new();
         if !self.missing.is_empty() {
             let names = Vec::from_iter(self.missing.iter().map(|(name, _)| *name)).join(", ");
-            lines.push(format!("missing: {names}. Install these packages, or their equivalents:"));
+            lines.push(format!(
+                "required tools are missing: {names}. Install these packages, or their \
+                 equivalents:"
+            ));
             for (index, (program, verb)) in MANAGERS.iter().enumerate() {
                 if manager.is_none_or(|manager| manager == index) {
                     lines.push(format!(
@@ -77,9 +80,10 @@ impl Found {
         }
         if self.kernel.is_none() {
             lines.push(String::from(if manager == Some(0) {
-"There is no kernel yet. `demo`, `run` and `check --install` download one, without root."
+"There is no kernel to boot yet. `demo`, `run` and `check --install` will download one, which \
+ does not need root."
 } else {
-                "There is no readable kernel with the modules rdma_rxe, 9p, 9pnet_virtio and \
+                "Cannot find a readable kernel with the modules rdma_rxe, 9p, 9pnet_virtio and \
                  nd_e820. Install one (Fedora: kernel and kernel-modules-extra; Arch: linux), or \
                  set QUORATE_KERNEL to a kernel image or an unpacked kernel package."
 }));
@@ -99,8 +103,8 @@ impl Found {
 pub fn check() -> Result<Found> {
     ensure!(
         cfg!(target_arch = "x86_64"),
-        "virtual machines need an x86-64 host. Create a Soft-RoCE device in this kernel instead: \
-         sudo rdma link add rxe0 type rxe netdev eth0"
+        "the virtual machines only run on an x86-64 host. Create a Soft-RoCE device on this host \
+         instead, with `sudo rdma link add rxe0 type rxe netdev eth0`"
     );
     let kernel = kernel::find()?;
     let paths = REQUIRED.iter().filter_map(|(name, _)| Some((*name, locate(name)?)));

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Exit code when this program fails, rather than the command.
+/// The exit code when this tool fails, as opposed to the command that it runs.
 pub(crate) const OWN_FAILURE: u8 = 125;
-/// Exit code of a command that exceeded the time limit, as for timeout(1).
+/// The exit code when the command times out, the same as for timeout(1).
 const TIMED_OUT: u8 = 124;
 /// Exit code of a command that was interrupted by Ctrl-C, as in a shell.
 pub(crate) const INTERRUPTED: u8 = 130;
@@ -34,8 +34,8 @@ pub(crate) fn run(args: &RunArgs) -> Result<ExitCode> {
     match args.place {
         Location::Here if needs_machine => {
             bail!(
-                "multiple hosts, disks, persistent memory and faults require virtual machines: use \
-                 --in vm"
+                "multiple hosts, disks, persistent memory and faults are only available in \
+                 virtual machines. Use `--in vm`"
             )
         }
         Location::Here => here(args),
@@ -67,7 +67,7 @@ fn here(args: &RunArgs) -> Result<ExitCode> {
     };
     log(args, &format!("using {device} on this kernel"));
 
-    let (program, arguments) = args.command.split_first().context("no command")?;
+    let (program, arguments) = args.command.split_first().context("no command was given")?;
     let mut command = Command::new(program);
     command.args(arguments).env("QUORATE_RDMA_DEVICE", &device);
     if let Some(temporary) = &temporary {
@@ -93,7 +93,11 @@ fn here(args: &RunArgs) -> Result<ExitCode> {
         if Instant::now() > deadline {
             child.kill()?;
             child.wait()?;
-            eprintln!("quorate-soft-roce: killed after {} s", args.time_limit);
+            eprintln!(
+                "quorate-soft-roce: killed after {} s because the command timed out (see \
+                 --time-limit)",
+                args.time_limit
+            );
             return Ok(ExitCode::from(TIMED_OUT));
         }
         std::thread::park_timeout(POLL_INTERVAL);
@@ -110,7 +114,7 @@ pub(crate) fn catch_interrupts() -> Result<Arc<AtomicBool>> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&interrupted);
     ctrlc::set_handler(move || seen.store(true, Ordering::Relaxed))
-        .context("cannot handle Ctrl-C")?;
+        .context("cannot install a handler for Ctrl-C")?;
     Ok(interrupted)
 }
 
@@ -148,16 +152,17 @@ fn in_machines(args: &RunArgs) -> Result<ExitCode> {
 
 /// Boots the machines. Returns `None` if interrupted.
 fn boot(args: &RunArgs, interrupted: &AtomicBool) -> Result<Option<Lab>> {
-    let own = std::env::current_exe().context("cannot find the path of this program")?;
+    let own = std::env::current_exe()
+        .context("cannot determine the path of the quorate-soft-roce binary")?;
     let mut builder = Builder::new(own)
         .hosts(args.hosts)
         .memory_mebibytes(args.memory)
-        .processors(args.cpus)
+        .cpus(args.cpus)
         .disk_mebibytes(args.disk.unwrap_or(0));
 
     builder = match (args.pmem, &args.pmem_file) {
         (size, Some(file)) => {
-            let file = std::path::absolute(file).context("invalid file name")?;
+            let file = std::path::absolute(file).context("the --pmem-file path is invalid")?;
             builder.pmem(Pmem::Kept { file, mebibytes: size.unwrap_or(256) })
         }
         (Some(mebibytes), None) => builder.pmem(Pmem::Volatile { mebibytes }),
@@ -182,7 +187,8 @@ fn boot(args: &RunArgs, interrupted: &AtomicBool) -> Result<Option<Lab>> {
 /// Starts a lab, with a downloaded kernel if necessary. Returns `None` if interrupted.
 pub(crate) fn start(builder: Builder, interrupted: &AtomicBool) -> Result<Option<Lab>> {
     requirements::provide_kernel()?;
-    // Boot on another thread, so that Ctrl-C is noticed. The machines end with this process.
+    // Boot on another thread, so that we notice Ctrl-C. The machines are killed when this process
+    // exits.
     let (sender, result) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         // Fails after an interrupt.
@@ -212,7 +218,7 @@ fn follow(args: &RunArgs, lab: &Lab, interrupted: &AtomicBool) -> Result<u8> {
             stream.forward_output()?;
         }
 
-        match plan.act(lab, |message| log(args, message))? {
+        match plan.inject_next(lab, |message| log(args, message))? {
             Some(Power::Cut(host)) => {
                 running[usize::from(host) - 1].ended.get_or_insert(Status::Signal(KILLED));
             }
@@ -225,7 +231,11 @@ fn follow(args: &RunArgs, lab: &Lab, interrupted: &AtomicBool) -> Result<u8> {
         let code = if interrupted.load(Ordering::Relaxed) {
             INTERRUPTED
         } else if Instant::now() > deadline {
-            eprintln!("quorate-soft-roce: killed after {} s", args.time_limit);
+            eprintln!(
+                "quorate-soft-roce: killed after {} s because the command timed out (see \
+                 --time-limit)",
+                args.time_limit
+            );
             TIMED_OUT
         } else {
             continue;
@@ -243,9 +253,10 @@ fn follow(args: &RunArgs, lab: &Lab, interrupted: &AtomicBool) -> Result<u8> {
 }
 
 fn program(args: &RunArgs, lab: &Lab, number: u16) -> Result<Program> {
-    let (name, arguments) = args.command.split_first().context("no command")?;
-    let directory = std::env::current_dir().context("no current directory")?;
-    let directory = directory.to_str().context("the path of the current directory is not UTF-8")?;
+    let (name, arguments) = args.command.split_first().context("no command was given")?;
+    let directory = std::env::current_dir().context("cannot determine the current directory")?;
+    let directory =
+        directory.to_str().context("the path of the current directory is not valid UTF-8")?;
     let ready = lab.host(number).ready()?;
     let addresses: Vec<_> = lab.hosts().iter().map(|host| host.address().to_string()).collect();
 
@@ -298,7 +309,7 @@ impl Stream {
                     self.stdout.end(&mut std::io::stdout())?;
                     self.stderr.end(&mut std::io::stderr())?;
                     if let Status::NotStarted(reason) = &status {
-                        eprintln!("quorate-soft-roce: not started: {reason}");
+                        eprintln!("quorate-soft-roce: cannot start the command: {reason}");
                     }
                     self.ended = Some(status);
                 }
@@ -327,7 +338,7 @@ impl Lines {
     fn write(&mut self, out: &mut impl Write, piece: &[u8]) -> Result<()> {
         if self.prefix.is_empty() {
             out.write_all(piece)?;
-            return out.flush().context("standard output");
+            return out.flush().context("cannot write to standard output");
         }
         self.held.extend(piece);
         while let Some(end) = self.held.iter().position(|byte| *byte == b'\n') {
@@ -338,7 +349,7 @@ impl Lines {
         if self.held.len() > LINE_BYTES_MAX {
             self.end(out)?;
         }
-        out.flush().context("standard output")
+        out.flush().context("cannot write to standard output")
     }
 
     fn end(&mut self, out: &mut impl Write) -> Result<()> {

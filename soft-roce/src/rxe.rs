@@ -1,4 +1,4 @@
-//! Soft-RoCE devices on network interfaces of the running kernel, in a guest or on the host.
+//! Creates and finds Soft-RoCE devices in the running kernel, either in a guest or on the host.
 
 use crate::programs::{locate, run};
 use anyhow::{Context, Result, bail};
@@ -7,9 +7,10 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Kernel modules for verbs from user space, and for connections by address.
+/// The kernel modules needed for user space verbs and for connecting by IP address.
 const MODULES: [&str; 3] = ["rdma_rxe", "ib_uverbs", "rdma_ucm"];
-/// Time limit for a new device to get its GIDs. It takes less than a second without emulation.
+/// How long to wait for a new device to get its GIDs. Without emulation, that takes less than a
+/// second.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(120);
 const DEVICES: &str = "/sys/class/infiniband";
 
@@ -38,12 +39,13 @@ pub fn create(name: &str, netdev: &str, address: Ipv4Addr) -> Result<Device> {
         // A module that is loaded or built in has this directory.
         if !fs::exists(format!("/sys/module/{module}"))? {
             tool("modprobe", &[module])
-                .with_context(|| format!("this kernel cannot load {module}"))?;
+                .with_context(|| format!("cannot load the kernel module {module}"))?;
         }
     }
 
-    tool("rdma", &["link", "add", name, "type", "rxe", "netdev", netdev])
-        .context("cannot create a Soft-RoCE device on this interface; check dmesg")?;
+    tool("rdma", &["link", "add", name, "type", "rxe", "netdev", netdev]).context(
+        "cannot create a Soft-RoCE device on this interface (check `dmesg` for the reason)",
+    )?;
 
     let deadline = Instant::now() + DEVICE_TIMEOUT;
     loop {
@@ -55,7 +57,10 @@ pub fn create(name: &str, netdev: &str, address: Ipv4Addr) -> Result<Device> {
         }
 
         if Instant::now() > deadline {
-            bail!("{name} has no active port with a GID for {address} after {DEVICE_TIMEOUT:?}");
+            bail!(
+                "timed out after {DEVICE_TIMEOUT:?} waiting for {name} to have an active port \
+                 with a GID for {address}"
+            );
         }
         std::thread::park_timeout(Duration::from_millis(20));
     }
@@ -84,7 +89,8 @@ pub fn existing() -> Option<String> {
         .ok()?
         .filter_map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()))
         .collect();
-    // Only rxe has the attribute `parent`. A real NIC may be carrying production traffic.
+    // Only rxe devices have a `parent` attribute. We avoid real NICs, which may be serving
+    // production traffic.
     let read = |name: &str, file| fs::read_to_string(format!("{DEVICES}/{name}/{file}"));
     names.retain(|name| {
         read(name, "parent").is_ok()
@@ -94,7 +100,7 @@ pub fn existing() -> Option<String> {
     names.into_iter().next()
 }
 
-/// A device on its own interface, for one command. Both are removed when this value is dropped.
+/// A device with its own network interface, created for one command. Dropping this removes both.
 #[derive(Debug)]
 pub struct Temporary {
     /// The device.
@@ -111,7 +117,7 @@ impl Temporary {
     /// The kernel does not support Soft-RoCE, or this process does not run as root.
     pub fn create() -> Result<Self> {
         if !rustix::process::geteuid().is_root() {
-            bail!("creating an RDMA device requires root");
+            bail!("creating an RDMA device requires root. Run as root, or use `--in vm`");
         }
 
         tool("modprobe", &["rdma_rxe"]).context("this kernel does not support Soft-RoCE")?;
@@ -142,7 +148,7 @@ fn remove() {
 
 /// Creates a dummy interface with an address.
 pub(crate) fn up(netdev: &str, address: Ipv4Addr) -> Result<()> {
-    // Room for RDMA packets of 4096 bytes with their headers.
+    // The MTU is large enough for 4096-byte RDMA packets plus their headers.
     tool("ip", &["link", "add", netdev, "mtu", "4500", "type", "dummy"])?;
     tool("ip", &["address", "add", &format!("{address}/24"), "dev", netdev])?;
     tool("ip", &["link", "set", netdev, "up"]).map(drop)

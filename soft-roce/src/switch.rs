@@ -1,9 +1,9 @@
-//! Ethernet switch between the virtual machines: a thread that forwards frames and injects network
-//! faults.
+//! The Ethernet switch between the virtual machines. It is a thread that forwards frames and
+//! injects network faults.
 //!
-//! Each machine sends to its own socket, which identifies the sender. The sockets are local
-//! datagram sockets in the lab's directory. A full socket blocks the sender: only faults lose
-//! frames. No frame leaves this machine.
+//! Each machine sends to its own socket, which tells us who the sender is. These are Unix datagram
+//! sockets in the lab's directory, so no frame ever leaves the host. A full socket blocks the
+//! sender, which means that frames are only lost when we inject a fault.
 
 use crate::frame::{Class, class, receiver};
 use crate::nak;
@@ -18,14 +18,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Maximum number of frames that are delayed or wait for a machine. Further ones are lost and
-/// counted.
+/// Maximum number of frames that can be delayed or waiting for a machine. Any more are dropped and
+/// counted as lost.
 const QUEUED_FRAMES_MAX: usize = 16_384;
-/// Maximum length of a frame of the emulator.
+/// Maximum length of a frame from the emulator.
 const FRAME_BYTES_MAX: usize = 68 << 10;
-/// Interval at which the thread checks whether it must end.
+/// How often the thread checks whether it should exit.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Delay before a frame is offered again to a machine that was full.
+/// How long to wait before retrying a frame for a machine whose socket was full.
 const RETRY_AFTER: Duration = Duration::from_millis(1);
 
 /// Traffic that a fault applies to.
@@ -39,18 +39,18 @@ pub enum Traffic {
     All,
 }
 
-/// Faults of one direction between two hosts.
+/// The faults for one direction between two hosts.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Fault {
-    /// Lose all frames.
+    /// Drop all frames.
     pub cut: bool,
-    /// Share of frames to lose, 0 to 1.
+    /// The fraction of frames to drop, from 0 to 1.
     pub loss: f64,
-    /// Share of frames to duplicate, 0 to 1.
+    /// The fraction of frames to duplicate, from 0 to 1.
     pub duplicate: f64,
     /// Delay of each frame.
     pub delay: Duration,
-    /// Maximum additional random delay. It reorders frames.
+    /// The maximum additional random delay, which also reorders frames.
     pub jitter: Duration,
 }
 
@@ -117,7 +117,7 @@ impl Table {
     }
 }
 
-/// The switch. Its thread ends when this value is dropped.
+/// The switch. Dropping it stops its thread.
 #[derive(Debug)]
 pub struct Switch {
     table: Arc<Mutex<Table>>,
@@ -164,8 +164,8 @@ impl Switch {
         self.table.lock()
     }
 
-    /// Sets the faults of the frames from host `from` to host `to`. Replaces earlier ones for the
-    /// same traffic.
+    /// Sets the faults for frames from host `from` to host `to`, replacing any earlier faults for
+    /// the same traffic.
     pub fn set(&self, from: u16, to: u16, traffic: Traffic, fault: Fault) {
         let mut table = self.table();
         match traffic {
@@ -193,8 +193,8 @@ impl Switch {
         }
     }
 
-    /// Makes the next queue pair of host `to` fail that receives an acknowledgement from host
-    /// `from`: it reports a remote operational error. [`Count::naks`] counts it.
+    /// Fails the next queue pair on host `to` that receives an acknowledgement from host `from`.
+    /// The queue pair reports a remote operational error, and [`Count::naks`] is incremented.
     pub fn fail_pair(&self, from: u16, to: u16) {
         self.table().nak_next.insert((from, to));
     }
@@ -219,13 +219,13 @@ impl Drop for Switch {
     fn drop(&mut self) {
         self.end.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread was already printed.
+            // If the thread panicked, the panic has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-/// The names are short: paths of sockets have at most 107 bytes (unix(7)).
+/// Keeps the names short, because a socket path can be at most 107 bytes (unix(7)).
 fn sockets(root: &Path, host: u16) -> (PathBuf, PathBuf) {
     (root.join(format!("m{host}")), root.join(format!("s{host}")))
 }
@@ -256,7 +256,7 @@ impl Worker {
         while !self.end.load(Ordering::Relaxed) {
             self.wait();
             for port in 0..self.ports.len() {
-                // A limited number at a time, so that no machine blocks the others.
+                // Read a limited number at a time, so that one machine cannot starve the others.
                 for _ in 0..64 {
                     let Ok(length) = self.ports[port].socket.recv(&mut buffer) else { break };
                     self.forward(self.ports[port].host, &buffer[..length]);
@@ -494,7 +494,8 @@ mod tests {
         pair.switch.set(1, 2, Traffic::All, Fault { loss: 0.5, ..Fault::default() });
         for number in 0..200 {
             pair.send(1, 2, 6, 7000, &[number]);
-            // The frame back shows that the switch has processed the one before.
+            // Receiving this frame in the other direction shows that the switch has processed the
+            // previous one.
             pair.send(2, 1, 6, 7000, &[number]);
             assert_eq!(pair.next(1), number);
         }

@@ -1,8 +1,9 @@
-//! Protocol between host and guest on the control channel, a serial port of the machine.
+//! The protocol between host and guest. It runs over the control channel, which is one of the
+//! virtual machine's serial ports.
 //!
-//! A frame is `kind` (1 byte), `id` (4 bytes), `length` (4 bytes), all little-endian, and `length`
-//! bytes of payload. The ID identifies a program that runs in the guest. Both ends are the same
-//! build, so that the protocol has no version.
+//! A frame consists of `kind` (1 byte), `id` (4 bytes) and `length` (4 bytes), all little-endian,
+//! followed by `length` bytes of payload. The ID identifies a program that runs in the guest. Both
+//! ends run the same binary, so the protocol needs no version.
 
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
@@ -35,7 +36,7 @@ pub enum Kind {
     Stdout = 18,
     /// Guest to host: standard error of a program.
     Stderr = 19,
-    /// Guest to host: the program has ended. Payload: a [`Status`] in JSON. It is the last frame
+    /// Guest to host: the program has exited. Payload: a [`Status`] in JSON. It is the last frame
     /// with this ID.
     Exit = 20,
 }
@@ -61,7 +62,7 @@ impl Kind {
 pub struct Program {
     /// Program, by path or name, and its arguments.
     pub argv: Vec<String>,
-    /// Environment variables, in addition to those of the guest.
+    /// Environment variables, in addition to the guest's own.
     pub environment: Vec<(String, String)>,
     /// Working directory; by default the root directory.
     pub directory: Option<String>,
@@ -109,7 +110,7 @@ impl Program {
     }
 }
 
-/// How a program ended.
+/// How a program exited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Status {
     /// It exited with this code.
@@ -127,8 +128,8 @@ impl Status {
         *self == Self::Code(0)
     }
 
-    /// The exit code of a shell: the code itself, 128 + signal number, or 127 if the program did
-    /// not start.
+    /// Returns the exit code that a shell would report: the code itself, 128 plus the signal
+    /// number, or 127 if the program did not start.
     #[must_use]
     pub fn code(&self) -> u8 {
         match self {
@@ -149,7 +150,7 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// Description of a guest after its setup.
+/// The details that a guest reports when its setup is complete.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ready {
     /// Kernel release, as in `uname -r`.
@@ -179,7 +180,7 @@ pub struct Frame {
 /// The channel is broken, or the payload is too long.
 pub fn write(out: &mut impl Write, kind: Kind, id: u32, payload: &[u8]) -> io::Result<()> {
     if payload.len() > FRAME_BYTES_MAX {
-        return Err(io::Error::other("payload exceeds 4 MiB"));
+        return Err(io::Error::other("a control channel frame's payload exceeds 4 MiB"));
     }
 
     let mut bytes = Vec::with_capacity(9 + payload.len());

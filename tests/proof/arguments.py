@@ -1,7 +1,7 @@
-"""The reasoning for the steps in which the protocol's idea lies.
+"""Hand-written arguments for the steps that carry the protocol's key ideas.
 
-The solver proves each lemma from what it names, and finds the proofs for all other steps by itself.
-`y` is the state before the step, and `z` the state after it.
+The solver proves each lemma from the facts that the lemma lists, and proves all other steps
+automatically. `y` is the state before the step, and `z` the state after it.
 """
 
 from invariants import are_leaders, is_blocked, is_proposed, matters
@@ -16,7 +16,7 @@ def add(system):
 
 
 def count_votes(we, y, z, n, b, s, q):
-    """A quorum has voted, so that every later leader has adopted the slot."""
+    """A quorum has voted for the slot, so every later leader must have adopted it."""
     p = y.commit_slot(n)
     we.lemma("position", "leader_announces announced_is_chosen vote_is_a_prefix entry_was_proposed "
              "none_is_not_led", And(is_settled(y, b, p), is_proposed(y, b, s), follows(p, s)))
@@ -38,8 +38,9 @@ def count_votes(we, y, z, n, b, s, q):
 
 
 def lead(we, y, z, n, b, q, k_last, ballot, in_force):
-    """The new log has every decided slot, and each other slot of an older leader is either adopted
-    or can never be committed."""
+    """The new leader's log has every decided slot. Any other slot of an older leader is either
+    adopted or can never be committed.
+    """
     k = y.commit_slot(n)
 
     def has_decision(s):
@@ -77,7 +78,8 @@ def lead(we, y, z, n, b, q, k_last, ballot, in_force):
     we.keeps("leaders_agree_on_decisions", "position complete decisions_are_adopted deciders_grow "
              "leaders_keep_decisions leaders_agree_on_decisions")
 
-    # A new leader below an old one: the electors of some higher ballot block it.
+    # The new leader's ballot is below an old leader's, so the electors of some higher ballot block
+    # it.
     we.lemma("decider_found_it_open", "parts_of_a_log deciders_grow decider_has_led",
              every(lambda s: when(ZERO < s, s <= y.chosen(), And(
                  y.led(y.decider(s)), y.inherited(y.decider(s)) < s))))
@@ -94,7 +96,7 @@ def lead(we, y, z, n, b, q, k_last, ballot, in_force):
                  y.led(h), b < h, y.inherited(h) <= p, z.agree(b, h, p), follows(p, s),
                  is_quorum(g, in_force(p)), is_blocked(y, b, s, g))))
 
-    # An old leader below the new one, whose slot all other leaders have adopted.
+    # An old leader has a lower ballot than the new one, and all other leaders adopted its slot.
     def is_unopposed(a, p, s):
         return And(y.led(a), a < b, follows(p, s), z.agree(a, b, p), Not(z.agree(a, b, s)),
                    every(lambda h: when(are_leaders(y, a, h), y.agree(a, h, s))))
@@ -169,7 +171,7 @@ def confirm_read(we, y, z, n, b, r, q):
 
 
 def report_last_slot(we, y, z, n, b, r):
-    """A lost entry is not above the ballot of the leader, which has every slot that matters."""
+    """A lost entry's ballot is at most the leader's, and the leader has every slot that matters."""
     we.lemma("lost_is_older", "loss_precedes_read confirmed_is_newest",
              every(lambda s: y.lost(n, s) <= b))
     we.lemma("votes_are_proposed", "bound_is_promised parts_of_a_log",

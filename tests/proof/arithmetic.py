@@ -1,7 +1,8 @@
-"""The two places where the protocol calculates: majorities, and lengths of leases.
+"""Lemmas for the two places where the protocol does arithmetic: majorities and lease durations.
 
-The model knows quorums only by the fact that they intersect, and clocks only by the order in which
-leases end. These lemmas derive both from the numbers. The replay counts with the same functions.
+The model assumes only that quorums intersect, and that leases expire in a certain order. These
+lemmas derive both assumptions from the actual numbers. The replay uses the same functions to count
+quorums.
 """
 
 import z3
@@ -30,7 +31,7 @@ def lease_outlasts_grant():
 
 
 def lemmas():
-    """(name, whether it is proved)"""
+    """Returns (name, whether it is proved) for each lemma."""
     impossible = {
         "two majorities intersect": disjoint_majorities(),
         "a lease ends before its grant": lease_outlasts_grant(),

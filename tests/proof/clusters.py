@@ -1,14 +1,14 @@
-"""How clusters come to exist: the rules N of docs/spec/membership.md, and their theorems.
+"""Models how clusters are created: the N rules in docs/internals/spec/membership.md.
 
-`model.py` describes one cluster from its first configuration on. This model has any number of
-clusters, and knows of each only who may vote in it. Its conventions are the same: a node is one
-disk of a replica, and the guards "message", "role" and "fault" are no rules.
+`model.py` describes a single cluster, starting from its first configuration. This model has any
+number of clusters, and tracks only who may vote in each. It follows the same conventions: a node
+is one disk of a replica, and the guards "message", "role" and "fault" are not rules.
 
-A *file* is the set of replicas that a configuration file lists. A replica may have any file at any
-start, so that files can differ, and can be stale after a change of members.
+A "file" is the set of replicas that a configuration file lists. A replica may start with any file
+each time, so files can differ between replicas, and can be stale after a membership change.
 
-Variables: n, m nodes; i, j replicas; f files; u, w clusters; o backups; d, e acts of the
-operator; v configurations; q groups.
+Variables: n, m nodes; i, j replicas; f files; u, w clusters; o backups; d, e init requests; v
+configurations; q groups.
 """
 
 from logic import (
@@ -23,8 +23,8 @@ NO_BACKUP = ORDERS[Backup].zero
 replica = relation("replica", "n", Replica)
 lists = relation("lists", "fi")
 
-# The ID of a cluster that `init` creates is a hash of the disks of its members, and stands for
-# them. `recover` makes IDs of another kind.
+# The ID of a cluster created by `init` is a hash of its members' disks, so it identifies those
+# disks. `recover` creates a different kind of ID.
 is_of_init = relation("is_of_init", "u")
 first_file = relation("first_file", "u", File)
 first_disk = relation("first_disk", "ui", Node)
@@ -58,7 +58,7 @@ def declare(system, y):
     variable("joined", "n")  # it runs the protocol under its record
     variable("counts", "nu")  # its promises, votes and pongs count in u
 
-    # An act.
+    # An init request.
     variable("performed", "d")
     variable("proposed", "du")  # this request may arrive anywhere at any time
 
@@ -120,7 +120,7 @@ def disks(system, y):
 
     @system.action
     def stop_process(do, n):
-        """Also a crash. What was sent to this process does not reach the next one."""
+        """Also models a crash. Messages sent to this process do not reach the next one."""
         do.put("record", (n,), y.disk_record(n))
         for name in ("runs", "heard", "waiting", "joined", "counts"):
             do.put(name, (n,), False)
@@ -142,14 +142,14 @@ def create(do, n, u, v, o, d):
 def bootstrap(system, y):
     @system.action
     def announce(do, m, n):
-        """Also to itself."""
+        """A node also announces to itself."""
         do.need("message", y.runs(m), y.runs(n))
         do.need("N1", y.record(m) == NO_CLUSTER)
         do.put("heard", (n, m), True)
 
     @system.action
     def init(do, n, d):
-        """The operator's act."""
+        """The operator sends an init request."""
         do.need("role", y.runs(n), Not(y.performed(d)))
         do.put("performed", (d,), True)
         do.put("waiting", (n, d), True)
@@ -158,12 +158,13 @@ def bootstrap(system, y):
 
     @system.action
     def end_init(do, n, d):
-        """It has an answer, or has timed out."""
+        """The init request got an answer or timed out."""
         do.put("waiting", (n, d), False)
 
     @system.action
     def propose(do, n, d, u):
-        """Asks for the cluster of the members in the file, and again if their disks change."""
+        """Proposes a cluster of the members in the file, and proposes again if their disks change.
+        """
         do.need("role", y.waiting(n, d), is_of_init(u), first_file(u) == y.file(n))
         do.need("N2 seen", are_fresh(y, n, u))
         do.put("proposed", (d, u), True)
@@ -204,7 +205,8 @@ def bootstrap(system, y):
 
     @system.action
     def recover(do, n, d, u, v):
-        """The operator's act. It asks no other replica: the old cluster may continue."""
+        """The operator runs `recover`. It asks no other replica, so the old cluster may continue.
+        """
         do.need("role", y.disk_record(n) != NO_CLUSTER, Not(y.lost(n)), Not(y.performed(d)),
                 every(lambda m: names(v, m) == (m == n)))
         do.need("N7 stopped", Not(y.runs(n)))
@@ -225,7 +227,7 @@ def service(system, y):
 
     @system.action
     def serve(do, u, v, q):
-        """Any configuration that the cluster has had will do. That is more than it can."""
+        """Serves under any configuration that the cluster has ever had, which over-approximates."""
         do.need("message", y.configured(u, v), is_quorum(q, v),
                 every(lambda m: when(member(m, q), y.counts(m, u))))
         do.put("served", (u,), True)
@@ -241,8 +243,9 @@ def theorems(theorem):
              "act_has_one_file", "recovery_is_single", "writer_was_in_use", "writer_is_lowest",
              "writers_differ")
     def one_act_per_cluster(y):
-        """Each cluster that serves comes from an act. Two come from the same one only if the lowest
-        member has got another disk while that act still waited."""
+        """Every cluster in service comes from an init request. Two clusters come from the same
+        request only if the lowest member's disk was replaced while that request was pending.
+        """
         def has_two_writers(d, n, m):
             return And(n != m, replica(n) == replica(m),
                        y.in_use_during(n, d), y.in_use_during(m, d))
@@ -252,8 +255,10 @@ def theorems(theorem):
 
     @theorem("survivor_is_not_listed")
     def a_survivor_stops_init(y):
-        """`init` creates no cluster if a replica in the file has kept a record from the start of
-        the writer on. A record that it stored later may be missed, since Fresh can be late."""
+        """`init` creates no cluster if a replica in the file has held a bootstrap record ever
+        since the writer started. A record stored later may be missed, because Fresh can arrive
+        late.
+        """
         return every(lambda u, m: when(
             is_of_init(u), lists(first_file(u), replica(m)), Not(y.survivor(u, m))))
 
@@ -268,8 +273,9 @@ def theorems(theorem):
 
     @theorem("counts_by_record", "record_has_the_backup")
     def one_cluster_per_disk(y):
-        """A disk counts in one cluster at a time. That one has named the disk, and has begun with
-        the backup on the disk if there is one."""
+        """A disk counts in only one cluster at a time. That cluster lists the disk as a member,
+        and started from the backup on the disk if there is one.
+        """
         return every(lambda n, u: when(y.counts(n, u), And(
             every(lambda w: when(y.counts(n, w), u == w)),
             some(lambda v: And(y.configured(u, v), names(v, n))),
@@ -335,7 +341,7 @@ def invariants(group):
 
     @group("records")
     def writers(y):
-        """A disk may write several records, but only the last one leaves it."""
+        """A disk may write several bootstrap records, but only the last one is ever sent."""
         return dict(
             writer_is_lowest=every(lambda u: when(is_bootstrapped(y, u), And(
                 y.exists(y.writer(u)), is_lowest(replica(y.writer(u)), first_file(u)),
@@ -349,13 +355,13 @@ def invariants(group):
                 y.offered(u), And(Not(y.offered(w)), y.record(y.writer(w)) != w))))
 
 
-# Runs from the initial state that end with two clusters which serve. They show that the theorems
-# are not true for want of such runs. In each, a cluster of one replica first grows to two.
+# Runs that lead from the initial state to two clusters in service. They show that the theorems are
+# not vacuously true. In each run, a cluster of one replica first grows to two.
 GROW = """add_disk start_process announce init propose write_record sync join vote serve
     add_disk start_process store_record sync join change_members vote stop_process """
 NEW_DISK = "lose_disk add_disk start_process announce "
 RUNS = [
-    ("a new disk founds a second cluster by itself", ["N2 act"],
+    ("a new disk founds a second cluster on its own", ["N2 act"],
      GROW + NEW_DISK + "write_record sync join vote serve"),
     ("a second `init`, with a stale file, founds a second cluster", [],
      GROW + NEW_DISK + "init propose write_record sync join vote serve"),

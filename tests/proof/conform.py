@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Checks that runs of the Rust core are runs of the proved model.
+"""Checks that the Rust core's runs are valid runs of the proved model.
 
-Builds and starts the programs that record them: all scripts of tests/protocol, random walks, and
-simulated clusters. Exit status 1: the model refuses a run, or the run fails by itself.
+It builds and runs the binaries that record them: all scripts in tests/protocol, random walks, and
+simulated clusters. Exits with 1 if the model rejects a run or the run itself fails.
 """
 
 import argparse
@@ -32,7 +32,7 @@ def program():
 
 
 def build():
-    """The directory of the programs."""
+    """Builds the binaries, and returns their directory."""
     command = ["cargo", "build", "--message-format=json-render-diagnostics", "--profile=checked",
                "-p", "quorate-tests", "-p", "quorate-sim", "--bin", "steps", "--bin", "quorate-sim"]
     output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
@@ -67,7 +67,7 @@ def clusters(output):
 
 
 def check(run):
-    """The kind, what is wrong with the run if anything, and the steps that the model has taken."""
+    """Returns the run's kind, what is wrong with it (if anything), and the model's steps."""
     kind, command = run
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     counts = collections.Counter()

@@ -1,4 +1,4 @@
-"""Searches small worlds for a counterexample. The solver alone rarely finds one."""
+"""Searches small finite worlds for a counterexample, which the solver alone rarely finds."""
 
 import itertools
 
@@ -7,10 +7,10 @@ from logic import ORDERS, SORT_OF, Bool, Slot, follows, symbols
 
 
 class World:
-    """Finitely many elements, so that each quantifier is a conjunction or a disjunction."""
+    """A finite world, in which every quantifier expands to a conjunction or a disjunction."""
 
     def __init__(self, sizes):
-        """`sizes` has the number of elements by the name of each sort."""
+        """`sizes` maps each sort's name to its number of elements."""
         self.elements, self.facts, self.functions, self.cache = {}, [], {}, {}
         for name, size in sizes.items():
             letter, sort = next(item for item in SORT_OF.items() if str(item[1]) == name)
@@ -84,8 +84,11 @@ class World:
 
 
 def find(facts, claims, sizes, context=frozenset()):
-    """A world of these sizes in which the facts hold and a claim does not: the name of that claim,
-    and a description of its symbols and those in `context`. None if there is no such world."""
+    """Searches for a world of these sizes in which the facts hold but a claim does not.
+
+    Returns the claim's name and a description of its symbols and those in `context`, or None if
+    there is no such world.
+    """
     world = World(sizes)
     found = world.solve(facts + [z3.Not(z3.And(list(claims.values())))])
     if found is None:

@@ -1,7 +1,8 @@
 """Executes a transition system on finite tables.
 
-The program is compiled from the same z3 terms that are proved, so that there is no second copy of
-the model. Elements of each sort are numbers from 0. A slot variable is the array of all slots.
+The executable code is compiled from the same z3 terms that we prove, so there is no second copy of
+the model to keep in sync. The elements of each sort are numbered from 0. A slot variable is
+represented as an array of all slots.
 """
 
 import collections
@@ -16,11 +17,11 @@ SLOTS = Code("SLOTS", True)
 
 
 class Refused(Exception):
-    """A run is not a run of the model."""
+    """The model does not allow this run."""
 
 
 def compile_term(term, bound):
-    """`bound` has the code of each variable by its name."""
+    """`bound` maps each variable's name to its code."""
     if z3.is_quantifier(term):
         return compile_quantifier(term, bound)
     name, kind = term.decl().name(), term.decl().kind()
@@ -65,8 +66,9 @@ def compile_function(name, parts):
 
 
 def bind(variables, bound):
-    """The variables in scope, and the loops over those that are no slots. Two slots must be
-    consecutive ones, as in `follows(p, s)`."""
+    """Returns the variables in scope, and loops over the ones that are not slots. If there are two
+    slots, they must be consecutive, as in `follows(p, s)`.
+    """
     slots = [x for x in variables if x.sort() == logic.Slot]
     others = [x for x in variables if x.sort() != logic.Slot]
     scope = {**bound, **{str(x): Code(str(x).replace("!", "_"), False) for x in others}}
@@ -110,7 +112,7 @@ def compile_updates(declarations, updates):
 
 
 def needed_variables(system):
-    """Those that a guard depends on. The others are history for the proof."""
+    """The variables that guards depend on. The others only record history for the proof."""
     declarations, steps = system.state.__dict__, system.steps.values()
     needed = {name for step in steps for _, guard in step.guards for name in logic.symbols(guard)}
     reads = collections.defaultdict(set)
@@ -123,7 +125,7 @@ def needed_variables(system):
 
 
 class Program:
-    """One function for each step. It returns the rule that forbids the step, or takes it."""
+    """Has a function for each step, which takes the step or returns the rule that forbids it."""
 
     def __init__(self, system):
         self.declarations = needed_variables(system)

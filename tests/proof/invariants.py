@@ -18,7 +18,7 @@ def theorems(theorem):
     @theorem("commit_is_chosen", "has_the_committed", "entry_was_proposed",
              "leaders_keep_decisions", "decider_has_led", "none_is_not_led")
     def one_value_per_slot(y):
-        """What any node treats as chosen is the one value that was first committed there."""
+        """If a node considers a slot chosen, it holds the value that was first committed there."""
         return every(lambda n, s: when(ZERO < s, s <= y.commit_slot(n), And(
             s <= y.chosen(),
             If(y.entry(n, s) == NONE, s <= y.checkpoint(n), value_at(y, n, s) == y.decision(s)))))
@@ -139,7 +139,7 @@ def nodes(invariants):
 def leaders(invariants):
     @invariants("positions", "disks", "knowledge", "leaders_keep_decisions")
     def leaderships(y):
-        """A ballot is led once."""
+        """Each ballot has at most one leadership."""
         return dict(
             none_is_not_led=Not(y.led(NONE)),
             led_by_a_node=every(lambda b: when(y.led(b), some(lambda n: y.led_by(b, n)))),

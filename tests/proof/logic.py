@@ -1,4 +1,4 @@
-"""Sorts, quantifiers and transition systems on top of z3. Nothing here is about Quorate."""
+"""Sorts, quantifiers and transition systems on top of z3. Nothing here is specific to Quorate."""
 
 import inspect
 
@@ -181,7 +181,7 @@ def symbols(formula):
 
 
 class Argument:
-    """The reasoning for a step, where the solver needs help. It cannot make a false claim pass."""
+    """Hints for proving a step where the solver needs help. They cannot make a false claim pass."""
 
     def __init__(self):
         self.facts, self.uses, self.inductions = {}, {}, {}

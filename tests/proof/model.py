@@ -1,14 +1,15 @@
-"""The protocol of docs/spec as a transition system. Each guard has the name of its rule.
+"""The protocol in docs/internals/spec as a transition system. Guards are named after their rules.
 
-There is any number of nodes, ballots, slots and reads. A *node* is one disk of a replica (C6).
-Messages stay available for ever, so that each may be lost, repeated, reordered or late. Timers,
-pre-votes and flow control only select among these steps, and are left out.
+The model allows any number of nodes, ballots, slots and reads. A "node" is one disk of a replica
+(C6). Messages stay available forever, so each may be lost, duplicated, reordered or delayed.
+Timers, pre-votes and flow control are left out, because they only choose among these steps.
 
-Guards named "message", "role" or "fault" are no rules: they say what has arrived, who takes the
-step, and what a fault can do.
+The guards named "message", "role" and "fault" are not rules. They describe what has arrived, who
+takes the step, and what a fault can do.
 
-An entry is written as its ballot: its value is what the leader of that ballot proposed for the
-slot. Variables: n, m nodes; b, c, h ballots; p, s, t, k slots; v values; q, g groups; r reads.
+An entry is represented by its ballot, since its value is whatever that ballot's leader proposed
+for the slot. Variables: n, m nodes; b, c, h ballots; p, s, t, k slots; v values; q, g groups; r
+reads.
 """
 
 import z3
@@ -112,8 +113,8 @@ def declare(system, y):
     variable("leased", "nb")  # by the clock of the leader
     variable("released", "b")
 
-    # The outcome: what leaders have committed. Steps read it for slots up to the commit slot of
-    # their node only, in place of its checkpoint and its history of configurations (C11).
+    # The outcome, meaning what leaders have committed. A step may read it only up to its node's
+    # commit slot, where it stands in for the node's checkpoint and configuration history (C11).
     variable("chosen", "", Slot)
     variable("decision", "s", Value, NOOP)
     variable("decided_in_force", "s", Value, FIRST_CONFIGURATION)
@@ -169,8 +170,9 @@ def acceptor(system, y):
     def send_promise(do, n, b, k_last, h):
         """Reports the open entries up to k_last. The Prepare says that h gave up its lease.
 
-        After a reset of its card, a follower also reports the ballot of all that it may have lost.
-        Only a candidate that has these entries from elsewhere can lead with such a promise."""
+        After a NIC reset, a follower also reports the ballot of everything that it may have lost.
+        A candidate can lead with such a promise only if it got these entries from elsewhere.
+        """
         k = y.commit_slot(n)
 
         def reported(s):
@@ -201,7 +203,7 @@ def acceptor(system, y):
 
     @system.action
     def accept(do, n, b, s):
-        """Also the leader itself (P9). Entries of older ballots above s remain."""
+        """The leader takes this step too (P9). Entries of older ballots above s remain."""
         do.need("message", b != NONE, y.accepted_ballot(n) == b)
         do.need("message", y.accepted_slot(n) < s, s <= y.last(b))
         do.need("A2", y.promised(n) == b)
@@ -287,7 +289,7 @@ def proposer(system, y):
 
     @system.action
     def count_votes(do, n, b, s, q):
-        """A jump of the commit slot is this step for each slot."""
+        """Advancing the commit slot by several slots is modelled as one such step per slot."""
         do.need("role", y.leads(n), y.promised(n) == b, y.accepted_ballot(n) == b,
                 y.commit_slot(n) < s, s <= y.accepted_slot(n))
         do.need("C2", follows(y.commit_slot(n), s))
@@ -307,7 +309,7 @@ def proposer(system, y):
 
 
 def record_election(do, y, n, b, k_last, value, in_force):
-    """The history of `lead`."""
+    """Updates the history variables for `lead`."""
     def is_equal(c, s, end):
         return And(s <= k_last, y.led(c), s <= end(c), every(lambda t: when(
             ZERO < t, t <= s, And(y.proposal(c, t) == value(t), y.in_force(c, t) == in_force(t)))))
@@ -393,7 +395,7 @@ def storage(system, y):
         do.put("campaigns", (n,), False)
         do.put("leads", (n,), False)
         do.put("reading", (), lambda r, m: And(m != n, y.reading(r, m)))
-        # The wait after a start stands for the forgotten grant.
+        # Waiting after a start makes up for the grant that the node has forgotten.
         if not do.obeys("R10 wait"):
             do.put("granted", (n,), NONE)
 
@@ -420,9 +422,10 @@ def storage(system, y):
 
     @system.action
     def damage(do, n, k):
-        """A start with a damaged disk. Any entries are gone, or older ones show in their place, and
-        the checkpoint falls back to k. An older copy of a file can also bring back an entry that
-        was lost. The promise is intact."""
+        """A start with a corrupt disk. Any entries may be gone or replaced by older ones, and the
+        checkpoint falls back to k. An older copy of a file can also bring back an entry that was
+        lost. The promise is intact.
+        """
         entry = do.table("entry", "s", Ballot)
 
         def is_older(s):
@@ -494,7 +497,7 @@ def passive_follower(system, y):
 
     @system.action
     def revoke(do, n):
-        """Also the end of the epoch (B4), or a later ballot of the same owner in the ring."""
+        """Also models the end of the epoch (B4), or a later ballot of the ring's owner."""
         do.put("writable", (n,), False)
 
     @system.action
@@ -507,8 +510,9 @@ def passive_follower(system, y):
 
     @system.action
     def reset_card(do, n):
-        """The card loses the writes that it has acknowledged and not placed yet. The follower
-        cannot tell whether there were any, so it counts them as lost entries of its log."""
+        """The NIC loses writes that it has acknowledged but not yet placed in memory. The follower
+        cannot tell whether there were any, so it counts them as lost log entries.
+        """
         do.need("fault", y.passive(n))
         if do.obeys("B9"):
             do.put("damaged", (n,), True)
@@ -555,12 +559,12 @@ def reads(system, y):
 
     @system.action
     def end_lease(do, n, b):
-        """By the clock of the leader."""
+        """The lease expires according to the leader's clock."""
         do.put("leased", (n, b), False)
 
     @system.action
     def end_grant(do, n):
-        """By the clock of the acceptor. `arithmetic.py` derives the guard from the clock rates."""
+        """The grant expires on the acceptor's clock. `arithmetic.py` derives the guard."""
         do.need("R8", Not(y.leased(n, y.granted(n))))
         do.put("granted", (n,), NONE)
 
@@ -571,7 +575,7 @@ def reads(system, y):
 
     @system.action
     def confirm_read(do, n, b, r, q):
-        """By pongs or by a lease, which is valid now: after the read began (R9)."""
+        """Confirms a read with pongs, or with a lease that is valid after the read began (R9)."""
         def is_leased(m):
             return And(y.leased(m, b), Not(y.released(b)))
 
@@ -583,7 +587,7 @@ def reads(system, y):
 
     @system.action
     def report_last_slot(do, n, b, r):
-        """The answer to the read of a damaged node names the last slot of the leader."""
+        """The answer to a corrupt node's read includes the leader's last slot."""
         do.need("message", y.reading(r, n), y.led(b))
         do.need("A10 leader", y.confirmed(r, b))
         do.put("lost", (n,), lambda s: If(y.last(b) < s, NONE, y.lost(n, s)))

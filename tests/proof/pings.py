@@ -1,9 +1,9 @@
-"""Checks the recorded ping numbers and clock readings, which the model does not have.
+"""Checks the recorded ping numbers and clock readings, which the model abstracts away.
 
-The model is told by `answered` that a pong is newer than a read, and by `leased` that a lease is
-still valid. The core has to conclude both from numbers. This file repeats that calculation, and
-compares no readings of different clocks. The bounds are the premises of the lemma on leases in
-`arithmetic.py`. Times are in nanoseconds.
+In the model, `answered` simply states that a pong is newer than a read, and `leased` that a lease
+is still valid. The core has to work out both from numbers. This file redoes that calculation,
+without ever comparing readings from different clocks. The bounds that it checks are the premises
+of the lease lemma in `arithmetic.py`. Times are in nanoseconds.
 """
 
 import collections
@@ -58,8 +58,9 @@ class Pings:
             self.lease_end[b][n] = max(self.lease_end[b].get(n, 0), end)
 
     def on_grant(self, n, now, end):
-        """The acceptor fixes the end of its grant. The reading of its pong may be older than the
-        ping, so that the grant must start at a later one."""
+        """The acceptor decides when its grant expires. The clock reading for its pong may predate
+        the ping, so the grant must start at a later reading.
+        """
         grant = self.grant[n]
         require("R7", grant.answered_at < now, "a grant that may start before its ping")
         early = now + grant.length - end

@@ -1,8 +1,12 @@
 #!/usr/bin/env python3
-"""Checks the theorems: the invariants hold at the start, each step keeps them, and they imply them.
-Also finds the runs of `clusters.py`, which show that its theorems are not vacuous.
+"""Proves the theorems by induction.
 
-Exit status 0: proved, or with --each-rule, every rule is needed. Otherwise 1.
+It checks that the invariants hold initially, that every step preserves them, and that they imply
+the theorems. It also finds the runs in `clusters.py`, which show that its theorems are not
+vacuous.
+
+Exits with 0 if everything is proved (or, with --each-rule, if every rule is needed), and with 1
+otherwise.
 """
 
 import argparse
@@ -22,7 +26,7 @@ import model
 import solver
 import z3
 
-# Guards that say what a step is, and are no rules.
+# Guards that define a step, as opposed to protocol rules.
 NO_RULES = {"message", "role", "fault"}
 
 LEGEND = """\
@@ -84,7 +88,7 @@ class Proof:
                     claims[name + "'"] = claim
                     uses.setdefault(name + "'", self.spell_out([group, *used]))
 
-        # No claim may rest on itself.
+        # Reject circular reasoning.
         graphlib.TopologicalSorter(uses).prepare()
         known = {**self.before, **argument.inductions, **claims}
         given = system.axioms + [guard for _, guard in step.guards]
@@ -92,7 +96,7 @@ class Proof:
             yield name, given + [known[used] for used in uses[name]], claim
 
     def counterexample(self, step, sizes):
-        """A state with all invariants from which the step breaks one."""
+        """Finds a state that satisfies all invariants, but from which the step breaks one."""
         step = self.system.steps[step]
         after = self.invariants_in(step.after(self.system.state))
         changed = {variable for variable, _, _ in step.updates}

@@ -1,4 +1,4 @@
-"""Reads the lines of `consensus/src/trace.rs`, and numbers their nodes, ballots and values."""
+"""Parses the output of `consensus/src/trace.rs`, and numbers its nodes, ballots and values."""
 
 import collections
 import functools
@@ -14,7 +14,7 @@ MEMBER = re.compile(r"\d+#[0-9a-f]+")
 BALLOT = re.compile(r"\b\d+\.\d+\b")
 VALUE = re.compile(r"noop|unsupported|commands/[0-9a-f-]+|members/\w+/\[.*?\]/\d+")
 SLOT = re.compile(r"\b(\d+)@")
-# Reads of one node that are followed at the same time. Further ones are left out.
+# How many concurrent reads we track per node. Any more are ignored.
 READS_PER_NODE = 4
 
 

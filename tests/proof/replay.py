@@ -1,7 +1,8 @@
-"""Suggests steps of the model for each line that the core has recorded.
+"""Translates each line that the core has recorded into steps of the model.
 
-The model checks the guards and computes the effects. A mistake here can refuse a right run, but it
-cannot make the model take a forbidden step. `Replay` has one method for each kind of line.
+The model itself checks the guards and computes the effects. A mistake here can therefore reject a
+correct run, but cannot make the model take a forbidden step. `Replay` has one method for each kind
+of line.
 """
 
 import collections
@@ -59,7 +60,7 @@ class Process:
 
 
 def processes(recording):
-    """Those of each node, in order."""
+    """Each node's processes, in order."""
     found = collections.defaultdict(list)
     for line in recording.lines:
         own = found[line.node]
@@ -104,8 +105,8 @@ class Replay:
     def group(self, has):
         return sum(1 << int(m) for m in numpy.flatnonzero(has))
 
-    # The disk. The model writes it as early as the records that will survive allow. So the replay
-    # checks in addition that the core has waited for the report of durability.
+    # The disk. The model writes to it as early as the surviving records allow, so the replay also
+    # checks that the core waited until it was told that they were durable.
 
     def expect_durable_promise(self, n, b):
         self.expect(b <= self.durable_promise[n], "relies on a promise that is not durable yet")

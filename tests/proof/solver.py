@@ -8,7 +8,7 @@ from logic import ORDERS
 # Whether the solver also guesses instances from models, and how deeply it nests terms. No setting
 # suits all obligations, and a short attempt with each beats a long one.
 SETTINGS = [(False, 3), (True, 2), (False, 5), (True, 4), (True, 10)]
-# In the solver's own units, so that the result does not depend on the speed of the machine.
+# Measured in the solver's own units, so that results do not depend on the machine's speed.
 EFFORT = 600_000
 
 OF_ANY_SORT = {z3.Z3_OP_EQ: operator.eq, z3.Z3_OP_DISTINCT: z3.Distinct, z3.Z3_OP_ITE: z3.If}
@@ -74,7 +74,7 @@ def refutes(formulas, rounds):
         for guesses, depth in SETTINGS:
             z3.set_param("smt.qi.eager_threshold", float(depth))
             z3.set_param("smt.qi.lazy_threshold", float(depth))
-            # A context of its own makes the search independent of earlier ones.
+            # A fresh context makes the search independent of earlier ones.
             context = z3.Context()
             solver = z3.SimpleSolver(ctx=context)
             solver.set(auto_config=False, mbqi=guesses, random_seed=attempt,

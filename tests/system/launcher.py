@@ -1,4 +1,4 @@
-"""Starts and stops the processes of a system test. `QUORATE` names the server binary."""
+"""Starts and stops the processes of a system test. Set `QUORATE` to the server binary."""
 
 import contextlib
 import itertools

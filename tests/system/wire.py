@@ -1,4 +1,5 @@
-"""Connections: a blocking client that parses replies, and a hostile one that discards them."""
+"""Two kinds of connection: a blocking client that parses replies, and a hostile one that doesn't.
+"""
 
 import asyncio
 import re
@@ -80,7 +81,8 @@ class Link:
         self.socket = socket.socket()
         self.socket.setblocking(False)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # A reset leaves no port in TIME_WAIT, of which the crowds would otherwise run out.
+        # Closing with a reset avoids TIME_WAIT, which would make the `crowd` attacks run out of
+        # ports.
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         # Small buffers keep the bytes in the server instead of in the kernel.
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 256 * KIB)

@@ -1,9 +1,9 @@
 //! Runs the deposed leader test on a real device: `deposed_leader [DEVICE] [ROUNDS]
 //! [CONTROL_SECONDS]`.
 //!
-//! Fails if a record whose write completed was not reported after the fence, or if a write landed
-//! after it. The two control experiments, a late fence and none at all, run until they have shown
-//! lost records, for `CONTROL_SECONDS` at most.
+//! The test fails if a record whose write completed was not reported after the fence, or if a write
+//! landed after the fence. Two control runs, one with a late fence and one with none, continue
+//! until they lose records or `CONTROL_SECONDS` have passed.
 
 #[path = "../tests/deposed_leader/harness.rs"]
 mod harness;
@@ -15,7 +15,7 @@ use std::error::Error;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Rounds of a control experiment between two checks of its result.
+/// How many rounds a control run does between checks of its result.
 const CONTROL_ROUNDS: u32 = 10;
 
 fn main() -> Result<ExitCode, Box<dyn Error + Send + Sync>> {

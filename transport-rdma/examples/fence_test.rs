@@ -1,7 +1,7 @@
 //! Runs the fence test on a real device: `fence_test [DEVICE] [ROUNDS]`.
 //!
-//! Fails if a write landed after a deregistration had returned, or if the control experiment,
-//! without a fence, showed no late writes.
+//! The test fails if a write landed after deregistration had returned, or if the control run
+//! without a fence showed no late writes.
 
 use quorate_ffi::verbs::Library;
 use quorate_transport_rdma::AdapterOptions;
@@ -31,7 +31,11 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     println!(
         "{}; {}",
         if held { "the fence holds" } else { "THE FENCE DOES NOT HOLD" },
-        if detected { "the control showed late writes" } else { "THE CONTROL SHOWED NONE" }
+        if detected {
+            "the control showed late writes"
+        } else {
+            "THE CONTROL SHOWED NO LATE WRITES"
+        }
     );
     Ok(if held && detected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

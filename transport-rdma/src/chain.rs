@@ -1,7 +1,7 @@
-//! Assembly of queued writes into one chain of work requests.
+//! Turns queued writes into a chain of work requests that can be posted with one doorbell.
 //!
-//! A queued write consists of pieces, and becomes one or more requests. `staging.rs` explains the
-//! memory from which they are sent.
+//! A queued write is a list of pieces, and may need more than one request. See `staging.rs` for the
+//! memory that the requests are sent from.
 
 use crate::regions::Grant;
 use crate::send_queue::{SendQueue, Write};
@@ -12,41 +12,41 @@ use quorate_ffi::verbs::{Chain, Poster, Remote, Sink, Source};
 use quorate_transport::RegionId;
 use std::collections::vec_deque;
 
-/// Maximum number of pieces per request. Some devices permit fewer.
+/// Maximum number of pieces (scatter/gather entries) per request. Some devices allow fewer.
 pub(crate) const PIECES_MAX: usize = 16;
-/// Length at which a request takes no further piece.
+/// Once a request reaches this length, no more pieces are added to it.
 const REQUEST_BYTES: usize = 1 << 20;
-/// Distance between signaled requests within a long chain.
+/// In a long chain, one in this many requests is signaled.
 const SIGNAL_EVERY: usize = 64;
 
 /// Purpose of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// A write of queued data that the request itself carries.
+    /// A write of queued data that is sent inline.
     Inline,
-    /// A write of queued data from registered memory: staging memory, or the pool.
+    /// A write of queued data from registered memory, either staging memory or the buffer pool.
     Staged,
-    /// A write or a send with no other purpose than to wake the peer.
+    /// A write or send whose only purpose is to wake the peer.
     WakeUp,
-    /// The state of this end, for the peer's mailbox.
+    /// A write of our state to the peer's mailbox.
     State {
         /// Whether this end may block.
         may_block: bool,
     },
     /// A read of the peer's pulse.
     PulseRead,
-    /// A read that completes after the earlier writes were placed, for iWARP.
+    /// On iWARP, a read whose completion proves that the earlier writes reached the peer's memory.
     PlacementRead,
 }
 
-/// A request of a chain that is not posted yet.
+/// A request in a chain that has not been posted yet.
 #[derive(Debug)]
 pub(crate) struct Planned {
     pub(crate) kind: Kind,
     pub(crate) bytes: usize,
     /// The queued write that this request completes.
     pub(crate) number: Option<u64>,
-    /// Number of its pieces in the link's [`Holdings`].
+    /// How many entries the request has in the link's [`Holdings`].
     pub(crate) held: usize,
     /// Whether it consumes a receive, which wakes the peer.
     pub(crate) wakes: bool,
@@ -88,7 +88,7 @@ impl<'p, 'd> Batch<'p, 'd> {
         self.planned.is_empty()
     }
 
-    /// Adds a short write that is not queued data: inline, or from `source`.
+    /// Adds a short control write, either inline or from `source`.
     pub(crate) fn write_control(
         &mut self,
         kind: Kind,
@@ -108,7 +108,7 @@ impl<'p, 'd> Batch<'p, 'd> {
         self.record(Planned::control(kind));
     }
 
-    /// Wakes the peer with a send. Many iWARP devices have no write with immediate.
+    /// Wakes the peer with a send, because many iWARP devices don't support write with immediate.
     pub(crate) fn send_wakeup(&mut self, source: Source) {
         self.chain.send(self.next_id, source);
         self.record(Planned { wakes: true, ..Planned::control(Kind::WakeUp) });
@@ -122,7 +122,7 @@ impl<'p, 'd> Batch<'p, 'd> {
         }
     }
 
-    /// The chain, whose last request is signaled.
+    /// Marks the last request as signaled and returns the chain.
     pub(crate) fn finish(mut self) -> Chain<'p, 'd> {
         self.chain.signal_last();
         self.chain
@@ -134,7 +134,8 @@ impl<'p, 'd> Batch<'p, 'd> {
     }
 
     fn record_data(&mut self, planned: Planned) {
-        // The completion of a long write frees staging memory while the next one is sent.
+        // Signal long writes, so that their staging memory is freed while the next one is being
+        // sent.
         let is_long = planned.bytes >= CHUNK_BYTES;
         self.record(planned);
         if self.signals_writes && (is_long || self.chain.len().is_multiple_of(SIGNAL_EVERY)) {
@@ -151,7 +152,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) holdings: &'a mut Holdings,
     /// Number of links that share the staging memory.
     pub(crate) links: usize,
-    /// Reused by every request.
+    /// Scratch space that is reused for every request.
     pub(crate) sources: &'a mut Vec<Source>,
     /// Maximum number of requests in the chain.
     pub(crate) requests_max: usize,
@@ -164,8 +165,8 @@ pub(crate) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Adds queued writes until the chain or the staging memory is full. Returns the region of the
-    /// first write whose grant is missing; that write waits, and with it all later ones.
+    /// Adds queued writes until the chain or the staging memory is full. If a write has no grant,
+    /// it and all later writes have to wait, and this returns that write's region.
     pub(crate) fn add_writes<'d>(
         &mut self,
         sends: &'d SendQueue,
@@ -212,8 +213,8 @@ impl Planner<'_> {
         true
     }
 
-    /// Returns `false` if the chain or the staging memory is full. A part of the write may have
-    /// been added then.
+    /// Returns `false` if the chain or the staging memory is full. In that case, part of the write
+    /// may already have been added.
     fn add_staged<'d>(
         &mut self,
         write: &Write,
@@ -238,16 +239,16 @@ impl Planner<'_> {
         true
     }
 
-    /// Copies the data of the next request into staging memory, unless it lies in the pool, and
-    /// describes it in `sources`. Returns its length and the number of pieces that it adds to the
-    /// holdings, or `None` if no memory is free.
+    /// Copies the next request's data into staging memory, unless it is already in the buffer pool,
+    /// and describes it in `sources`. Returns the request's length and the number of pieces it adds
+    /// to the holdings, or `None` if no memory is free.
     fn stage_request(&mut self, cursor: &mut Cursor<'_>) -> Option<(usize, usize)> {
         self.sources.clear();
         self.staging.align();
         let mut bytes = 0;
         let mut held = 0;
         let mut last: Option<Staged> = None;
-        // A request ends between two parts, unless the device's limit is shorter than one.
+        // End requests on a part boundary, unless the device's limit is smaller than one part.
         while bytes < self.request_bytes_max.min(REQUEST_BYTES) {
             let Some(piece) = cursor.piece() else { break };
             let limit = self.request_bytes_max - bytes;
@@ -272,9 +273,10 @@ impl Planner<'_> {
             }
             let Some(staged) = self.staging.stage(piece, cursor.done, limit) else { break };
 
-            // Only the copy shows whether it needs another source. If the request has none left,
-            // the next request stages the same part again. `Staging::stage` then returns this copy,
-            // unless the part is so short that its copies are not remembered.
+            // We only learn whether a part needs another source after copying it. If this request
+            // has no source left, the next request stages the same part again. `Staging::stage`
+            // then returns the existing copy, unless the part is too short for its copies to be
+            // cached.
             match &mut last {
                 // Adjacent pieces become one source.
                 Some(last) if last.precedes(&staged) => {
@@ -301,7 +303,7 @@ impl Planner<'_> {
 struct Cursor<'d> {
     pieces: vec_deque::Iter<'d, Bytes>,
     piece: Option<&'d Bytes>,
-    /// Bytes of `piece` that were staged.
+    /// How many bytes of `piece` have been staged.
     done: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Replicas' transports in one process, to test a device.
+//! Creates several replicas' transports in one process, for testing a device.
 
 use crate::{Adapter, AdapterOptions, RdmaOptions, RdmaTransport, StartError};
 use quorate_consensus::NodeId;
@@ -6,10 +6,11 @@ use quorate_ffi::verbs::Library;
 use quorate_transport_tcp::TcpOptions;
 use std::net::Ipv4Addr;
 
-/// The transports of replicas 1 to `count`, which know each other's addresses.
+/// Creates transports for replicas 1 to `count` and gives them each other's addresses.
 ///
 /// # Errors
-/// [`StartError`], also if there is no device: the transports would test TCP.
+/// Returns a [`StartError`] if a transport cannot start. A missing device is an error here, because
+/// the caller would otherwise be testing TCP.
 pub fn connected(
     library: &Library,
     adapter: &AdapterOptions,

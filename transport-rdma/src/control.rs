@@ -1,16 +1,17 @@
-//! The carrier of the control channel: a [`Stream`] over RDMA, or TCP.
+//! Chooses whether the control channel runs over an RDMA [`Stream`] or over TCP.
 //!
-//! [`Carriers`] is the connector of the inner transport, so that framing, greeting, secret and TLS
-//! are the same on both. A change of the carrier is a new epoch of the channel. Decision 47 has the
-//! argument; the steps are:
+//! [`ControlConnector`] plugs into the inner transport as its connector, so framing, the handshake,
+//! the cluster secret and TLS work the same way over both. Switching between them starts a new
+//! epoch of the channel. Decision 47 explains the design. The steps are:
 //!
-//! 1. The replica with the higher ID dials the control channel only when the data channel is up. If
-//!    that uses TCP, so does the control channel.
-//! 2. Otherwise the other replica listens on its RDMA device, and sends an [`Invitation`] over the
+//! 1. The replica with the higher ID waits until the data channel is up before it dials the control
+//!    channel. If the data channel uses TCP, so does the control channel.
+//! 2. Otherwise, the other replica listens on its RDMA device and sends an [`Invitation`] over the
 //!    data channel's TCP connection.
-//! 3. If the stream cannot be set up, or fails, the control channel uses TCP. The dialing end tries
-//!    RDMA again in the background.
-//! 4. The stream ends with the epoch of the data channel, whose timeout therefore covers both.
+//! 3. If the stream cannot be set up or later fails, the control channel falls back to TCP, and the
+//!    dialer retries RDMA in the background.
+//! 4. The stream is closed when the data channel's epoch ends, so the data channel's timeout covers
+//!    both channels.
 
 use crate::peer::RETRY_MAX;
 use crate::setup::adapter::setup_timeout;
@@ -31,30 +32,31 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// How long the control channel waits after a stream has failed. Usually the peer has ended the
-/// data channel's epoch, and this end is about to learn that. The next epoch then gets a new
-/// stream.
+/// How long the control channel waits before falling back to TCP after its stream fails. Usually
+/// the failure means that the peer has ended the data channel's epoch and we are about to find out.
+/// In that case the next epoch gets a new stream, and no fallback is needed.
 const FALLBACK_DELAY: Duration = Duration::from_millis(50);
 
-/// Where the receiver may connect a stream, in this epoch of the data channel.
+/// Tells the peer where to connect a stream during the current epoch of the data channel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Invitation {
     pub(crate) address: SocketAddr,
-    /// The private data of the connection request. A cluster on loopback addresses needs no secret,
-    /// but the address of its RDMA device is reachable from the whole fabric.
+    /// A token that the dialer must send as the private data of its connection request. We need it
+    /// because a cluster on loopback addresses may run without a secret, even though its RDMA
+    /// device is reachable from the whole fabric.
     pub(crate) token: [u8; 16],
 }
 
 /// The connector of an [`RdmaTransport`].
 #[derive(Debug)]
-pub(crate) struct Carriers {
+pub(crate) struct ControlConnector {
     pub(crate) tcp: Tcp,
     pub(crate) endpoint: Endpoint,
     /// The peers whose data channel is up.
     routes: BTreeMap<NodeId, Route>,
-    /// Repeat the calls of [`Connector::connect`] that wait for a route.
+    /// Wakers for [`Connector::connect`] calls that are waiting for a route.
     dials: BTreeMap<NodeId, Waker>,
-    /// Repeats [`Connector::accept`].
+    /// The waker for [`Connector::accept`].
     accept: Waker,
 }
 
@@ -63,36 +65,38 @@ pub(crate) struct Carriers {
 enum Route {
     /// Over TCP until the epoch ends.
     Tcp,
-    /// The listening end creates its listener.
+    /// We are the listening end, and the listener is being created.
     Binding(Task<io::Result<(Acceptor, Invitation)>>),
     Listening(Acceptor, Invitation),
-    /// The dialing end waits for the invitation, and uses TCP from this time until it arrives.
+    /// We are the dialing end, and are waiting for the invitation. If it has not arrived by this
+    /// deadline, we use TCP until it does.
     Uninvited(Instant),
     Invited(Dialer),
 }
 
-/// The attempts of the dialing end.
+/// The dialing end's connection attempts.
 #[derive(Debug)]
 struct Dialer {
     invitation: Invitation,
-    /// The local address of the data channel. On a host with several rails, the routing table might
-    /// select another one.
+    /// The data channel's local address. We dial from it explicitly, because on a host with several
+    /// rails the routing table might pick a different one.
     from: Option<IpAddr>,
     attempt: Attempt,
     fallback: Fallback,
-    /// The time from the start of an attempt to the next, and also its time limit. Since it grows,
-    /// a host that is too busy for the first attempt succeeds in a later one. A stream does not
-    /// reset it, or one that connects and then fails would interrupt the messages every second.
-    /// Each epoch of the data channel has a new dialer.
+    /// The interval between attempts, which is also each attempt's timeout. It grows, so a host
+    /// that is too busy for the first attempt will succeed in a later one. A successful connection
+    /// does not reset it, because a stream that connects and then fails would otherwise interrupt
+    /// messages every second. Each epoch of the data channel gets a new dialer.
     retry_after: Duration,
 }
 
 /// Whether the control channel may be dialed over TCP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fallback {
-    /// Not during the first attempt, so that the channel does not change its carrier right away.
+    /// Not during the first attempt, so that the channel doesn't have to switch transports right
+    /// after it comes up.
     NotYet,
-    /// The next dial starts [`FALLBACK_DELAY`].
+    /// After [`FALLBACK_DELAY`], counted from the next dial.
     AfterDelay,
     At(Instant),
     Now,
@@ -102,9 +106,9 @@ enum Fallback {
 enum Attempt {
     None,
     Due(Instant),
-    /// With the time of its start.
+    /// An attempt is in progress, and started at this time.
     Connecting(Connecting, Instant),
-    /// The stream waits for the next call of [`Connector::connect`].
+    /// The stream is connected, and the next [`Connector::connect`] call will pick it up.
     Connected(Box<Stream>),
 }
 
@@ -124,7 +128,7 @@ impl Dialer {
         self.retry_after = (self.retry_after * 2).min(RETRY_MAX);
     }
 
-    /// Advances the attempt. It is ready once, when it ends.
+    /// Drives the attempt. Returns `Ready` exactly once, when the attempt succeeds or fails.
     fn poll(&mut self, endpoint: &Endpoint, waker: &Waker, now: Instant) -> Poll<io::Result<()>> {
         if matches!(self.attempt, Attempt::Due(at) if at <= now) {
             let Invitation { address, token } = self.invitation;
@@ -170,7 +174,7 @@ impl Dialer {
     }
 }
 
-impl Carriers {
+impl ControlConnector {
     pub(crate) fn new(tcp: Tcp, endpoint: Endpoint) -> Self {
         let accept = Waker::noop().clone();
         Self { tcp, endpoint, routes: BTreeMap::new(), dials: BTreeMap::new(), accept }
@@ -178,10 +182,10 @@ impl Carriers {
 
     fn set_route(&mut self, peer: NodeId, route: Route) {
         self.routes.insert(peer, route);
-        self.repeat_dial(peer);
+        self.retry_dial(peer);
     }
 
-    fn repeat_dial(&mut self, peer: NodeId) {
+    fn retry_dial(&mut self, peer: NodeId) {
         if let Some(dial) = self.dials.remove(&peer) {
             dial.wake();
         }
@@ -210,7 +214,7 @@ impl Carriers {
     }
 }
 
-impl Connector for Carriers {
+impl Connector for ControlConnector {
     fn connect(
         &mut self,
         target: Target<'_>,
@@ -251,12 +255,12 @@ impl Connector for Carriers {
         self.tcp.check_address(address)
     }
 
-    fn carrier(&self) -> &'static str {
-        self.tcp.carrier()
+    fn transport(&self) -> &'static str {
+        self.tcp.transport()
     }
 }
 
-/// Lets a future end `park`.
+/// Returns a waker that makes `park` return.
 pub(crate) fn task_waker(transport: Arc<dyn Wake>) -> Waker {
     struct Unpark(Arc<dyn Wake>);
     impl std::task::Wake for Unpark {
@@ -268,7 +272,7 @@ pub(crate) fn task_waker(transport: Arc<dyn Wake>) -> Waker {
 }
 
 impl RdmaTransport {
-    /// Whether the control channel to `peer` is up, and carried by a stream over RDMA.
+    /// Whether the control channel to `peer` is up and runs over an RDMA stream.
     #[must_use]
     pub fn messages_use_rdma(&self, peer: NodeId) -> bool {
         self.control_stream(peer).is_some()
@@ -278,14 +282,14 @@ impl RdmaTransport {
         (self.tcp.stream(peer, Channel::Control)? as &dyn Any).downcast_ref()
     }
 
-    /// Takes the completions of all streams. If this `will_repeat` soon, their queues are not
-    /// armed, so that a message costs no interrupt.
-    pub(crate) fn poll_streams(&self, will_repeat: bool) {
+    /// Polls the completions of all streams. If the caller `will_poll_again` the poll soon, the
+    /// completion queues are left unarmed, which saves an interrupt per message.
+    pub(crate) fn poll_streams(&self, will_poll_again: bool) {
         let streams = self.peers.iter().filter_map(|peer| self.control_stream(peer.id));
-        streams.for_each(|stream| stream.poll(will_repeat));
+        streams.for_each(|stream| stream.poll(will_poll_again));
     }
 
-    /// Lets the control channels follow the `events` of this poll, and advances their setup.
+    /// Updates the control channels in response to this poll's `events`, and drives their setup.
     pub(crate) fn route_messages(&mut self, events: &[Event], now: Instant) {
         for event in events {
             match *event {
@@ -326,8 +330,13 @@ impl RdmaTransport {
 
     fn end_stream(&mut self, peer: NodeId) {
         if self.messages_use_rdma(peer) {
-            self.tcp.reset_channel(peer, Channel::Control, "the data channel no longer uses RDMA");
-            // Only a full poll runs the inner transport, which reports the end and dials again.
+            self.tcp.reset_channel(
+                peer,
+                Channel::Control,
+                "the data channel stopped using RDMA, so the control channel is reconnecting too",
+            );
+            // Only a full poll runs the inner transport, which has to report the disconnect and
+            // redial.
             self.full_poll = true;
         }
     }
@@ -335,13 +344,14 @@ impl RdmaTransport {
     fn on_control_changed(&mut self, peer: NodeId) {
         let Some(index) = self.peer_index(peer) else { return };
         if self.peers[index].link().is_none() {
-            // The greeting of a stream can outlast the epoch of its invitation.
+            // A stream's handshake can finish after the epoch that invited it has ended.
             self.end_stream(peer);
         }
 
         let uses_rdma = self.messages_use_rdma(peer);
-        // While RDMA carries both channels, a partition of TCP must not end their epochs. While
-        // messages need TCP, it must: heartbeats would keep a leader that no command can reach.
+        // While both channels run over RDMA, a TCP partition must not end their epochs. But it must
+        // end them while messages depend on TCP, or heartbeats over RDMA would keep a leader in
+        // place that no command can reach.
         self.tcp.outlast_partitions(peer, Channel::Data, uses_rdma);
 
         if uses_rdma {
@@ -361,8 +371,8 @@ impl RdmaTransport {
         let endpoint = self.tcp.connector().endpoint.clone();
         self.tasks.start(move || {
             let token = (u128::from(nonce()?) << 64 | u128::from(nonce()?)).to_le_bytes();
-            // The first listener only finds an address of the device that works now. The endpoint
-            // has to own the one that accepts streams, since it reopens that after a failure.
+            // This first listener only serves to find a working address on the device. The listener
+            // that accepts streams must belong to the endpoint, which reopens it after a failure.
             let address = adapter.listen().map_err(io::Error::other)?.local_addr().ip();
             let acceptor = endpoint.listen((address, 0).into()).map_err(io::Error::other)?;
             let invitation = Invitation { address: acceptor.local_addr(), token };
@@ -370,7 +380,7 @@ impl RdmaTransport {
         })
     }
 
-    /// The listening end cannot offer a stream in this epoch.
+    /// Tells the peer that we, as the listening end, cannot offer a stream in this epoch.
     fn decline(&mut self, index: usize, reason: &str) {
         self.send_message(index, &Message::NoInvitation(reason.to_owned()));
         self.on_no_invitation(index, reason);
@@ -390,34 +400,42 @@ impl RdmaTransport {
 
     fn report_tcp(&mut self, index: usize, reason: &str) {
         let peer = &mut self.peers[index];
-        tracing::warn!(peer = peer.id.0, reason, "control channel uses TCP");
-        peer.last_error = format!("messages use TCP: {reason}");
+        tracing::warn!(
+            peer = peer.id.0,
+            reason,
+            "control channel uses TCP, because no RDMA stream could be set up"
+        );
+        peer.last_error = format!("messages use TCP instead of RDMA: {reason}");
     }
 
-    /// Advances the setup of a stream. Whether one is needed follows from the present carrier: the
-    /// events of a slow turn may describe channels that have been replaced since.
+    /// Drives the setup of a stream. We look at the current transport to decide whether a stream is
+    /// needed, because after a slow iteration the events may describe channels that have since been
+    /// replaced.
     fn step_route(&mut self, index: usize, now: Instant) {
         let peer = self.peers[index].id;
         let is_control_up = self.tcp.stream(peer, Channel::Control).is_some();
         let uses_rdma = self.messages_use_rdma(peer);
-        let carriers = self.tcp.connector_mut();
-        match carriers.routes.get_mut(&peer) {
+        let connector = self.tcp.connector_mut();
+        match connector.routes.get_mut(&peer) {
             Some(Route::Binding(task)) => match task.take() {
                 Some(Ok((acceptor, invitation))) => {
-                    carriers.set_route(peer, Route::Listening(acceptor, invitation));
-                    carriers.accept.wake_by_ref();
+                    connector.set_route(peer, Route::Listening(acceptor, invitation));
+                    connector.accept.wake_by_ref();
                     self.send_message(index, &Message::Invitation(invitation));
                 }
                 Some(Err(error)) => self.decline(index, &error.to_string()),
                 None => {}
             },
             Some(Route::Uninvited(deadline)) if *deadline <= now => {
-                self.on_no_invitation(index, "the peer has not offered a stream in time");
+                self.on_no_invitation(
+                    index,
+                    "timed out waiting for the peer to offer an RDMA stream. Check the peer's log",
+                );
             }
             Some(Route::Invited(dialer)) if matches!(dialer.fallback, Fallback::At(at) if at <= now) =>
             {
                 dialer.fallback = Fallback::Now;
-                carriers.repeat_dial(peer);
+                connector.retry_dial(peer);
                 self.full_poll = true;
             }
             Some(Route::Invited(dialer)) if uses_rdma => dialer.attempt = Attempt::None,
@@ -429,13 +447,13 @@ impl RdmaTransport {
             Some(Route::Invited(Dialer { attempt: Attempt::Connected(_), .. }))
                 if is_control_up =>
             {
-                let reason = "RDMA is available: resetting the control channel to use it";
+                let reason = "RDMA is available, so the control channel is reconnecting to use it";
                 self.tcp.reset_channel(peer, Channel::Control, reason);
                 self.full_poll = true;
             }
             Some(Route::Invited(dialer)) => {
-                if let Poll::Ready(outcome) = dialer.poll(&carriers.endpoint, &self.waker, now) {
-                    carriers.repeat_dial(peer);
+                if let Poll::Ready(outcome) = dialer.poll(&connector.endpoint, &self.waker, now) {
+                    connector.retry_dial(peer);
                     self.full_poll = true;
                     if let Err(error) = outcome {
                         self.report_tcp(index, &error.to_string());

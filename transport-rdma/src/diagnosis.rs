@@ -1,4 +1,5 @@
-//! RDMA diagnosis of this machine, for operators: devices, ports, GIDs, limits and fences.
+//! Checks whether RDMA works on this host, and explains to the operator why it doesn't. The checks
+//! cover devices, ports, GIDs, limits and fencing.
 
 use crate::fence_test::{self, Fence};
 use crate::{Adapter, AdapterOptions, STAGING_BYTES, connected, setup::negotiation};
@@ -7,34 +8,34 @@ use quorate_ffi::verbs::{Access, Gid, Library, PortState, VerbsError, memlock_li
 use quorate_transport::{Transport, conformance};
 use std::sync::Arc;
 
-/// Rounds of the fence test.
+/// Number of rounds in the fence test.
 const ROUNDS: u32 = 30;
-/// Length of its writes: enough packets for the fence to interrupt a write.
+/// Size of each write in the fence test. It spans enough packets for a fence to interrupt it.
 const FENCE_TEST_BYTES: usize = 64 << 10;
-/// Memory that a replica with default settings and two peers pins: a ring per peer, and the staging
-/// memory.
+/// How much memory a replica pins with default settings and two peers: one ring per peer, plus the
+/// staging memory.
 const PINNED_BYTES: usize = 2 * (16 << 20) + STAGING_BYTES;
 
-/// One finding.
+/// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Line {
-    /// Whether it permits the use of RDMA.
+    /// Whether the check passed.
     pub good: bool,
-    /// The finding, with a remedy if `good` is false.
+    /// What the check found. If `good` is false, this also says what to do.
     pub text: String,
 }
 
-/// Result of a diagnosis.
+/// The results of [`diagnose`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Diagnosis {
-    /// All findings, in the order of the checks.
+    /// The result of every check, in the order they ran.
     pub lines: Vec<Line>,
     /// Devices that the transport can use.
     pub usable: Vec<String>,
-    /// Usable devices whose fence passed the test.
+    /// Usable devices that passed the fence test.
     pub fenced: Vec<String>,
-    /// Devices that connect, but cannot carry messages, or fail the fence test or conformance
-    /// suite.
+    /// Devices that can connect, but then failed the message stream test, the fence test or the
+    /// conformance suite.
     pub failed: Vec<String>,
 }
 
@@ -48,7 +49,8 @@ impl Diagnosis {
     }
 }
 
-/// Checks all devices, or `only` one. `thoroughly` adds the fence test and the conformance suite.
+/// Checks every RDMA device, or just the one named by `only`. With `thoroughly`, it also runs the
+/// fence test and the conformance suite.
 #[must_use]
 pub fn diagnose(only: Option<&str>, thoroughly: bool) -> Diagnosis {
     match Library::load() {
@@ -61,7 +63,7 @@ pub fn diagnose(only: Option<&str>, thoroughly: bool) -> Diagnosis {
     }
 }
 
-/// Like [`diagnose`], for a given library.
+/// Like [`diagnose`], but uses `library` instead of loading libibverbs.
 #[must_use]
 pub fn diagnose_with(library: &Library, only: Option<&str>, thoroughly: bool) -> Diagnosis {
     let mut found = Diagnosis::default();
@@ -85,10 +87,11 @@ pub fn diagnose_with(library: &Library, only: Option<&str>, thoroughly: bool) ->
     found
 }
 
-/// The device, port and address that a transport with these options selects.
+/// Describes the device, port and address that a transport with these options would select.
 ///
 /// # Errors
-/// [`VerbsError`]: there is none, and the transport does not start or uses TCP.
+/// Returns a [`VerbsError`] if there is nothing to select. The transport would then fail to start
+/// or fall back to TCP.
 pub fn selection(options: &AdapterOptions) -> Result<String, VerbsError> {
     let adapter = Adapter::open(&Library::load()?, options)?;
     Ok(format!("{} {}", adapter.device().name(), selected(&adapter)?))
@@ -111,7 +114,7 @@ fn device(
     let limits = adapter.device().limits()?;
 
     found.good(format!(
-        "{name}: {} ports, {} requests per queue, {} pieces per request",
+        "{name}: {} port(s), up to {} requests per queue and {} scatter/gather entries per request",
         limits.ports, limits.queue_depth, limits.pieces
     ));
 
@@ -129,7 +132,7 @@ fn device(
             PortState::Active => {
                 let mtu = port.mtu;
                 let hint = if mtu < 4096 {
-                    " (for 4096, set the interface MTU to 4200 or more)"
+                    " (to get 4096, raise the interface MTU to 4200 or more)"
                 } else {
                     ""
                 };
@@ -138,8 +141,8 @@ fn device(
                 ));
             }
             PortState::Other(state) => found.bad(format!(
-                "{name} port {number}: {state}, {link}: bring its network interface up; channels \
-                 use TCP meanwhile"
+                "{name} port {number}: {state}, {link}. Replicas fall back to TCP on this port \
+                 until you bring its network interface up"
             )),
         }
     }
@@ -159,7 +162,10 @@ fn device(
         return Ok(false);
     }
     if let Err(error) = crate::stream::probe::run(library, name) {
-        found.bad(format!("{error}. Only the log would use RDMA, and messages would use TCP"));
+        found.bad(format!(
+            "{error}. Replicas would send only log entries over RDMA, and all other messages over \
+             TCP"
+        ));
         found.failed.push(name.to_owned());
     }
     if !thoroughly {
@@ -168,10 +174,10 @@ fn device(
     let is_iwarp = adapter.device().is_iwarp();
     if is_iwarp {
         found.good(format!(
-            "{name}: iWARP permits no passive followers, so their fence tests do not apply"
+            "{name}: skipped the fence test, because iWARP does not support passive followers"
         ));
     }
-    // Without a working fence, many scenarios would only wait for their timeouts.
+    // If fencing is broken, many conformance scenarios would just sit until they time out.
     let passes = (is_iwarp || fence(library, &options, name, found)?)
         && conformance(library, &options, name, found);
     if !passes {
@@ -190,17 +196,21 @@ fn conformance(
     found: &mut Diagnosis,
 ) -> bool {
     let mut build = |count| {
-        let ends = connected(library, options, count).expect("the device was opened before");
+        let ends = connected(library, options, count)
+            .expect("the device opened successfully a moment ago");
         ends.into_iter().map(|end| Box::new(end) as Box<dyn Transport>).collect()
     };
     let report = conformance::run_until_failure(&mut build);
     let count = report.cases.iter().filter(|case| case.skipped.is_none()).count();
     let Some(first) = report.failures().next() else {
-        found.good(format!("{name}: all {count} scenarios of the transport's contract pass"));
+        found.good(format!(
+            "{name}: all {count} scenarios of the transport conformance suite passed"
+        ));
         return true;
     };
     found.bad(format!(
-        "{name}: the conformance scenario \"{}\" fails: {}. Please report this",
+        "{name}: the conformance scenario \"{}\" failed: {}. This is a bug in Quorate or the \
+         driver, so please report it",
         first.name,
         first.failure.as_deref().unwrap_or_default()
     ));
@@ -213,15 +223,15 @@ fn pin(adapter: &Adapter, name: &str, found: &mut Diagnosis) -> Result<(), Verbs
     drop(adapter.domain().register(&memory, Access::RemoteWrite)?);
 
     found.good(format!(
-        "{name}: {} MiB can be pinned (two peers with rings of 16 MiB); the limit of locked memory \
-         is {}",
+        "{name}: can pin {} MiB of memory, enough for two peers with 16 MiB rings (the locked \
+         memory limit is {})",
         PINNED_BYTES >> 20,
         memlock_limit()
     ));
     Ok(())
 }
 
-/// Connects the device to itself, exactly as two replicas connect. Returns whether this works.
+/// Connects the device to itself the same way two replicas connect. Returns whether that worked.
 fn connect(adapter: &Arc<Adapter>, name: &str, found: &mut Diagnosis) -> bool {
     let tested = negotiation::self_test(adapter).and_then(|()| {
         let (pair, _queue) = adapter.queue_pair()?;
@@ -230,11 +240,13 @@ fn connect(adapter: &Arc<Adapter>, name: &str, found: &mut Diagnosis) -> bool {
     let works = tested.is_ok();
     match tested {
         Ok(depths) => found.good(format!(
-            "{name}: connections work, with {} requests in flight, {} pieces per request and \
-             inline data of {} bytes",
+            "{name}: connections work, with up to {} requests in flight, {} scatter/gather \
+             entries per request and {} bytes of inline data",
             depths.sends, depths.pieces, depths.inline_bytes
         )),
-        Err(reason) => found.bad(format!("{name}: channels use TCP: {reason}")),
+        Err(reason) => found.bad(format!(
+            "{name}: a test connection failed, so replicas would fall back to TCP: {reason}"
+        )),
     }
     works
 }
@@ -250,8 +262,9 @@ fn fence(
     let control = run(Fence::None)?;
 
     let text = format!(
-        "{name}: fence by deregistration: late writes in {} of {} rounds, interrupted writes in {} \
-         (control experiment, without a fence: late writes in {} of {})",
+        "{name}: fence test: writes landed after access was revoked in {} of {} rounds, and were \
+         cut off midway in {} (control run without revoking access: late writes in {} of {} \
+         rounds)",
         holds.late, holds.rounds, holds.torn, control.late, control.rounds
     );
 
@@ -259,7 +272,7 @@ fn fence(
     if passes {
         found.good(text);
     } else {
-        found.bad(format!("{text}: do not use passive followers on this device"));
+        found.bad(format!("{text}. Do not use passive followers on this device"));
     }
     Ok(passes)
 }

@@ -1,25 +1,28 @@
-//! Grants of memory to peers, and the fences that end them.
+//! Grants peers write access to our memory, and fences them to take it away again.
 //!
-//! A grant for an epoch ends before the caller learns of the end of that epoch. Every end of an
-//! RDMA connection goes through [`RdmaTransport::close`]: a failed request, a device event, a
-//! reset, the end of the TCP connection, the removal of the peer. The order is:
+//! A grant for an epoch must end before the caller learns that the epoch is over. To guarantee
+//! that, every RDMA connection is closed through [`RdmaTransport::close`], whether the cause is a
+//! failed request, a device event, a reset, the TCP connection closing or the peer being removed.
+//! The steps are, in order:
 //!
-//! 1. Move the epoch's queue pair to the error state and destroy it. Nothing more arrives on it.
-//! 2. Deregister the memory region of the grant. Its key is invalid in every later epoch.
+//! 1. Move the epoch's queue pair to the error state and destroy it. Nothing more can arrive on it.
+//! 2. Deregister the grant's memory region, which makes its key invalid in every later epoch.
 //! 3. Report the end of the epoch from `poll`.
-//! 4. Connect the queue pair of the next epoch.
+//! 4. Connect the next epoch's queue pair.
 //!
-//! The reaper's thread performs step 1. Only a fence waits for it: a revocation, or the end of an
-//! epoch at a passive follower. For other replicas, contract TC5 covers bytes that arrive late.
+//! Step 1 runs on the reaper thread. We wait for it only when we need a fence, which is when a
+//! grant is revoked or when an epoch ends on a passive follower. On other replicas, late bytes are
+//! covered by contract TC5.
 //!
-//! Either of the first two steps is a sufficient fence. If only one fails, the grant is over
-//! nevertheless. But the key of a region that could not be deregistered stays valid, and a later
-//! connection could present it. Therefore the channels to that peer use TCP until this replica
-//! restarts or reopens the device. If both fail, there is no fence, and the replica stops if it
-//! relies on one.
+//! Either of the first two steps is enough to fence the peer, so the grant still ends if one of
+//! them fails. However, if deregistration fails, the region's key stays valid and a later
+//! connection could use it. The channels to that peer therefore use TCP until this replica restarts
+//! or reopens the device. If both steps fail, the peer is not fenced, and a replica that relies on
+//! the fence stops.
 //!
 //! A connection that is still being set up has no grant for the epoch, and its peer writes nothing
-//! but the probe. Therefore its queue pair may outlive the epoch, on the thread that connects it.
+//! but the probe. Its queue pair may therefore safely outlive the epoch on the thread that is
+//! connecting it.
 
 use crate::link::{Cause, Failure};
 use crate::peer::DataChannel;
@@ -42,8 +45,8 @@ pub(crate) struct Closing {
 }
 
 impl RdmaTransport {
-    /// Destroys the connection of a channel, and ends the grants for its epoch. When this returns,
-    /// no more bytes arrive under these grants.
+    /// Destroys a channel's connection and ends the grants for its epoch. Once this returns, no
+    /// more bytes can arrive under those grants.
     pub(crate) fn close(&mut self, index: usize) {
         let peer = &mut self.peers[index];
         let id = peer.id;
@@ -64,7 +67,8 @@ impl RdmaTransport {
         }
     }
 
-    /// Takes the results of the connections that are destroyed. Waits for those to `fenced`.
+    /// Collects the results of connections that the reaper has destroyed. Blocks until those to the
+    /// peer `fenced` are done.
     pub(crate) fn finish_closing(&mut self, fenced: Option<NodeId>) {
         self.closing.retain_mut(|Closing { peer, destroyed, holdings }| {
             let result =
@@ -74,24 +78,25 @@ impl RdmaTransport {
                 holdings.release_all(&mut open.staging);
             }
             if let Err(error) = result {
-                tracing::error!(peer = peer.0, %error, "queue pair not destroyed");
+                tracing::error!(peer = peer.0, %error, "cannot destroy the queue pair of a closed RDMA connection. Check `dmesg` for \
+                     driver errors");
                 self.regions.pair_not_destroyed(*peer, &error);
             }
             false
         });
     }
 
-    /// Ends the epoch of a channel after an RDMA failure. The TCP transport notifies the peer and
-    /// the caller.
+    /// Ends a channel's epoch after an RDMA failure. The TCP transport notifies the peer and the
+    /// caller.
     pub(crate) fn fail(&mut self, index: usize, failure: &Failure) {
         let uptime = self.peers[index].link().map(|link| link.established.elapsed());
         let uptime = uptime.unwrap_or_default();
         let id = self.peers[index].id;
-        // A peer that has ended the epoch does not respond. This is not a failure of RDMA.
+        // A peer that has already ended the epoch won't respond, but that is not an RDMA failure.
         let counts = failure.cause != Cause::Peer && !self.peer_has_disconnected(id);
         if failure.cause != Cause::Unreachable {
-            // Notify the peer before the queue pair is destroyed. Otherwise the peer takes the
-            // missing responses for a network failure, and its next epoch uses TCP.
+            // Notify the peer before destroying the queue pair. Otherwise the peer would mistake
+            // the missing responses for a network failure and use TCP in its next epoch.
             self.tcp.reset_channel(id, Channel::Data, &failure.reason);
         }
 
@@ -107,8 +112,8 @@ impl RdmaTransport {
         self.full_poll = true;
     }
 
-    /// Whether the channel's TCP connection has ended meanwhile. A peer that has destroyed its
-    /// queue pair does not respond, which is not a network failure.
+    /// Whether the channel's TCP connection has closed in the meantime. If so, the peer is silent
+    /// because it destroyed its queue pair, not because the network failed.
     fn peer_has_disconnected(&mut self, id: NodeId) -> bool {
         let before = self.tcp_events.len();
         self.tcp.poll(&mut self.tcp_events);
@@ -146,7 +151,7 @@ impl RdmaTransport {
             .or_else(|error| self.revoke_grant(region, peer).and(Err(error)))
     }
 
-    /// Grants a region until the current epoch of the channel ends. It replaces a lasting grant.
+    /// Grants a region until the channel's current epoch ends, replacing any lasting grant.
     pub(crate) fn grant_until_epoch_ends(
         &mut self,
         region: RegionId,
@@ -157,7 +162,7 @@ impl RdmaTransport {
             return Err(RegionError::Lasting(region, peer));
         };
         match &self.peers[index].channel {
-            // Completions must not count as votes there: see `ProofError::Iwarp`.
+            // On iWARP, completions must not count as votes. See `ProofError::Iwarp`.
             DataChannel::Rdma(_) if self.is_iwarp() => {
                 return Err(RegionError::Lasting(region, peer));
             }
@@ -181,22 +186,25 @@ impl RdmaTransport {
         }
     }
 
-    /// Ends a grant. When this returns, no more bytes of the peer arrive in the region.
+    /// Revokes a grant. Once this returns, the peer can no longer change the region.
     pub(crate) fn revoke_grant(
         &mut self,
         region: RegionId,
         peer: NodeId,
     ) -> Result<(), RegionError> {
-        // Writes over TCP land only inside of `poll`. For writes over RDMA, deregistration waits
-        // until the device has finished with the region, and the device rejects all later ones
-        // (TC4). A write that the peer saw complete has landed before.
+        // Writes over TCP are only applied inside `poll`. For writes over RDMA, deregistration
+        // waits until the device is done with the region, and the device rejects all later writes
+        // (TC4). Any write that the peer saw complete has landed by then.
         self.tcp.revoke(region, peer)?;
 
         if !self.deregistration_fences(region, peer)
             && let Some(index) = self.peer_index(peer)
             && self.peers[index].link().is_some()
         {
-            let reason = "a grant was revoked, and only the end of the connection fences it".into();
+            let reason =
+                "closed the RDMA connection on purpose, because that was the only way to revoke \
+                 the peer's write access"
+                    .into();
             self.fail(index, &Failure { reason, cause: Cause::Peer });
         }
         self.finish_closing(Some(peer));
@@ -215,9 +223,10 @@ impl RdmaTransport {
         }
     }
 
-    /// Whether deregistration alone ends the peer's access. The iWARP driver `siw` waits for a
-    /// write in progress only when its queue pair is destroyed. And a registration under way cannot
-    /// be ended, although a device may give it the key of an earlier one.
+    /// Whether deregistration is enough to cut off the peer. It isn't on iWARP, where the `siw`
+    /// driver only waits for a write in progress when the queue pair is destroyed. Nor is it while
+    /// a registration is in progress, because we cannot cancel that, and the device may give it the
+    /// key of an earlier registration.
     fn deregistration_fences(&self, region: RegionId, peer: NodeId) -> bool {
         match self.regions.grant_state(region, peer) {
             GrantState::Granted(_) => !self.is_iwarp(),
@@ -233,19 +242,20 @@ impl RdmaTransport {
         tracing::error!(
             peer = peer.0,
             %error,
-            "memory region not deregistered: channels to this peer use TCP until the next restart"
+            "cannot revoke the peer's RDMA write access, so the link to this peer uses TCP until \
+             this replica restarts"
         );
         self.regions.region_not_deregistered(peer, error);
     }
 
     fn fail_unfenced(&mut self, index: usize, error: &VerbsError) {
-        let reason = format!("a grant could not be revoked: {error}");
+        let reason = format!("cannot revoke the peer's RDMA write access: {error}");
         self.fail(index, &Failure { reason, cause: Cause::Peer });
         self.finish_closing(Some(self.peers[index].id));
     }
 
-    /// Answers grant requests of peers. The caller has processed the start of the epoch by then,
-    /// and has had the opportunity to grant regions in it.
+    /// Answers peers' grant requests. By the time this runs, the caller has seen the epoch start
+    /// and has had a chance to grant regions for it.
     pub(crate) fn answer_grant_requests(&mut self) {
         for index in 0..self.peers.len() {
             let peer = &mut self.peers[index];
@@ -267,16 +277,17 @@ impl RdmaTransport {
         }
     }
 
-    /// Called at the start of `poll`: the caller has processed all earlier events.
+    /// Called at the start of `poll`, when we know that the caller has processed all earlier
+    /// events.
     pub(crate) fn begin_poll(&mut self) {
-        // The next epoch of a channel that is down may use TCP, where a write without a grant ends
-        // the epoch at once instead of waiting. The peer could then end every epoch before the
-        // caller has the opportunity to grant anything. Therefore regions that are granted by epoch
-        // are open to TCP writes meanwhile, as they would be by the lasting grant that TCP requires
-        // anyway. The caller has already read what the last epoch wrote.
+        // If a channel is down, its next epoch may use TCP. There, a write without a grant ends the
+        // epoch immediately instead of waiting, so the peer could end every epoch before the caller
+        // gets a chance to grant anything. To prevent that, regions that are granted per epoch
+        // accept TCP writes in the meantime, just as they would under the lasting grant that TCP
+        // requires anyway. The caller has already read whatever the last epoch wrote.
         for peer in self.peers.iter().filter(|peer| peer.epoch.is_none() && !peer.announced) {
             for region in self.regions.granted_by_epoch(peer.id) {
-                // This cannot fail: both transports have the same regions.
+                // This cannot fail, because both transports have the same regions.
                 let _ = self.tcp.grant(region, peer.id);
             }
         }

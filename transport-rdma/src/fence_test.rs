@@ -1,12 +1,13 @@
-//! Fence test: does a write land after a fence has returned, or is a completed one missing?
+//! Tests a device's fence: can a write land after the fence has returned, and can a completed write
+//! go missing?
 //!
-//! A writer keeps several large writes to a region in flight. The owner revokes its access, copies
-//! the region when the call returns, and compares it again later. Every changed byte landed late.
-//! Deregistration must show none. The control experiment, without a fence, shows that the test
-//! detects late writes.
+//! A writer keeps several large writes to a region in flight. The region's owner revokes the
+//! writer's access, copies the region as soon as that call returns, and compares the copy with the
+//! region a little later. Any byte that changed arrived late, and with deregistration there must be
+//! none. A control run without a fence confirms that the test can detect late writes.
 //!
-//! The first byte of each write is its number. So the first copy also shows whether the last write
-//! that the writer saw complete was in memory when the fence returned.
+//! The first byte of each write holds its sequence number. The copy therefore also shows whether
+//! the last write that the writer saw complete was in memory when the fence returned.
 
 use crate::{Adapter, AdapterOptions};
 use quorate_ffi::memory::SharedMemory;
@@ -21,21 +22,21 @@ use std::time::{Duration, Instant};
 
 /// Number of writes in flight.
 const WRITES_IN_FLIGHT: usize = 6;
-/// Time between the writer's error and the second comparison: the device has finished by then what
-/// it was doing when the fence returned.
+/// How long to wait between the writer's error and the comparison. By then, the device has finished
+/// whatever it was doing when the fence returned.
 const SETTLE_TIME: Duration = Duration::from_millis(3);
-/// Time limit for the writer's error. An emulated processor may pause this long in the middle of a
-/// packet.
+/// How long to wait for the writer to get an error. An emulated CPU can stall this long in the
+/// middle of a packet.
 const REJECTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time limit for the first writes of a round. Beyond it the round does not count.
+/// How long to wait for a round's first writes. If they take longer, the round does not count.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The operation that is tested as a fence.
+/// The operation to test as a fence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fence {
-    /// `ibv_dereg_mr`: the fence of the transport.
+    /// `ibv_dereg_mr`, which is the fence that the transport uses.
     Deregister,
-    /// No fence: the control experiment.
+    /// No fence at all, for the control run.
     None,
 }
 
@@ -58,10 +59,10 @@ pub struct Finding {
     pub rejected: u32,
 }
 
-/// Runs `rounds` rounds with writes of `bytes` bytes on the device of `options`.
+/// Runs `rounds` rounds with writes of `bytes` bytes each, on the device that `options` selects.
 ///
 /// # Errors
-/// The error of the device. The test then has no result.
+/// Returns the device's error if the test could not run to completion.
 pub fn run(
     library: &Library,
     options: &AdapterOptions,
@@ -92,7 +93,7 @@ struct Target<'a> {
 fn round(
     (owner, writer): &(Adapter, Adapter),
     source: &MemoryRegion,
-    // Allocated by the caller: between the fence and the first copy no time may pass.
+    // The caller allocates these, because the first copy must follow the fence immediately.
     [before, after]: &mut [Vec<u8>; 2],
     finding: &mut Finding,
     random: &mut Randomness,
@@ -115,7 +116,7 @@ fn round(
     let rejected = std::thread::scope(|scope| {
         let stream =
             spawn_scoped(scope, "quorate-fence", || write(queue, written, source, &target))
-                .expect("the system starts a thread");
+                .expect("the system can start a thread");
         let started = || completed.load(Ordering::Acquire) >= writes_before_fence;
         let running = wait_until(START_TIMEOUT, started);
 
@@ -127,7 +128,7 @@ fn round(
         };
         memory.copy_out(0, before);
 
-        // Further writes complete only where the fence failed, or without one.
+        // More writes can only complete if the fence failed or there was none.
         let further = completed.load(Ordering::Acquire) + 2 * WRITES_IN_FLIGHT as u64;
         let written = || completed.load(Ordering::Acquire) >= further;
         wait_until(REJECTION_TIMEOUT, || stream.is_finished() || written());
@@ -152,7 +153,7 @@ fn round(
     Ok(())
 }
 
-/// Waits for a condition. Returns whether it holds.
+/// Waits until `condition` holds. Returns `false` on timeout.
 fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + timeout;
     while !condition() && Instant::now() < deadline {
@@ -205,7 +206,7 @@ fn shared_memory(bytes: usize) -> Result<Arc<SharedMemory>, VerbsError> {
     SharedMemory::new(bytes).map_err(|source| VerbsError::Register { length: bytes, source })
 }
 
-/// A different source for each write in flight, so that each write changes every byte.
+/// Creates a different source for each write in flight, so that every write changes every byte.
 fn source_of(writer: &Adapter, bytes: usize) -> Result<MemoryRegion, VerbsError> {
     let memory = shared_memory(bytes * WRITES_IN_FLIGHT)?;
     for index in 0..WRITES_IN_FLIGHT {

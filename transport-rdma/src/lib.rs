@@ -1,25 +1,29 @@
-//! Transport over RDMA: implements the contract of `quorate_transport` with verbs.
+//! The RDMA transport: an implementation of the `quorate_transport` contract on top of RDMA verbs.
 //!
-//! Log records and rows are one-sided writes over a reliable connection, directly into memory that
-//! the peer has granted; the peer's processor is not involved. [`RdmaTransport`] contains a
-//! [`quorate_transport_tcp::StreamTransport`] for everything else:
+//! Log records and rows are sent as one-sided writes over a reliable connection. They go straight
+//! into memory that the peer has granted us access to, without involving the peer's CPU. For
+//! everything else, [`RdmaTransport`] wraps a [`quorate_transport_tcp::StreamTransport`]:
 //!
-//! * Its control channel carries messages: over a [`stream`] while the writes use RDMA, otherwise
-//!   over TCP.
-//! * Its data channel accompanies the RDMA connection. Both ends exchange queue pairs and keys over
-//!   it, and it reports at once that the peer has stopped.
-//! * Where RDMA is unavailable, its data channel carries the writes.
+//! * The inner transport's control channel sends messages. It runs over an RDMA [`stream`] while
+//!   the writes use RDMA, and over TCP otherwise.
+//! * The inner transport's data channel is a TCP connection that stays open alongside the RDMA
+//!   connection. The two ends use it to exchange queue pairs and keys, and it tells us immediately
+//!   when the peer's process exits.
+//! * When RDMA is unavailable, the writes fall back to that same TCP connection.
 //!
-//! An epoch of the data channel is an epoch of that TCP connection, no matter whether its writes go
-//! over RDMA or TCP.
+//! An epoch of the data channel is the lifetime of that TCP connection, whether the writes use RDMA
+//! or TCP.
 //!
-//! Memory that a peer can write is copied, never referenced. A peer is fenced by `ibv_dereg_mr` of
-//! the memory region that was registered for it alone
-//! (`docs/decisions/0018-fence-by-deregistration.md`).
+//! A peer can write to granted memory at any time, so we always copy data out of it and never hand
+//! out references. Each peer gets its own memory registration, which lets us fence one peer by
+//! calling `ibv_dereg_mr` without affecting the others
+//! (`docs/internals/decisions/0018-rdma-fencing.md`).
+//!
+//! # Security
 //!
 //! One-sided writes are neither encrypted nor authenticated, and their keys are not secret. Use
-//! them only between machines that trust each other. Secret and TLS apply to messages on both
-//! carriers.
+//! them only between hosts that trust each other. The cluster secret and TLS protect messages over
+//! both RDMA and TCP.
 #![forbid(unsafe_code)]
 
 mod chain;

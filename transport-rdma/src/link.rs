@@ -1,18 +1,19 @@
-//! One RDMA connection: it carries a data channel for one connection epoch.
+//! A single RDMA connection, which serves one data channel for one connection epoch.
 //!
-//! A short write that finds the queue empty is posted at once, as one inline request. Few of these
-//! are signaled: a completion covers all requests before it.
+//! If the queue is empty, a short write is posted immediately as one inline request. Only a few of
+//! these are signaled, because one completion covers all earlier requests too.
 //!
-//! Other writes are queued until [`Link::pump`] posts them in one chain, which costs one doorbell
-//! and whose last request is signaled. Large ones are copied into registered memory, once for all
-//! peers, unless they were built there.
+//! All other writes are queued until [`Link::pump`] posts them as one chain. A chain costs a single
+//! doorbell, and its last request is signaled. Large writes are first copied into registered memory
+//! (once for all peers), unless they were built there to begin with.
 //!
-//! With iWARP a write completes when the local TCP stack has taken it. Wake-ups and timeouts need
-//! completions that the peer's device has caused. There, every write is therefore queued, and every
-//! chain ends with a read, which the peer answers after it has placed the earlier writes (RFC 5040,
-//! section 5.5).
+//! On iWARP, a write completes as soon as the local TCP stack accepts it. That is too early for
+//! wake-ups and timeouts, which need a completion caused by the peer's device. So on iWARP we queue
+//! every write and end every chain with a read, which the peer answers only after it has placed the
+//! earlier writes (RFC 5040, section 5.5).
 //!
-//! Posting reads no clock. [`Link::check_timers`] notes the time of what it finds.
+//! Posting never reads the clock. Instead, [`Link::check_timers`] timestamps requests when it first
+//! sees them.
 
 use crate::chain::{Batch, Kind, Planned, Planner};
 use crate::pulse::Pulse;
@@ -32,59 +33,60 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Maximum number of requests in flight on one connection. Some devices permit fewer.
+/// Maximum number of requests in flight on one connection. Some devices allow fewer.
 pub const SEND_DEPTH: u32 = 256;
-/// Requests of a chain that are reserved for control messages.
+/// How many requests in each chain are reserved for control messages.
 const CONTROL_REQUESTS: usize = 3;
 /// Interval between reads of the peer's pulse on an idle connection.
 const PULSE_INTERVAL: Duration = Duration::from_millis(500);
-/// One in this many inline writes is signaled, so that their places in the send queue are reused.
+/// One in this many inline writes is signaled, so that their send queue entries get freed.
 const SIGNAL_EVERY: u32 = 32;
-/// Time after which unsignaled writes are followed by a signaled request. It bounds the delay of
-/// their completion, and of the timeout for a device that does not respond.
+/// How long unsignaled writes may go without a signaled request after them. This bounds how late we
+/// learn that they completed, or that the device has stopped responding.
 const SIGNAL_DELAY: Duration = Duration::from_millis(10);
 /// Posting fails with this error number when the send queue is full.
 const ENOMEM: i32 = 12;
 
-/// A request in flight, unless it is an unsignaled inline write outside a chain.
+/// A request in flight. Unsignaled inline writes outside a chain are not tracked.
 #[derive(Debug)]
 struct Posted {
     id: u64,
-    /// The last write that is complete with it.
+    /// The number of the last write that is complete once this request completes.
     number: u64,
     bytes: usize,
-    /// Number of its pieces in [`Link::holdings`].
+    /// How many entries the request has in [`Link::holdings`].
     held: usize,
     kind: Kind,
-    /// Since when it is known to be the oldest request.
+    /// When we first noticed that this is the oldest request.
     oldest_since: Option<Instant>,
 }
 
-/// A write to this region waits for a grant.
+/// A region for which a queued write is waiting to get a grant.
 #[derive(Clone, Copy, Debug)]
 struct MissingGrant {
     region: RegionId,
     requested: bool,
 }
 
-/// The cause of the end of a connection epoch.
+/// Why a connection epoch ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Failure {
     pub(crate) reason: String,
     pub(crate) cause: Cause,
 }
 
-/// What has failed. This decides how the next epoch starts.
+/// What failed. This determines which transport the next epoch starts with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
-    /// The network or a device does not respond. The next epoch uses TCP.
+    /// The network or a device is not responding. The next epoch uses TCP.
     Unreachable,
-    /// A request failed. The next epoch uses TCP if this happens early several times in a row.
+    /// A request failed. If several connections in a row fail like this soon after they start, the
+    /// next epoch uses TCP.
     Request,
-    /// The peer's device has rejected a write, perhaps because the peer has revoked a grant. The
-    /// next epoch uses TCP if this happens early many times in a row.
+    /// The peer's device rejected a write, perhaps because the peer revoked a grant. If many
+    /// connections in a row fail like this soon after they start, the next epoch uses TCP.
     Rejected,
-    /// The peer, but not its device. The next epoch uses RDMA.
+    /// The problem is the peer's process, not its device. The next epoch uses RDMA.
     Peer,
 }
 
@@ -111,7 +113,7 @@ struct Buffers {
     completions: Vec<Completion>,
 }
 
-/// How far the writes of a link have come.
+/// Tracks how far a link's writes have progressed.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     /// ID of the last request posted.
@@ -120,7 +122,7 @@ struct Progress {
     completed_id: u64,
     /// Number of the last write queued or posted.
     last_number: u64,
-    /// Number of the last write that was posted as a whole.
+    /// Number of the last write that has been posted in full.
     posted: u64,
     /// Number of the last write whose completion the caller waits for.
     awaited: u64,
@@ -135,7 +137,8 @@ struct Progress {
 #[derive(Debug)]
 pub(crate) struct Link {
     pair: QueuePair,
-    /// Its events are not read: the TCP connection of the channel reports the end of the peer.
+    /// We don't read its events, because the channel's TCP connection already tells us when the
+    /// peer exits.
     _connection: Connection,
     is_iwarp: bool,
     queue: CompletionQueue,
@@ -160,13 +163,13 @@ pub(crate) struct Link {
 
     wakeups: WakeUps,
     pulse: Pulse,
-    /// Something happened that must end `park`.
+    /// Whether something happened that should make `park` return.
     ends_park: bool,
     /// A write was rejected because the queue was full.
     rejected_write: bool,
-    /// The last request that [`Link::check_timers`] has found, and since when it was the last.
+    /// The newest request that [`Link::check_timers`] has seen, and when it first saw it.
     idle_since: (u64, Instant),
-    /// Since when writes are known to be unsignaled.
+    /// When we first noticed that there are unsignaled writes.
     unsignaled_since: Option<Instant>,
     is_pulse_read_due: bool,
     pub(crate) established: Instant,
@@ -175,7 +178,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// The link of an end whose probe has succeeded.
+    /// Creates a link from an end whose probe succeeded.
     pub(crate) fn new(
         end: End,
         peer_mailbox: Remote,
@@ -198,7 +201,8 @@ impl Link {
             missing_grant: None,
 
             sends: SendQueue::default(),
-            // A timer may post the first chain much later, which must not allocate then.
+            // Allocate now, because a timer may post the first chain much later, when we must not
+            // allocate.
             in_flight: VecDeque::with_capacity(CONTROL_REQUESTS),
             bytes_in_flight: 0,
             holdings: Holdings::default(),
@@ -231,11 +235,12 @@ impl Link {
         self.sends.bytes() + self.bytes_in_flight
     }
 
-    /// Whether another write can be queued. If not, `park` ends when a completion makes room.
-    pub(crate) fn has_room(&mut self, bytes: usize, pieces: usize) -> bool {
-        let has_room = self.sends.has_room(bytes, pieces, self.bytes_in_flight);
-        self.rejected_write |= !has_room;
-        has_room
+    /// Whether another write can be queued. If not, `park` returns once a completion frees up
+    /// space.
+    pub(crate) fn has_capacity(&mut self, bytes: usize, pieces: usize) -> bool {
+        let has_capacity = self.sends.has_capacity(bytes, pieces, self.bytes_in_flight);
+        self.rejected_write |= !has_capacity;
+        has_capacity
     }
 
     pub(crate) fn write(&mut self, region: RegionId, offset: usize, pieces: &[Bytes]) -> OpNumber {
@@ -244,13 +249,14 @@ impl Link {
         OpNumber(self.progress.last_number)
     }
 
-    /// Makes the completions of all writes so far end `park`.
+    /// Makes `park` return when any of the writes issued so far completes.
     pub(crate) const fn await_writes(&mut self) {
         self.progress.awaited = self.progress.last_number;
     }
 
-    /// Posts a short write now. `None` if it must be queued: behind other writes, without a grant,
-    /// or if the device does not take it. A lasting error of the device recurs in [`Link::pump`].
+    /// Posts a short write immediately. Returns `None` if the write has to be queued instead,
+    /// because other writes are ahead of it, it has no grant, or the device refused it. If the
+    /// device's error is permanent, [`Link::pump`] will hit it again.
     #[inline]
     pub(crate) fn write_inline(
         &mut self,
@@ -266,8 +272,8 @@ impl Link {
         }
         let grant = Grant::find(&self.grants, region)?;
 
-        // An end that may block needs the completion of each write that does not wake the peer: see
-        // `wakeup.rs`. Any other completion would only interrupt its sleep.
+        // If we may block, we need a completion for each write that doesn't wake the peer (see
+        // `wakeup.rs`). Any other completion would only wake us for nothing.
         let wakes = self.wakeups.peer_accepts(self.peer_state());
         let is_signaled = signaling == Signaling::Prompt
             || self.wakeups.may_block() && !wakes
@@ -306,8 +312,8 @@ impl Link {
         self.mailbox.memory().load(mailbox::STATE)
     }
 
-    /// Whether there is something to post, or a completion to expect. If not, the connection needs
-    /// only an occasional [`Link::poll`], for errors and late wake-ups.
+    /// Whether there is anything to post or any completion to wait for. If not, the connection only
+    /// needs an occasional [`Link::poll`] to pick up errors and late wake-ups.
     #[inline]
     pub(crate) fn is_active(&self) -> bool {
         !self.in_flight.is_empty() || self.wakeups.may_block() || self.is_post_due()
@@ -321,7 +327,7 @@ impl Link {
             || self.wakeups.unannounced_writes() && self.wakeups.peer_accepts(self.peer_state())
     }
 
-    /// Adds a grant of the peer, or replaces an earlier one for the same region.
+    /// Records a grant from the peer, replacing any earlier grant for the same region.
     pub(crate) fn add_grant(&mut self, grant: Grant) {
         match self.grants.binary_search_by_key(&grant.region, |known| known.region) {
             Ok(at) => self.grants[at] = grant,
@@ -337,12 +343,13 @@ impl Link {
         self.grants.iter().any(|grant| grant.region == region)
     }
 
-    /// Makes writes to the region wait for another grant.
+    /// Forgets a grant, so that writes to the region wait for a new one.
     pub(crate) fn remove_grant(&mut self, region: RegionId) {
         self.grants.retain(|grant| grant.region != region);
     }
 
-    /// The region whose grant must be requested from the peer. Returned once.
+    /// Returns the region for which we need to request a grant from the peer. Each request is
+    /// returned only once.
     pub(crate) fn take_grant_request(&mut self) -> Option<RegionId> {
         let missing = self.missing_grant.as_mut().filter(|missing| !missing.requested)?;
         missing.requested = true;
@@ -353,8 +360,8 @@ impl Link {
         self.missing_grant.is_some_and(|missing| missing.requested && missing.region == region)
     }
 
-    /// Posts as many queued writes as possible, and the control messages that are due, in one
-    /// chain.
+    /// Posts as many queued writes as possible in one chain, along with any control messages that
+    /// are due.
     pub(crate) fn pump(&mut self, shared: &mut Shared<'_>) -> Result<(), Failure> {
         if self.is_post_due() { self.post_chain(shared) } else { Ok(()) }
     }
@@ -367,7 +374,7 @@ impl Link {
         let requests_max = self.free_requests();
         let depths = self.pair.depths();
         let state = self.wakeups.state().to_le_bytes();
-        // The device may read a newer state from here, which is as good.
+        // The device may end up reading a newer state from this location, which is just as good.
         self.mailbox.memory().store(mailbox::OWN_STATE, self.wakeups.state());
         let state_source =
             (depths.inline_bytes == 0).then(|| self.mailbox.source(mailbox::OWN_STATE, 8));
@@ -395,7 +402,7 @@ impl Link {
         }
         self.staged_bytes += shared.staging.copied - copied_before;
 
-        // The last write of the chain wakes the peer, so that a separate one is rarely needed.
+        // The chain's last write wakes the peer, so we rarely need a separate wake-up.
         let Remote { address, key } = self.peer_mailbox;
         let at = |offset: usize| Remote { address: address.wrapping_add(offset as u64), key };
         if self.is_iwarp {
@@ -431,7 +438,7 @@ impl Link {
             self.on_signaled();
         }
         match result {
-            // A full send queue is back-pressure: the rest is posted later.
+            // A full send queue is just backpressure. The rest will be posted later.
             Err(failure) if failure.source.raw_os_error() != Some(ENOMEM) => {
                 Err(Failure::unreachable(failure))
             }
@@ -439,7 +446,7 @@ impl Link {
         }
     }
 
-    /// Moves the first `posted` planned requests to the requests in flight, and drops the others.
+    /// Records the first `posted` planned requests as in flight, and drops the rest.
     fn record_posted(&mut self, posted: usize, shared: &mut Shared<'_>) {
         let mut chain = std::mem::take(&mut self.buffers.planned);
         for planned in chain.drain(..posted) {
@@ -468,7 +475,7 @@ impl Link {
         self.holdings.release_newest(unused, shared.staging);
     }
 
-    /// Adds the last request that was posted to the requests in flight.
+    /// Records the most recently posted request as in flight.
     fn track(&mut self, kind: Kind, bytes: usize, held: usize) {
         let Progress { last_id: id, posted: number, .. } = self.progress;
         self.bytes_in_flight += bytes;
@@ -512,11 +519,11 @@ impl Link {
         Ok(())
     }
 
-    /// Counts a turn of the event loop, which the peer reads as this end's pulse, and makes the
-    /// requests due that depend on time. `now` was read before the last [`Link::poll`].
+    /// Advances our pulse, which tells the peer that the event loop is running, and schedules any
+    /// time-based requests that are due. `now` must have been read before the last [`Link::poll`].
     ///
     /// # Errors
-    /// If the oldest request has had no completion for `stall_timeout`.
+    /// Fails if the oldest request has gone `stall_timeout` without a completion.
     pub(crate) fn check_timers(
         &mut self,
         now: Instant,
@@ -531,19 +538,20 @@ impl Link {
         if self.progress.unsignaled > 0
             && now - *self.unsignaled_since.get_or_insert(now) >= SIGNAL_DELAY
         {
-            self.wakeups.repeat_state();
+            self.wakeups.resend_state();
         }
         let Some(oldest) = self.in_flight.front_mut() else {
             self.is_pulse_read_due = now - self.idle_since.1 >= PULSE_INTERVAL;
             return Ok(());
         };
 
-        // Not `now`: this process may have been paused between that reading and the post.
+        // Don't use `now` here, because the process may have been paused between reading it and
+        // posting.
         let age = now - *oldest.oldest_since.get_or_insert_with(Instant::now);
         if age >= stall_timeout {
             return Err(Failure::unreachable(format!(
-                "no response from the peer's device for {} ms: check that UDP port 4791 (RoCE v2) \
-                 is open",
+                "no response from the peer's device for {} ms. Check that the peer's host is up \
+                 and that UDP port 4791 (RoCE v2) is open",
                 age.as_millis()
             )));
         }
@@ -571,29 +579,36 @@ impl Link {
         }
 
         if self.pulse.peer_is_stuck() {
-            let reason = "the peer's device responds, but its event loop is stuck".into();
+            let reason =
+                "the peer's RDMA device responds, but its event loop is stuck. Check whether the \
+                 peer's process is paused or overloaded"
+                    .into();
             return Err(Failure { reason, cause: Cause::Peer });
         }
         Ok(())
     }
 
-    /// mana refuses receives once a request has failed. That request is then the real cause.
+    /// mana refuses new receives once a request has failed. In that case we report the failed
+    /// request, which is the real cause.
     #[cold]
     fn repost_failure(&self, error: &std::io::Error) -> Failure {
         if self.buffers.completions.iter().any(|one| one.status != Status::SUCCESS) {
             return self.failure();
         }
-        Failure::unreachable(format!("the device rejected a receive request: {error}"))
+        Failure::unreachable(format!(
+            "the RDMA device refused a receive request: {error}. Check `dmesg` for driver errors"
+        ))
     }
 
-    /// The cause of a failed connection: the first completion that was not merely flushed.
+    /// Returns why the connection failed, based on the first failed completion that was not just a
+    /// flush.
     fn failure(&self) -> Failure {
         let failed = || self.buffers.completions.iter().filter(|one| one.status != Status::SUCCESS);
         let first = failed().find(|one| one.status != Status::FLUSHED).or_else(|| failed().next());
         let status = first.map_or(Status::FLUSHED, |one| one.status);
         let reason = match first.map_or(0, |one| one.vendor_error) {
-            0 => format!("the connection failed: {status}"),
-            vendor => format!("the connection failed: {status} (vendor error {vendor:#x})"),
+            0 => format!("the RDMA connection failed: {status}"),
+            vendor => format!("the RDMA connection failed with vendor error {vendor:#x}: {status}"),
         };
         let cause = match status {
             Status::REMOTE_ACCESS => Cause::Rejected,
@@ -612,8 +627,8 @@ impl Link {
             self.bytes_in_flight -= posted.bytes;
             self.holdings.release_oldest(posted.held, staging);
 
-            // A caller whose write was rejected can retry. And once the peer has the state of this
-            // end, the regions must be checked a last time before it blocks.
+            // A caller whose write was rejected can now retry. Also, once the peer has received our
+            // state, the caller must check its regions one last time before it blocks.
             self.ends_park |= std::mem::take(&mut self.rejected_write)
                 || posted.kind == Kind::State { may_block: true };
             if posted.kind == Kind::PulseRead {
@@ -622,38 +637,40 @@ impl Link {
         }
     }
 
-    /// The last completed write, if it was not returned before.
+    /// Returns the last completed write, unless it has been returned before.
     pub(crate) fn take_completed(&mut self) -> Option<OpNumber> {
         let is_new = self.progress.completed > self.progress.reported;
         self.progress.reported = self.progress.completed;
         is_new.then_some(OpNumber(self.progress.completed))
     }
 
-    /// Whether something happened since the last call that must end `park`. Not every completion
-    /// does.
+    /// Whether anything has happened since the last call that should make `park` return. Not every
+    /// completion counts.
     pub(crate) fn take_ends_park(&mut self) -> bool {
         std::mem::take(&mut self.ends_park)
     }
 
-    /// Sets whether this end may block, so that the peer must send wake-ups.
+    /// Sets whether we may block, in which case the peer has to send wake-ups.
     pub(crate) fn set_may_block(&mut self, may_block: bool) {
         self.wakeups.set_may_block(may_block);
     }
 
-    /// Makes the peer's next wake-up signal the completion channel, and any failure. The successes
-    /// of this end's own requests would only interrupt its sleep, unless it waits for one.
+    /// Arms the completion queue, so that the peer's next wake-up or any failure signals the
+    /// completion channel. Our own successful requests signal it only if we are waiting for one,
+    /// since they would otherwise wake us for nothing.
     pub(crate) fn arm(&mut self, now: Instant) -> Result<(), Failure> {
         let which = if self.awaits_completion(now) { Notify::All } else { Notify::Solicited };
         self.queue.arm(which).map_err(Failure::unreachable)
     }
 
-    /// Whether this end must act on the completion of a request that is in flight or due: to count
-    /// a passive follower's vote, to post further writes, for the steps of `wakeup.rs`, or to judge
-    /// the peer's pulse.
+    /// Whether we need to react to the completion of a request that is in flight or about to be
+    /// posted. We do when it counts as a passive follower's vote, unblocks further writes, is a
+    /// step of the protocol in `wakeup.rs`, or returns the peer's pulse.
     fn awaits_completion(&self, now: Instant) -> bool {
         let is_awaited =
             |posted: &Posted| matches!(posted.kind, Kind::State { .. } | Kind::PulseRead);
-        // `park` arms before it checks the timers, which then make the read of the pulse due.
+        // `park` arms the queue before it checks the timers, and that check is what schedules the
+        // pulse read.
         let is_idle =
             self.idle_since.0 == self.progress.last_id && now - self.idle_since.1 >= PULSE_INTERVAL;
         self.progress.completed < self.progress.awaited
@@ -678,8 +695,8 @@ impl Link {
         std::mem::take(&mut self.holdings)
     }
 
-    /// Destroys the connection, which can block. After a success the device accesses no memory for
-    /// it.
+    /// Destroys the connection. This can block. If it succeeds, the device no longer accesses any
+    /// memory on the connection's behalf.
     pub(crate) fn close(mut self) -> Result<(), VerbsError> {
         // Flush the requests in flight first: some devices lose them when the pair is destroyed.
         let failed = self.pair.fail();
@@ -691,7 +708,8 @@ impl Link {
             }
         }
 
-        // An iWARP driver may refuse the change after a disconnect. No vote relies on its fence.
+        // An iWARP driver may refuse the state change after a disconnect. That is harmless, because
+        // no vote relies on fencing there.
         self.pair.destroy().and(if self.is_iwarp { Ok(()) } else { failed })
     }
 }

@@ -1,18 +1,19 @@
-//! Layout of a mailbox: the memory of one end that its peer writes and reads directly.
+//! The layout of a mailbox, a small piece of memory that each end exposes for its peer to read and
+//! write directly.
 
-/// Written by the peer: its [`crate::wakeup::WakeUps::state`].
+/// The peer writes its [`crate::wakeup::WakeUps::state`] here.
 pub(crate) const STATE: usize = 0;
-/// Written by the peer's wake-ups. The content has no meaning.
+/// The target of the peer's wake-ups. The content is ignored.
 pub(crate) const WAKEUP: usize = 8;
-/// Written here, read by the peer: the number of turns of this end's event loop.
+/// Our pulse: the number of iterations of our event loop. The peer reads it.
 pub(crate) const PULSE: usize = 16;
-/// The peer's pulse, as last read by this end.
+/// The peer's pulse, as we last read it.
 pub(crate) const PEER_PULSE: usize = 24;
-/// The state of this end, for devices that write it from here instead of inline.
+/// Our own state. On devices that cannot send it inline, it is sent from here.
 pub(crate) const OWN_STATE: usize = 32;
-/// Written by the peer's probe.
+/// The target of the peer's probe.
 pub(crate) const PROBE: usize = 64;
-/// Longer than a packet of any path, so that a path that drops long packets fails the probe.
+/// The probe is longer than a packet on any path, so it fails if the path drops full-size packets.
 pub(crate) const PROBE_BYTES: usize = 8192;
 /// Size of a mailbox.
 pub(crate) const BYTES: usize = PROBE + PROBE_BYTES;

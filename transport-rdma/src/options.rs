@@ -1,37 +1,37 @@
-//! Options and errors of creating the transport.
+//! Options for creating the transport, and the errors that can result.
 
 use crate::AdapterOptions;
 use crate::proof::ProofError;
 use quorate_ffi::verbs::VerbsError;
 use quorate_transport_tcp::{BindError, TcpOptions};
 
-/// Options of a [`crate::RdmaTransport`].
+/// Options for a [`crate::RdmaTransport`].
 #[derive(Clone, Debug)]
 pub struct RdmaOptions {
     /// Local address and peers.
     pub tcp: TcpOptions,
-    /// Selection of the RDMA device.
+    /// Which RDMA device to use, and how.
     pub adapter: AdapterOptions,
 }
 
-/// Error of [`crate::RdmaTransport::bind`].
+/// The error returned by [`crate::RdmaTransport::bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The TCP listener could not be created.
     #[error(transparent)]
     Tcp(#[from] BindError),
-    /// The RDMA device is present, and could not be opened.
+    /// The RDMA device exists, but could not be opened.
     #[error(transparent)]
     Verbs(#[from] VerbsError),
-    /// The fence of the device is not proved.
+    /// The device's fence failed its test, or could not be tested.
     #[error(transparent)]
     Proof(#[from] ProofError),
 }
 
 impl StartError {
-    /// Whether the device, its link or its address is missing, which may end by itself. Other
-    /// errors need a change of the host or of the options.
-    pub(crate) const fn is_absence(&self) -> bool {
+    /// Whether the device, its link or its address is merely missing, which may resolve without
+    /// intervention. Any other error requires a change to the host or to the options.
+    pub(crate) const fn is_transient(&self) -> bool {
         let (Self::Verbs(error) | Self::Proof(ProofError::Verbs(error))) = self else {
             return false;
         };

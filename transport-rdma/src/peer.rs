@@ -1,4 +1,4 @@
-//! The data channel to one peer, and the choice between RDMA and TCP for it.
+//! The data channel to one peer, including the decision whether it uses RDMA or TCP.
 
 use crate::link::{Cause, Link};
 use crate::registration::Registered;
@@ -9,18 +9,19 @@ use quorate_consensus::{Incarnation, NodeId};
 use quorate_transport::RegionId;
 use std::time::{Duration, Instant};
 
-/// Delay before a channel over TCP tries RDMA again. It doubles with each failure.
+/// How long a channel that fell back to TCP initially waits before it retries RDMA. The delay
+/// doubles with each failure.
 pub const RETRY_MIN: Duration = Duration::from_secs(1);
-/// Maximum delay before a channel over TCP tries RDMA again. The device, the data channel and the
-/// control channel return one after the other, and all three must fit into half a minute.
+/// The longest that a channel on TCP waits before it retries RDMA. The device, the data channel and
+/// the control channel recover one after another, and all three must be back within half a minute.
 pub const RETRY_MAX: Duration = Duration::from_secs(8);
-/// A channel uses TCP after three connections in a row that failed early, or six whose writes the
-/// peer's device has rejected. Once is not enough: a connection also ends when an address changes,
-/// and writes are rejected when the peer has revoked a grant.
+/// A channel falls back to TCP after three connections in a row fail early, or after six in a row
+/// have their writes rejected by the peer's device. One failure is not enough, because a connection
+/// also closes when an address changes, and writes are also rejected when the peer revokes a grant.
 const PENALTY_MAX: u32 = 6;
 const PENALTY_FAILURE: u32 = 2;
 const PENALTY_REJECTION: u32 = 1;
-/// A connection that lasts this long does not fail early, and clears the penalty.
+/// A connection that lasts this long has not failed early, and resets the penalty.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -31,22 +32,22 @@ pub(crate) struct Peer {
     pub(crate) epoch: Option<Incarnation>,
     /// Whether the caller received [`quorate_transport::Event::LinkUp`] for this epoch.
     pub(crate) announced: bool,
-    /// Sum for the connections that failed early, one after the other.
+    /// The penalty accumulated by consecutive connections that failed early.
     penalty: u32,
     retry_after: Duration,
-    /// Time of the next RDMA attempt of a channel over TCP. Only the end with the higher ID starts
-    /// one.
+    /// When a channel on TCP will next try RDMA. Only the end with the higher ID starts attempts.
     pub(crate) retry_at: Option<Instant>,
     pub(crate) last_error: String,
     /// See [`quorate_transport::LinkStatus::fallbacks`].
     pub(crate) fallbacks: u64,
-    /// The reason for the last of them.
+    /// The reason for the most recent fallback.
     pub(crate) fallback_reason: String,
-    /// Bytes that its earlier connections have copied into staging memory.
+    /// Bytes that earlier connections to this peer copied into staging memory.
     pub(crate) staged_bytes: u64,
-    /// Regions whose grant the peer has requested in this epoch, without an answer yet.
+    /// Regions for which the peer has requested a grant in this epoch, and that we have not
+    /// answered yet.
     pub(crate) grant_requests: Vec<RegionId>,
-    /// Whether a grant to this peer may lack its registration.
+    /// Whether some grant to this peer may still need to be registered with the device.
     pub(crate) is_registration_due: bool,
     pub(crate) registering: Option<Reaped<Task<Registered>>>,
 }
@@ -68,8 +69,8 @@ pub(crate) enum DataChannel {
     Connecting(Reaped<Negotiation>),
     /// Writes go over RDMA.
     Rdma(Box<Link>),
-    /// Writes go over TCP. An RDMA connection may be tried meanwhile; if it works, the channel is
-    /// reset to use RDMA in its next epoch.
+    /// Writes go over TCP. We may try an RDMA connection in the background. If it works, the
+    /// channel is reset so that its next epoch uses RDMA.
     Tcp(Option<Reaped<Negotiation>>),
 }
 
@@ -98,8 +99,8 @@ impl Peer {
         self.penalty >= PENALTY_MAX
     }
 
-    /// Records an RDMA connection that could not be set up, or that failed because of the network
-    /// after it was up for `uptime`. The next epoch uses TCP.
+    /// Records that an RDMA connection could not be set up, or that the network broke it after
+    /// `uptime`. The next epoch uses TCP.
     pub(crate) fn rdma_failed(&mut self, reason: &str, uptime: Duration) {
         self.connection_failed(Cause::Unreachable, uptime);
         reason.clone_into(&mut self.last_error);
@@ -119,17 +120,17 @@ impl Peer {
         };
     }
 
-    /// Records the end of an RDMA connection that was up for `uptime`. It may be the peer that has
-    /// ended it, so that this end has seen no failure; the delays of earlier outages must not add
-    /// up then either.
+    /// Records that an RDMA connection closed after `uptime`. We may not have seen a failure,
+    /// because the peer may have closed it. The backoff from earlier outages must not keep
+    /// accumulating in that case either.
     pub(crate) fn on_closed(&mut self, uptime: Duration) {
         if uptime >= STEADY_AFTER {
             self.retry_after = RETRY_MIN;
         }
     }
 
-    /// Records that RDMA works again, as tested while the channel used TCP. After another early
-    /// failure the channel returns to TCP at once.
+    /// Records that a test connection succeeded while the channel was on TCP. If the next
+    /// connection fails early too, the channel falls back to TCP immediately.
     pub(crate) fn rdma_works(&mut self) {
         self.penalty = self.penalty.min(PENALTY_MAX - PENALTY_FAILURE);
     }

@@ -1,14 +1,14 @@
-//! Proof that the fence of a device holds.
+//! Verifies that a device's fence works before a passive follower relies on it.
 //!
-//! With passive followers the completion of a write counts as a vote, and safety depends on the
-//! fence (`docs/decisions/0023-what-a-write-completion-may-count-for.md`, B6). No device manual
-//! guarantees it. Therefore a passive follower runs the [fence test](crate::fence_test) when it
-//! starts, and stores the result in its data directory. It is valid for the same device and address
-//! until the next boot, reset of the device or reload of its driver.
+//! With passive followers, a completed write counts as a vote, so safety depends on the fence
+//! (`docs/internals/decisions/0023-passive-followers.md`, B6). No device manual guarantees that the
+//! fence holds. A passive follower therefore runs the [fence test](crate::fence_test) at startup,
+//! and saves the result, called a proof, in its data directory. The proof is valid for the same
+//! device and address until the host reboots, the device is reset or its driver is reloaded.
 //!
-//! A device that returns after a reset can be another card, or have other firmware. It is used only
-//! after its own test: until then there is no RDMA connection, hence no grant for an epoch, and the
-//! follower votes by its rows.
+//! A device that reappears after a reset could be a different NIC or have different firmware, so it
+//! has to pass the test again. Until it does, there is no RDMA connection and hence no grant for an
+//! epoch, and the follower votes by writing its rows.
 
 use crate::Adapter;
 use crate::fence_test::{self, Fence, Finding};
@@ -16,47 +16,50 @@ use quorate_ffi::verbs::{Library, VerbsError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Rounds of the test for each length of a write.
+/// Number of test rounds for each write size.
 pub const PROOF_ROUNDS: u32 = 40;
-/// Lengths of the writes: one packet, and enough packets for the fence to interrupt a write.
+/// The write sizes to test: a single packet, and enough packets for the fence to interrupt the
+/// write.
 pub const PROOF_BYTES: [usize; 2] = [4096, 64 << 10];
-/// Minimum number of rounds with writes in flight when the fence was called.
+/// The test only counts if at least this many rounds had writes in flight when the fence was
+/// called.
 const ROUNDS_MIN: u32 = PROOF_ROUNDS / 2;
 /// Name of the file that stores a proof.
 pub const PROOF_FILE: &str = "fence.proof";
-/// Version of the test. A proof of another version is invalid.
+/// The version of the test. Proofs from other versions are invalid.
 const VERSION: u32 = 3;
 
-/// Whether the fence of a device must be proved before the device is used.
+/// Whether a device must pass the fence test before it is used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum FenceProof {
-    /// For active followers.
+    /// No test is needed. Use this for active followers.
     #[default]
     NotRequired,
-    /// By a test whenever the device is opened.
+    /// Run the test every time the device is opened.
     Required,
-    /// By the proof in this directory, or else by a test, which stores it there.
+    /// Accept a valid proof in this directory. If there is none, run the test and save its proof
+    /// there.
     StoredIn(PathBuf),
 }
 
-/// The fence is not proved.
+/// Why the device's fence cannot be relied on.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The test could not be run.
-    #[error("cannot test the fence of the RDMA device: {0}")]
+    #[error("cannot run the fence test that passive followers require: {0}")]
     Verbs(#[from] VerbsError),
-    /// With iWARP a write completes before it is placed (RFC 5040, section 5.5), and the driver
-    /// `siw` does not wait in `ibv_dereg_mr` for a write in progress.
+    /// The device uses iWARP. There, a write completes before it reaches memory (RFC 5040, section
+    /// 5.5), and the `siw` driver's `ibv_dereg_mr` does not wait for a write in progress.
     #[error(
-        "{0} is an iWARP device, on which a write completes before it has arrived. It cannot have \
-         passive followers: use active followers"
+        "{0} is an iWARP device, which reports a write as complete before the data has arrived. \
+         Passive followers are unsafe on it, so use active followers"
     )]
     Iwarp(String),
     /// Writes landed after the fence.
     #[error(
-        "the fence of {device} does not hold: in {late} of {rounds} rounds with writes of {bytes} \
-         bytes, data landed after ibv_dereg_mr had returned. This device cannot have passive \
-         followers: use active followers"
+        "RDMA device {device} failed the fence test: in {late} of {rounds} rounds, a write of \
+         {bytes} bytes changed memory after access had been revoked (ibv_dereg_mr). Passive \
+         followers are unsafe on this device, so use active followers"
     )]
     Late {
         /// Name of the device.
@@ -70,9 +73,9 @@ pub enum ProofError {
     },
     /// Completed writes were missing after the fence.
     #[error(
-        "the fence of {device} loses writes: in {lost} of {rounds} rounds, a write that had \
-         completed was not in memory when ibv_dereg_mr returned. This device cannot have passive \
-         followers: use active followers"
+        "RDMA device {device} failed the fence test because it loses writes: in {lost} of \
+         {rounds} rounds, a completed write was not in memory after access had been revoked \
+         (ibv_dereg_mr). Passive followers are unsafe on this device, so use active followers"
     )]
     Lost {
         /// Name of the device.
@@ -84,8 +87,9 @@ pub enum ProofError {
     },
     /// Too few rounds had writes in flight.
     #[error(
-        "cannot test the fence of {device}: writes were in flight in only {rounds} of {asked} \
-         rounds. Restart this replica when the machine is less busy, or use active followers"
+        "the fence test on RDMA device {device} was inconclusive, because only {rounds} of \
+         {asked} rounds had writes in flight. Restart this replica when the host is less busy, or \
+         use active followers"
     )]
     Idle {
         /// Name of the device.
@@ -96,15 +100,21 @@ pub enum ProofError {
         asked: u32,
     },
     /// The current boot could not be identified.
-    #[error("cannot read the boot ID, which a fence proof is bound to, from {path}: {source}")]
+    #[error(
+        "cannot read the boot ID from {path}: {source}. Passive followers need it to tell whether \
+         the saved fence test result is still valid, so check that /proc is mounted"
+    )]
     Boot {
-        /// File of the boot ID.
+        /// The file that holds the boot ID.
         path: &'static str,
         /// The cause.
         source: io::Error,
     },
     /// The proof could not be stored.
-    #[error("cannot store the fence proof in {directory}: {source}")]
+    #[error(
+        "cannot save the fence test result in {directory}: {source}. Check that the directory is \
+         writable and the disk has space"
+    )]
     Store {
         /// Data directory.
         directory: String,
@@ -113,7 +123,7 @@ pub enum ProofError {
     },
 }
 
-/// Proves that the fence of an open device holds, if its options require this. A test takes some
+/// Verifies an open device's fence, if its options require that. Running the test takes a few
 /// seconds.
 pub(crate) fn prove(library: &Library, adapter: &Adapter) -> Result<(), ProofError> {
     const BOOT: &str = "/proc/sys/kernel/random/boot_id";
@@ -127,8 +137,8 @@ pub(crate) fn prove(library: &Library, adapter: &Adapter) -> Result<(), ProofErr
     prove_in(library, adapter, directory, boot.trim()).map(drop)
 }
 
-/// [`prove`] for a given boot ID. Returns the number of rounds, which is 0 if the stored proof is
-/// valid.
+/// Like [`prove`], for a given boot ID. Returns the number of rounds it ran, which is 0 if the
+/// saved proof is valid.
 pub(crate) fn prove_in(
     library: &Library,
     adapter: &Adapter,
@@ -160,10 +170,11 @@ pub(crate) fn prove_in(
         judge(device, &found)?;
         rounds += found.rounds;
     }
-    tracing::info!(device, %address, rounds, "fence test passed: no write was late or lost");
+    tracing::info!(device, %address, rounds, "fence test passed: no write arrived late or was lost");
 
     if let Some(directory) = directory {
-        // Not synced: a torn file is invalid, and a lost one only costs another test.
+        // No fsync is needed: a torn file is invalid, and a lost one only means running the test
+        // again.
         std::fs::create_dir_all(directory)
             .and_then(|()| std::fs::write(directory.join(PROOF_FILE), record))
             .map_err(|source| store_error(directory, source))?;

@@ -1,10 +1,11 @@
-//! Liveness of the peer's event loop.
+//! Detects when the peer's event loop is stuck.
 //!
-//! Each end counts the turns of its event loop in its mailbox. On an idle connection the peer reads
-//! that counter: the read proves that the device responds, and the value that the loop runs.
+//! Each end keeps a count of its event loop iterations, its pulse, in its mailbox. While the
+//! connection is idle, the peer reads that counter. A successful read shows that the device is
+//! responding, and a changed value shows that the event loop is running.
 
-/// Initial and maximum score. The scheme and its bounds are those of Mu (Aguilera et al., OSDI
-/// 2020, section 5.1).
+/// The initial and maximum score. The scoring scheme and its bounds come from Mu (Aguilera et al.,
+/// OSDI 2020, section 5.1).
 const SCORE_MAX: u8 = 15;
 /// The peer is considered stuck at this score.
 const SCORE_STUCK: u8 = 2;
@@ -12,9 +13,9 @@ const SCORE_STUCK: u8 = 2;
 /// The pulses of both ends of a connection.
 #[derive(Debug)]
 pub(crate) struct Pulse {
-    /// Turns of the local event loop.
+    /// Iterations of the local event loop.
     turns: u64,
-    /// The peer's turns, as last read.
+    /// The peer's iteration count, as last read.
     peer_turns: u64,
     /// Increases when the peer's pulse has advanced between two reads, and decreases otherwise.
     score: u8,
@@ -25,7 +26,7 @@ impl Pulse {
         Self { turns: 0, peer_turns: 0, score: SCORE_MAX }
     }
 
-    /// Counts a turn of the local event loop and returns the total.
+    /// Counts one iteration of the local event loop and returns the total.
     pub(crate) const fn advance(&mut self) -> u64 {
         self.turns += 1;
         self.turns

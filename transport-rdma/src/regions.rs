@@ -1,5 +1,5 @@
-//! The regions of this replica. Each peer that may write to a region has a device memory region of
-//! its own, so that one peer can be fenced without the others.
+//! This replica's regions, and who may write to them. A region is registered with the device
+//! separately for each peer, so that we can fence one peer without affecting the others.
 
 use quorate_consensus::NodeId;
 use quorate_ffi::memory::SharedMemory;
@@ -9,7 +9,7 @@ use quorate_transport::{RegionError, RegionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Up to this many regions are searched one by one, and more in the map.
+/// With up to this many regions we use a linear scan. With more, we use the map.
 const SCANNED_MAX: usize = 8;
 
 /// A region's memory, lent to the TCP transport.
@@ -44,14 +44,14 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
-    /// Finds the grant for `region` in `grants`, which are sorted by region. A host of shards has
-    /// thousands.
+    /// Finds the grant for `region` in `grants`, which must be sorted by region. A host that runs
+    /// many shards has thousands of grants.
     #[inline]
     pub(crate) fn find(grants: &[Self], region: RegionId) -> Option<&Self> {
         grants.binary_search_by_key(&region, |grant| grant.region).ok().map(|at| &grants[at])
     }
 
-    /// The target of a write. The peer's device checks the bounds of the region.
+    /// Returns the remote address for a write at `offset`. The peer's device checks the bounds.
     pub(crate) const fn at(&self, offset: u64) -> Remote {
         Remote { address: self.address.wrapping_add(offset), key: self.key }
     }
@@ -82,24 +82,23 @@ struct Region {
     rights: Vec<Right>,
 }
 
-/// The rights of one peer in a region.
+/// One peer's access to a region.
 #[derive(Debug)]
 struct Right {
     peer: NodeId,
-    /// `None` without a grant.
+    /// `None` if the peer has no grant.
     term: Option<Term>,
-    /// The device memory region of the grant, once it is registered. Deregistering it fences the
-    /// peer.
+    /// The grant's registration with the device, once it exists. Deregistering it fences the peer.
     registered: Option<MemoryRegion>,
-    /// Whether a registration has ended in this epoch. The peer may still have its key.
+    /// Whether a registration was removed in this epoch. If so, the peer may still have its key.
     has_stale_key: bool,
-    /// Set by the first grant for an epoch. From then on offers do not include a lasting grant, so
-    /// that the caller can replace it before the peer has used it.
+    /// Set by the first grant for an epoch. From then on, connection offers leave out any lasting
+    /// grant, so that the caller can replace it before the peer gets to use it.
     by_epoch: bool,
     revoked: Revoked,
 }
 
-/// Duration of a grant that is not revoked.
+/// How long a grant lasts unless it is revoked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Term {
     Lasting,
@@ -116,7 +115,7 @@ enum Revoked {
     Lasting,
 }
 
-/// Errors of the fences against one peer.
+/// The errors from failed attempts to fence one peer.
 #[derive(Debug, Default)]
 struct FailedFences {
     region: Option<String>,
@@ -128,11 +127,11 @@ struct FailedFences {
 pub(crate) enum GrantState {
     Granted(Grant),
     Denied,
-    /// The caller may still grant it, or its registration is under way.
+    /// The caller may still grant the region, or its registration is in progress.
     Undecided,
 }
 
-/// Error of revoking a grant.
+/// Why revoking a grant failed.
 #[derive(Debug)]
 pub(crate) enum RevokeError {
     /// There is no such region.
@@ -152,7 +151,7 @@ impl Regions {
         }
         let refuse = |reason: String| RegionError::Refused(region, length, reason);
         if length > REGION_BYTES_MAX {
-            return Err(refuse(format!("the limit is {REGION_BYTES_MAX} bytes")));
+            return Err(refuse(format!("a region can be at most {REGION_BYTES_MAX} bytes")));
         }
 
         let memory = SharedMemory::new(length).map_err(|error| refuse(error.to_string()))?;
@@ -163,7 +162,7 @@ impl Regions {
         Ok(memory)
     }
 
-    /// Removes a region. Its remaining grants end first.
+    /// Removes a region, after revoking any remaining grants.
     pub(crate) fn unregister(&mut self, region: RegionId) -> Result<(), RegionError> {
         self.memories.retain(|(id, _)| *id != region);
         self.regions.remove(&region).map(drop).ok_or(RegionError::Missing(region))
@@ -182,7 +181,7 @@ impl Regions {
         Ok(())
     }
 
-    /// The regions that are granted to this peer, and not registered for it.
+    /// Returns the regions that are granted to this peer but not yet registered for it.
     pub(crate) fn unregistered(&self, peer: NodeId) -> Vec<(RegionId, Arc<SharedMemory>)> {
         let regions = self.regions.iter();
         regions
@@ -191,8 +190,8 @@ impl Regions {
             .collect()
     }
 
-    /// Completes a grant with its registration. Returns that instead if the grant has ended, or the
-    /// region has other memory by now.
+    /// Attaches a finished registration to its grant. Hands the registration back if the grant has
+    /// ended or the region's memory has been replaced in the meantime.
     pub(crate) fn attach(
         &mut self,
         region: RegionId,
@@ -208,7 +207,8 @@ impl Regions {
         Err(registered)
     }
 
-    /// Whether a registration under way could get a key that the peer has from an earlier one.
+    /// Whether a registration in progress could be given a key that the peer still has from an
+    /// earlier registration.
     pub(crate) fn may_reuse_key(&self, region: RegionId, peer: NodeId) -> bool {
         let right = self.regions.get(&region).and_then(|entry| entry.right(peer));
         right.is_some_and(|right| right.has_stale_key && right.awaits_registration())
@@ -225,8 +225,9 @@ impl Regions {
         Ok(())
     }
 
-    /// Like [`Regions::grant`], until [`Regions::end_epoch`]. Returns the registration of the
-    /// lasting grant that it replaces, which the caller must deregister.
+    /// Like [`Regions::grant`], but the grant only lasts until [`Regions::end_epoch`]. If it
+    /// replaces a lasting grant, this returns the old registration, which the caller must
+    /// deregister.
     pub(crate) fn grant_for_epoch(
         &mut self,
         region: RegionId,
@@ -245,7 +246,7 @@ impl Regions {
         })
     }
 
-    /// Fences the peer. After a success none of its writes land in the region.
+    /// Fences the peer. If this succeeds, none of its writes can land in the region any more.
     pub(crate) fn revoke(&mut self, region: RegionId, peer: NodeId) -> Result<(), RevokeError> {
         let entry = self.regions.get_mut(&region).ok_or(RevokeError::Missing)?;
         let right = entry.right_mut(peer);
@@ -258,8 +259,8 @@ impl Regions {
         registered.map_or(Ok(()), MemoryRegion::deregister).map_err(RevokeError::Device)
     }
 
-    /// Ends all grants of this peer for the epoch that ends. After an error the others are ended
-    /// nevertheless, and the first error is returned.
+    /// Ends all of this peer's grants for the current epoch. If one fails, the others are still
+    /// ended, and the first error is returned.
     pub(crate) fn end_epoch(&mut self, peer: NodeId) -> Result<(), VerbsError> {
         let mut result = Ok(());
         for entry in self.regions.values_mut() {
@@ -279,8 +280,8 @@ impl Regions {
         result
     }
 
-    /// Takes all registrations with a lost device. Its keys are invalid for every later connection,
-    /// which belongs to another protection domain.
+    /// Removes and returns all registrations after the device was lost. Their keys are useless to
+    /// later connections, which belong to a different protection domain.
     pub(crate) fn take_registrations(&mut self) -> Vec<MemoryRegion> {
         let rights = self.regions.values_mut().flat_map(|entry| &mut entry.rights);
         rights.filter_map(|right| right.registered.take()).collect()
@@ -295,13 +296,13 @@ impl Regions {
         self.regions.iter().filter_map(offer).collect()
     }
 
-    /// Whether completed writes of this peer can count as votes. Other peers can only damage
-    /// records and rows, which have checksums.
+    /// Whether this peer's completed writes can count as votes. If not, the worst a late write can
+    /// do is corrupt records and rows, which are protected by checksums.
     pub(crate) fn relies_on_fence(&self, peer: NodeId) -> bool {
         self.granted_by_epoch(peer).next().is_some()
     }
 
-    /// The regions that this peer is granted by epoch.
+    /// Returns the regions that are granted to this peer one epoch at a time.
     pub(crate) fn granted_by_epoch(&self, peer: NodeId) -> impl Iterator<Item = RegionId> {
         self.regions.iter().filter_map(move |(region, entry)| {
             entry.right(peer).is_some_and(|right| right.by_epoch).then_some(*region)
@@ -321,7 +322,8 @@ impl Regions {
 
     #[inline]
     pub(crate) fn memory(&self, region: RegionId) -> &SharedMemory {
-        // A replica has two regions per peer, for which a scan is fastest. Shards have thousands.
+        // A replica has two regions per peer, so a scan is fastest. With shards there can be
+        // thousands.
         if self.memories.len() <= SCANNED_MAX
             && let Some((_, memory)) = self.memories.iter().find(|(id, _)| *id == region)
         {
@@ -332,10 +334,14 @@ impl Regions {
 
     #[cold]
     fn search_memory(&self, region: RegionId) -> &SharedMemory {
-        &self.regions.get(&region).expect("the caller reads regions that it registered").memory
+        &self
+            .regions
+            .get(&region)
+            .expect("the caller only reads regions that it has registered")
+            .memory
     }
 
-    /// Records that a memory region of the peer could not be deregistered.
+    /// Records that one of the peer's memory regions could not be deregistered.
     ///
     /// # Panics
     /// Like [`Regions::pair_not_destroyed`].
@@ -348,17 +354,17 @@ impl Regions {
     /// Records that a queue pair to the peer could not be destroyed.
     ///
     /// # Panics
-    /// If a memory region of the peer could not be deregistered either, and completed writes of the
-    /// peer can count as votes. The peer can then still write, and a replica that relies on the
-    /// fence must not continue.
+    /// Panics if one of the peer's memory regions could not be deregistered either, and the peer's
+    /// completed writes can count as votes. The peer can then still write to our memory, so a
+    /// replica that relies on the fence must not continue.
     pub(crate) fn pair_not_destroyed(&mut self, peer: NodeId, error: &VerbsError) {
         let failed = self.unfenced.entry(peer).or_default();
         failed.pair = Some(error.to_string());
         self.panic_if_no_fence_held(peer);
     }
 
-    /// Permits RDMA again to peers for which a fence has failed. Called with a new protection
-    /// domain, in which the keys of the old one are invalid.
+    /// Allows RDMA again for peers that we failed to fence. Call this after switching to a new
+    /// protection domain, in which the old keys are invalid.
     pub(crate) fn forget_failed_fences(&mut self) {
         self.unfenced.clear();
     }
@@ -369,16 +375,21 @@ impl Regions {
                 self.unfenced.get(&peer)
         {
             panic!(
-                "cannot fence replica {peer}, which can still write to this replica's memory: \
-                 {region}; {pair}. Restart this replica: the kernel releases both with the process"
+                "cannot fence replica {peer}, which can still write to this replica's memory. The \
+                 RDMA driver failed to deregister the memory ({region}) and to destroy the \
+                 connection ({pair}). Restart this replica, because the kernel releases both when \
+                 the process exits"
             );
         }
     }
 
-    /// The reason for which this peer must not get another RDMA connection.
+    /// Returns why this peer must not get another RDMA connection, if that is the case.
     pub(crate) fn unfenced(&self, peer: NodeId) -> Option<String> {
         let error = self.unfenced.get(&peer)?.region.as_ref()?;
-        Some(format!("a fence failed ({error}): RDMA is disabled until this replica restarts"))
+        Some(format!(
+            "RDMA to this peer is disabled until this replica restarts, because the peer's write \
+             access could not be revoked: {error}"
+        ))
     }
 }
 
@@ -387,7 +398,7 @@ impl Region {
         self.rights.iter().find(|right| right.peer == peer)
     }
 
-    /// The rights of a peer, which are created if there are none.
+    /// Returns a peer's access record, creating it if necessary.
     fn right_mut(&mut self, peer: NodeId) -> &mut Right {
         let index = self.rights.iter().position(|right| right.peer == peer);
         let index = index.unwrap_or_else(|| {

@@ -1,9 +1,10 @@
-//! The registration of granted regions with the device, off the replica's thread.
+//! Registers granted regions with the device in the background.
 //!
-//! `ibv_reg_mr` pins every page and is a command to the firmware. A grant therefore only records
-//! the right. A task registers the region, and the key is sent when a poll finds the result and the
-//! right still exists. The peer's writes wait for the key. A result without a right is destroyed:
-//! its key has never left this process, so that no fence has to wait for it.
+//! `ibv_reg_mr` pins every page and sends a command to the firmware, which is too slow for the
+//! replica's thread. Granting a region therefore only records the permission, and a background task
+//! does the registration. When a poll finds the result and the grant still exists, we send the key
+//! to the peer, whose writes have been waiting for it. If the grant is gone by then, we just
+//! destroy the registration. Its key never left this process, so no fence has to wait for that.
 
 use crate::link::{Cause, Failure};
 use crate::setup::error::SetupError;
@@ -14,11 +15,12 @@ use quorate_ffi::verbs::{Access, MemoryRegion};
 use quorate_transport::{Event, RegionError, RegionId};
 use std::time::Instant;
 
-/// The result of a task.
+/// The result of a registration task.
 pub(crate) type Registered = Result<Vec<(RegionId, MemoryRegion)>, RegionError>;
 
 impl RdmaTransport {
-    /// The work that registers all grants of `peer`; `None` if there is none, or no device.
+    /// Returns a closure that registers all of `peer`'s grants, or `None` if there is nothing to
+    /// register or no device.
     fn registration(&self, peer: NodeId) -> Option<impl FnOnce() -> Registered + use<>> {
         let domain = self.hardware.domain()?.clone();
         let regions = self.regions.unregistered(peer);
@@ -29,7 +31,7 @@ impl RdmaTransport {
         Some(move || {
             let mut registered = Vec::new();
             for (region, memory) in regions {
-                // The least access: remote writes, but no remote reads.
+                // Grant as little as possible: remote writes, but no remote reads.
                 let result = domain.register(&memory, Access::RemoteWrite);
                 let refuse = |error| RegionError::Refused(region, memory.len(), format!("{error}"));
                 registered.push((region, result.map_err(refuse)?));
@@ -38,8 +40,8 @@ impl RdmaTransport {
         })
     }
 
-    /// Arranges the registration of a new grant. Before the first poll, the thread that starts the
-    /// replica does it, so that too low a limit of locked memory fails the start.
+    /// Schedules the registration of a new grant. Before the first poll, it runs directly on the
+    /// thread that starts the replica, so that startup fails if the locked memory limit is too low.
     pub(crate) fn register_grant(
         &mut self,
         region: RegionId,
@@ -60,7 +62,7 @@ impl RdmaTransport {
         Ok(())
     }
 
-    /// Advances the registrations for a peer. After a failure its channel uses TCP.
+    /// Drives the registrations for a peer. If one fails, the peer's channel falls back to TCP.
     pub(crate) fn step_registration(
         &mut self,
         index: usize,

@@ -1,13 +1,13 @@
-//! Writes of one connection that are not posted yet.
+//! The queue of a connection's writes that have not been posted yet.
 
 use bytes::Bytes;
 use quorate_transport::RegionId;
 use std::collections::VecDeque;
 
-/// Maximum number of queued bytes per channel. Beyond it writes fail with
+/// Maximum number of queued bytes per channel. Further writes fail with
 /// [`quorate_transport::PostError::Full`].
 pub const SEND_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of queued pieces per channel. Beyond it writes fail with
+/// Maximum number of queued pieces per channel. Further writes fail with
 /// [`quorate_transport::PostError::Full`].
 pub const SEND_QUEUE_PIECES_MAX: usize = 1 << 16;
 
@@ -20,7 +20,7 @@ pub(crate) struct Write {
     pub(crate) length: usize,
     /// Remaining pieces, at the front of the queue of pieces.
     pub(crate) pieces: usize,
-    /// Bytes of the first remaining piece that were posted.
+    /// How many bytes of the first remaining piece have already been posted.
     pub(crate) done: usize,
     pub(crate) number: u64,
 }
@@ -44,7 +44,7 @@ impl SendQueue {
 
     /// Whether a write of `bytes` bytes in `pieces` pieces can be queued, given the bytes in
     /// flight.
-    pub(crate) fn has_room(&self, bytes: usize, pieces: usize, in_flight: usize) -> bool {
+    pub(crate) fn has_capacity(&self, bytes: usize, pieces: usize, in_flight: usize) -> bool {
         self.bytes + in_flight + bytes <= SEND_QUEUE_BYTES_MAX
             && self.pieces.len() + pieces <= SEND_QUEUE_PIECES_MAX
             && self.writes.len() < SEND_QUEUE_PIECES_MAX

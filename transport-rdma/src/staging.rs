@@ -1,14 +1,15 @@
-//! Registered memory for large payloads, copied once for all peers.
+//! Staging memory: registered memory that large payloads are copied into, once for all peers.
 //!
-//! A chunk is busy until the slowest link that reads it has its completion. Therefore each link may
-//! hold only its share of the chunks. A link that falls behind by more than that waits for its own
-//! completions, and later copies the data again; it does not delay another link.
+//! The memory is divided into chunks. A chunk stays busy until the slowest link that reads from it
+//! gets its completion, so each link may hold only its fair share of the chunks. A link that falls
+//! further behind waits for its own completions and copies the data again later, instead of
+//! delaying the other links.
 //!
-//! A payload that was built in the transport's [`BufferPool`] needs no copy and no share. Each link
-//! keeps a reference to it until its requests have completed.
+//! A payload that was built in the transport's [`BufferPool`] is not copied and does not count
+//! against the share. Each link just keeps a reference to it until its requests complete.
 //!
-//! The shares shrink when a peer is added. A link that is stalled at that moment keeps its former
-//! share, and so slows the new one, until its timeout ends it.
+//! Adding a peer shrinks the shares. A link that is stalled at that moment keeps its old, larger
+//! share, and slows down the new link until it times out.
 
 use bytes::Bytes;
 use quorate_ffi::memory::SharedMemory;
@@ -16,21 +17,21 @@ use quorate_ffi::verbs::{Access, MemoryRegion, PoolRegion, ProtectionDomain, Sou
 use quorate_transport::BufferPool;
 use std::collections::{HashMap, VecDeque};
 
-/// Size of the staging memory in bytes. It is pinned.
+/// Size of the staging memory in bytes. All of it is pinned.
 pub const STAGING_BYTES: usize = CHUNK_BYTES * CHUNKS;
 /// Size of a chunk. Pieces do not cross chunks.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS: usize = 32;
 /// Minimum length of a piece whose copy is shared between peers.
 const SHARED_FROM: usize = 256;
-/// A long piece is shared in parts of this length. A part does not cross chunks, so up to this much
-/// of each chunk stays unused.
+/// Long pieces are shared in parts of this length. A part never spans two chunks, so up to this
+/// much of each chunk goes unused.
 const PART_BYTES: usize = 32 << 10;
 /// Alignment of the first piece of a request.
 const ALIGNMENT: usize = 8;
 
-/// Chunks that are filled one after the other. A chunk is reused when no request in flight reads
-/// it.
+/// The chunks, which are filled one after another. A chunk is reused once no request in flight
+/// reads from it.
 #[derive(Debug)]
 pub(crate) struct Staging {
     region: MemoryRegion,
@@ -39,8 +40,8 @@ pub(crate) struct Staging {
     free: Vec<usize>,
     /// The chunk that is being filled, and its fill level.
     current: Option<(usize, usize)>,
-    /// Copied pieces by the address and length of their source. Each entry holds the source, so
-    /// that its address is not reused for other data.
+    /// The copied pieces, keyed by their source's address and length. Each entry keeps the source
+    /// alive, so that its address cannot be reused for other data.
     copies: HashMap<(usize, usize), (usize, usize, Bytes)>,
     pub(crate) copied: u64,
 }
@@ -57,31 +58,31 @@ struct Chunk {
 #[derive(Debug)]
 enum Held {
     Chunk(usize),
-    /// The reference keeps the pool from lending these bytes again.
+    /// Holding this reference stops the pool from handing these bytes out again.
     Pooled {
         _piece: Bytes,
     },
 }
 
-/// The memory that the requests in flight of one link read.
+/// The memory that one link's in-flight requests are reading from.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
-    /// In the order of the requests. A chunk occurs once for each piece in it.
+    /// In request order. A chunk appears once for each piece in it.
     pieces: VecDeque<Held>,
-    /// By chunk: how often it occurs.
+    /// How often each chunk appears in `pieces`.
     counts: [u16; CHUNKS],
     /// Number of different chunks.
     chunks: usize,
 }
 
 impl Holdings {
-    /// Whether a link may take another chunk, if there are `links` in all. One chunk is left out of
-    /// the shares: the one that is being filled may belong to no link.
+    /// Whether this link may take another chunk, given `links` links in total. One chunk is
+    /// excluded from the shares, because the chunk being filled may not belong to any link.
     pub(crate) fn is_below_share(&self, links: usize) -> bool {
         self.chunks < ((CHUNKS - 1) / links).max(1)
     }
 
-    /// A new request reads a piece of `chunk`.
+    /// Records that a new request reads a piece of `chunk`.
     pub(crate) fn hold(&mut self, chunk: usize, staging: &mut Staging) {
         self.pieces.push_back(Held::Chunk(chunk));
         self.counts[chunk] += 1;
@@ -91,12 +92,12 @@ impl Holdings {
         }
     }
 
-    /// A new request reads a part of `piece`, which lies in the pool.
+    /// Records that a new request reads part of `piece`, which is in the buffer pool.
     pub(crate) fn hold_pooled(&mut self, piece: &Bytes) {
         self.pieces.push_back(Held::Pooled { _piece: piece.clone() });
     }
 
-    /// The requests with the oldest `pieces` have completed.
+    /// Releases the oldest `pieces` pieces, whose requests have completed.
     pub(crate) fn release_oldest(&mut self, pieces: usize, staging: &mut Staging) {
         for _ in 0..pieces {
             let held = self.pieces.pop_front().expect("each piece is released once");
@@ -104,7 +105,7 @@ impl Holdings {
         }
     }
 
-    /// The requests with the newest `pieces` were not posted.
+    /// Releases the newest `pieces` pieces, whose requests could not be posted.
     pub(crate) fn release_newest(&mut self, pieces: usize, staging: &mut Staging) {
         for _ in 0..pieces {
             let held = self.pieces.pop_back().expect("each piece is released once");
@@ -112,7 +113,7 @@ impl Holdings {
         }
     }
 
-    /// The connection is destroyed.
+    /// Releases everything, after the connection has been destroyed.
     pub(crate) fn release_all(&mut self, staging: &mut Staging) {
         self.release_oldest(self.pieces.len(), staging);
     }
@@ -162,15 +163,15 @@ impl Staging {
         })
     }
 
-    /// `bytes` for a request, if they need no copy.
+    /// Returns a source for `bytes` if they are in the buffer pool and so don't need to be copied.
     pub(crate) fn pooled(&self, bytes: &[u8]) -> Option<Source> {
         self.pool.as_ref()?.source(bytes)
     }
 
-    /// Copies the part of `piece` that starts at `from` into staging memory: at most `limit` bytes.
-    /// A copy that another link has made is used again. Returns `None` if no chunk is free.
+    /// Copies up to `limit` bytes of `piece`, starting at `from`, into staging memory. If another
+    /// link has already copied them, that copy is reused. Returns `None` if no chunk is free.
     pub(crate) fn stage(&mut self, piece: &Bytes, from: usize, limit: usize) -> Option<Staged> {
-        // All links cut a piece at the same places, so that they find each other's parts.
+        // All links split a piece at the same offsets, so that they can reuse each other's copies.
         let rest = &piece[from..piece.len().min((from + 1).next_multiple_of(PART_BYTES))];
         let shared = (SHARED_FROM..=limit).contains(&rest.len());
         let key = (rest.as_ptr().addr(), rest.len());

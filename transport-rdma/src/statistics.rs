@@ -1,4 +1,4 @@
-//! Counters of the transport.
+//! The transport's counters.
 
 /// Counters since the transport was created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -15,7 +15,7 @@ pub struct Statistics {
     pub staged_bytes: u64,
     /// Wake-ups sent to blocked peers.
     pub wakeups: u64,
-    /// Liveness checks of idle peers: reads of their pulse.
+    /// Liveness checks of idle peers, each of which is one RDMA read.
     pub pulse_reads: u64,
     /// Completions polled.
     pub completions: u64,

@@ -1,6 +1,7 @@
-//! [`RdmaTransport`]: the transport contract over verbs, with TCP for setup and fallback.
+//! [`RdmaTransport`] implements the transport contract with RDMA verbs, and uses TCP for setup and
+//! as a fallback.
 
-use crate::control::{Carriers, task_waker};
+use crate::control::{ControlConnector, task_waker};
 use crate::fence::Closing;
 use crate::link::{Cause, Failure, Link, Shared};
 use crate::peer::{DataChannel, Peer};
@@ -27,33 +28,34 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-/// Interval of the full polls while all data channels use RDMA or are down. A full poll checks the
-/// sockets, the events of the device and the timers; the first two are system calls.
+/// The interval between full polls while every data channel either uses RDMA or is down. A full
+/// poll checks the sockets, the device's events and the timers. The first two of those cost system
+/// calls.
 const FULL_POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// The same while the sockets are busy, with forwarded commands, a catch-up or an election, and if
-/// a front end waits for clients.
+/// The interval between full polls while the sockets are busy (with forwarded commands, a catch-up
+/// or an election), or while a front end is waiting for clients.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(5);
-/// The sockets count as busy for this number of full polls after their last input.
+/// After their last input, the sockets count as busy for this many full polls.
 const BUSY_SOCKET_POLLS: u32 = 40;
-/// Number of polls without `park` after which this end counts as one that does not block: the peers
-/// stop their wake-ups, and the streams are polled.
+/// After this many polls without a `park`, we assume that the caller does not block. The peers then
+/// stop sending wake-ups, and we poll the streams instead of arming them.
 const BUSY_POLLS: u32 = 256;
-/// The size of buffers for the copies of short writes.
+/// Size of the buffers that short writes are copied into.
 const COPIES_CHUNK_BYTES: usize = 64 << 10;
-/// The window of the stream to a peer. Its writer waits for a round trip after each, which at
-/// 100 Gbit/s and 20 µs costs about a tenth of the rate.
+/// The window size of the stream to a peer. The writer waits for a round trip after each window,
+/// which costs about a tenth of the throughput at 100 Gbit/s and 20 µs.
 const STREAM_BUFFER_BYTES: usize = 2 << 20;
-/// Limit of the registered memory of all streams: enough for 60 of them.
+/// The limit on registered memory across all streams, which is enough for 60 of them.
 const STREAMS_BYTES_MAX: usize = 256 << 20;
-/// Maximum duration of `park`: peers check that this event loop turns.
+/// The longest that `park` blocks, because peers check that our event loop is still running.
 const PARK_MAX: Duration = Duration::from_secs(1);
 
 /// A transport over RDMA. See the [crate] documentation.
 #[derive(Debug)]
 pub struct RdmaTransport {
     pub(crate) local: NodeId,
-    /// The TCP connections, and the control channels on either carrier.
-    pub(crate) tcp: StreamTransport<Carriers>,
+    /// The TCP connections, plus the control channels whether they run over RDMA or TCP.
+    pub(crate) tcp: StreamTransport<ControlConnector>,
     // Dropped before the device that the connections belong to.
     pub(crate) peers: Vec<Peer>,
     pub(crate) closing: Vec<Closing>,
@@ -63,10 +65,10 @@ pub struct RdmaTransport {
     pub(crate) regions: Regions,
     pub(crate) hardware: Hardware,
     pub(crate) tasks: Tasks,
-    /// Ends `park`.
+    /// Makes `park` return.
     pub(crate) waker: Waker,
-    /// Name of what carries the data channels, beside TCP.
-    medium: &'static str,
+    /// The name of the transport that data channels use when they are not on TCP: `rdma` or `shm`.
+    transport_name: &'static str,
     pub(crate) stall_timeout: Duration,
     /// See [`Transport::device_resets`].
     device_resets: u64,
@@ -74,9 +76,9 @@ pub struct RdmaTransport {
 
     /// Events for the next poll.
     events: Vec<Event>,
-    /// Events of the TCP transport that are not processed yet.
+    /// Unprocessed events from the TCP transport.
     pub(crate) tcp_events: Vec<Event>,
-    /// Side messages of the TCP transport that are not processed yet.
+    /// Unprocessed side messages from the TCP transport.
     pub(crate) side_messages: Vec<(NodeId, Bytes)>,
 
     /// The region of the last write with [`Signaling::Prompt`].
@@ -86,23 +88,23 @@ pub struct RdmaTransport {
     pub(crate) has_polled: bool,
     /// Time of the last full poll.
     polled_at: Instant,
-    /// Full polls for which the sockets still count as busy.
+    /// For how many more full polls the sockets count as busy.
     busy_socket_polls: u32,
     polls_since_park: u32,
     /// The next poll must check everything, not only completions.
     pub(crate) full_poll: bool,
-    /// Something may wait for the next flush: a queued write, or bytes for a socket.
+    /// Whether a queued write or some socket output may be waiting for the next flush.
     pub(crate) is_flush_due: bool,
     /// The copies of short writes that had to be queued.
     copies: BytesMut,
 }
 
 impl RdmaTransport {
-    /// Opens the device, listens, and starts to dial the peers with lower IDs.
+    /// Opens the device, starts listening, and begins dialing the peers with lower IDs.
     ///
     /// # Errors
-    /// [`StartError`]. A missing device, or a port that is down, is not an error: channels use TCP
-    /// meanwhile.
+    /// Returns a [`StartError`] if the transport cannot start. A missing device or a port that is
+    /// down is not an error, because channels use TCP until RDMA becomes available.
     pub fn bind(library: &Library, options: RdmaOptions) -> Result<Self, StartError> {
         let RdmaOptions { tcp, adapter } = options;
         let stall_timeout = adapter.stall_timeout();
@@ -116,10 +118,10 @@ impl RdmaTransport {
             ..EndpointOptions::default()
         };
         let endpoint = Endpoint::start(library, options).map_err(BindError::Poll)?;
-        let listen = Box::new(Carriers::new(Tcp::bind(listen)?, endpoint));
+        let listen = Box::new(ControlConnector::new(Tcp::bind(listen)?, endpoint));
         let options = StreamOptions { local, listen, peers, cluster, secret, tls };
         let mut tcp = StreamTransport::new(options)?;
-        // The first call asks for side messages, which the TCP transport would otherwise drop.
+        // This first call enables side messages, which the TCP transport would otherwise drop.
         tcp.take_side_messages(&mut Vec::new());
         let peers = tcp.peers().into_iter().map(Peer::new).collect();
         let (reaper, reaper_thread) = Reaper::start(tcp.waker()).map_err(BindError::Poll)?;
@@ -134,7 +136,7 @@ impl RdmaTransport {
             _reaper_thread: reaper_thread,
             regions: Regions::default(),
             hardware,
-            medium: library.medium(),
+            transport_name: library.transport_name(),
             stall_timeout,
             device_resets: 0,
             statistics: Statistics::default(),
@@ -156,19 +158,20 @@ impl RdmaTransport {
 
         transport.watch_device().map_err(BindError::Poll)?;
         if let Some(Err(error)) = transport.adapter().map(Adapter::listen) {
-            tracing::warn!(%error, "RDMA is configured but unavailable; data channels use TCP");
+            tracing::warn!(%error, "RDMA is configured but unavailable, so data channels use TCP for now");
         }
         Ok(transport)
     }
 
-    /// Makes `park` return on completions and events of the device.
+    /// Makes `park` return on completions and device events.
     fn watch_device(&self) -> io::Result<()> {
         let Some(adapter) = self.adapter() else { return Ok(()) };
         self.tcp.watch(adapter.channel())?;
         self.tcp.watch(adapter.device())
     }
 
-    /// The listen address, with the actual port if the options asked for any.
+    /// The address that the transport listens on. If the options asked for port 0, this has the
+    /// port that was actually bound.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.tcp.connector().tcp.local_addr()
@@ -190,13 +193,14 @@ impl RdmaTransport {
         Statistics { staged_bytes: self.statistics.staged_bytes + staged, ..self.statistics }
     }
 
-    /// Counters of the TCP connections, and of the control channels on either carrier.
+    /// Counters for the TCP connections, and for the control channels whether they run over RDMA or
+    /// TCP.
     #[must_use]
     pub const fn tcp_statistics(&self) -> quorate_transport_tcp::Statistics {
         self.tcp.statistics()
     }
 
-    /// The device in use; `None` while there is none.
+    /// The device in use, or `None` while there is none.
     #[must_use]
     pub fn adapter(&self) -> Option<&Adapter> {
         self.hardware.get().map(|open| &*open.adapter)
@@ -224,28 +228,35 @@ impl RdmaTransport {
                     self.on_pair_failed(number, reason, Cause::Request);
                 }
                 AsyncEvent::RequestRejected(number) => {
-                    let reason = "the peer sent a request that is not allowed";
+                    let reason = "this host's RDMA device rejected a request from the peer, which may have \
+                         lost its write access";
                     self.on_pair_failed(number, reason, Cause::Peer);
                 }
                 AsyncEvent::PortDown(port) => {
                     let reason = format!(
-                        "port {port} of {device} went down: bring its network interface up"
+                        "port {port} of RDMA device {device} went down: bring its network \
+                         interface up"
                     );
                     self.fail_links(&reason, |link| link.port == port);
                 }
                 AsyncEvent::CompletionQueueOverrun => {
-                    let reason = format!("a completion queue of {device} overran");
+                    let reason = format!(
+                        "a completion queue on RDMA device {device} overflowed, so its \
+                         connections are being reset"
+                    );
                     self.fail_links(&reason, |_| true);
                 }
                 AsyncEvent::Fatal => {
                     self.device_resets += 1;
-                    self.close_device(&format!("{device} was reset or removed"), now);
+                    self.close_device(&format!("RDMA device {device} was reset or removed"), now);
                 }
                 AsyncEvent::PortUp(port) => {
-                    tracing::info!(device, port, "port is up");
+                    tracing::info!(device, port, "RDMA port is up");
                     self.retry_rdma_soon(now);
                 }
-                AsyncEvent::Other(code) => tracing::debug!(device, code, "device event"),
+                AsyncEvent::Other(code) => {
+                    tracing::debug!(device, code, "ignoring an RDMA device event")
+                }
             }
         }
         any
@@ -254,12 +265,12 @@ impl RdmaTransport {
     fn on_pair_failed(&mut self, number: u32, reason: &str, cause: Cause) {
         let has_pair = |peer: &Peer| peer.link().is_some_and(|link| link.pair_number() == number);
         if let Some(index) = self.peers.iter().position(has_pair) {
-            let reason = format!("the connection failed: {reason}");
+            let reason = format!("the RDMA connection failed: {reason}");
             self.fail(index, &Failure { reason, cause });
         }
     }
 
-    /// Ends the RDMA connections that `affected` selects. Their next epochs use TCP.
+    /// Closes the RDMA connections for which `affected` returns true. Their next epochs use TCP.
     fn fail_links(&mut self, reason: &str, affected: impl Fn(&Link) -> bool) {
         for index in 0..self.peers.len() {
             if self.peers[index].link().is_some_and(&affected) {
@@ -271,38 +282,38 @@ impl RdmaTransport {
 
     /// Releases everything on the device, and closes it.
     fn close_device(&mut self, reason: &str, now: Instant) {
-        tracing::warn!(reason, "RDMA device lost: data channels use TCP until it is back");
+        tracing::warn!(reason, "lost the RDMA device, so data channels use TCP until it is back");
         self.fail_links(reason, |_| true);
         for peer in &mut self.peers {
             peer.registering = None;
             if let Some(negotiation) = peer.negotiation_mut() {
-                // The expired deadline ends the negotiation, like every other failure.
+                // Expiring the deadline makes the negotiation fail through the usual path.
                 negotiation.deadline = now;
                 reason.clone_into(&mut peer.last_error);
             }
         }
 
         self.reaper.destroy(self.regions.take_registrations());
-        // The next device has other staging memory.
+        // The next device will have its own staging memory.
         self.closing.iter_mut().for_each(|closing| closing.holdings = Holdings::default());
         self.statistics.staged_bytes += self.hardware.get().map_or(0, |open| open.staging.copied);
         self.hardware.close(&self.reaper, now);
         self.full_poll = true;
     }
 
-    /// Opens the device that has the address, if that is not the open one.
+    /// Opens the device that has our address, unless it is already open.
     fn reopen_device(&mut self, now: Instant) {
         if self.adapter().is_some_and(Adapter::has_lost_address) {
-            // The events of a closed device are not read, so a reset during the fences would go
-            // unnoticed.
+            // We don't read a closed device's events, so a reset during the fences would go
+            // unnoticed. Count one to be safe.
             self.device_resets += 1;
-            self.close_device("the address has moved to another RDMA device", now);
+            self.close_device("this replica's IP address has moved to another RDMA device", now);
         }
         if !self.hardware.reopen(&self.tasks, now) {
             return;
         }
         if let Err(error) = self.watch_device() {
-            tracing::warn!(%error, "cannot watch the RDMA device");
+            tracing::warn!(%error, "cannot watch the reopened RDMA device for events");
             self.hardware.close(&self.reaper, now);
             return;
         }
@@ -312,7 +323,7 @@ impl RdmaTransport {
         self.retry_rdma_soon(now);
     }
 
-    /// Lets all channels over TCP try RDMA again, at whichever end.
+    /// Makes all channels that are on TCP retry RDMA soon, whichever end starts the attempt.
     fn retry_rdma_soon(&mut self, now: Instant) {
         for peer in &mut self.peers {
             if matches!(peer.channel, DataChannel::Tcp(None)) {
@@ -321,8 +332,8 @@ impl RdmaTransport {
         }
     }
 
-    /// Processes completions and posts queued writes on all RDMA connections. Returns whether
-    /// something happened that must end `park`. Timers are checked if there is a time.
+    /// Processes completions and posts queued writes on all RDMA connections, and checks the timers
+    /// if `now` is given. Returns whether something happened that should make `park` return.
     fn turn_links(&mut self, now: Option<Instant>, events: &mut Vec<Event>) -> bool {
         let mut ends_park = false;
         for index in 0..self.peers.len() {
@@ -359,7 +370,7 @@ impl RdmaTransport {
         self.peers.iter().filter_map(Peer::link).any(Link::is_active)
     }
 
-    /// Checks everything: the sockets, the events of the device, the timers and all connections.
+    /// Checks everything: sockets, device events, timers and all connections.
     #[inline(never)]
     fn poll_fully(&mut self, events: &mut Vec<Event>) {
         self.begin_poll();
@@ -384,14 +395,15 @@ impl RdmaTransport {
         self.route_messages(&events[first_event..], now);
         self.turn_links(Some(now), events);
 
-        // The end of an epoch and a side message both continue in the next poll.
+        // Both the end of an epoch and a side message need follow-up work in the next poll.
         self.full_poll |= had_input || self.depends_on_sockets();
         self.busy_socket_polls =
             if had_input { BUSY_SOCKET_POLLS } else { self.busy_socket_polls.saturating_sub(1) };
     }
 
-    /// Whether every poll must check the sockets: they carry writes or a negotiation, or nothing
-    /// else can arrive. A peer that is down must not slow the commits of the others.
+    /// Whether every poll has to check the sockets. That is the case if writes or a negotiation are
+    /// using them, or if nothing can arrive any other way. A peer that is down doesn't count,
+    /// because it must not slow down commits with the others.
     fn depends_on_sockets(&self) -> bool {
         let is_over_tcp =
             |peer: &Peer| matches!(peer.channel, DataChannel::Tcp(_) | DataChannel::Connecting(_));
@@ -431,7 +443,8 @@ impl RdmaTransport {
         self.write(peer, region, offset, &[copy])
     }
 
-    /// Lets the completions that matter end `park`, and makes the peers send wake-ups.
+    /// Prepares to block: arms the queues for the completions that matter, and asks the peers to
+    /// send wake-ups.
     fn arm(&mut self, now: Instant) {
         for index in 0..self.peers.len() {
             let armed = match &mut self.peers[index].channel {
@@ -491,7 +504,8 @@ impl Transport for RdmaTransport {
     fn remove_peer(&mut self, peer: NodeId) {
         if let Some(index) = self.peer_index(peer) {
             self.close(index);
-            // The contract lets no write land afterwards, and lasting grants outlive the epoch.
+            // The contract forbids any write from landing after this, and lasting grants outlive
+            // the epoch, so we have to wait.
             self.finish_closing(Some(peer));
             self.peers.remove(index);
         }
@@ -523,8 +537,8 @@ impl Transport for RdmaTransport {
     }
 
     fn device_resets(&mut self) -> u64 {
-        // A fence also succeeds on a device that is gone, perhaps before any poll has seen the
-        // event. The kernel has queued that event by then.
+        // A fence also succeeds if the device is gone, possibly before any poll has seen that
+        // event. The kernel will have queued the event by now.
         self.process_device_events(Instant::now());
         self.device_resets
     }
@@ -557,7 +571,7 @@ impl Transport for RdmaTransport {
                 Err(PostError::TooLarge { length, limit: SEND_QUEUE_BYTES_MAX })
             }
             DataChannel::Rdma(link) => {
-                if !link.has_room(length, pieces.len()) {
+                if !link.has_capacity(length, pieces.len()) {
                     return Err(PostError::Full(peer));
                 }
                 let number = link.write(region, offset, pieces);
@@ -634,9 +648,9 @@ impl Transport for RdmaTransport {
         self.full_poll || self.is_flush_due || !self.events.is_empty()
     }
 
-    /// Returns after a wake-up, TCP traffic or the timeout. Only three completions end it: that of
-    /// a write with [`Signaling::Prompt`], one that makes room after a write was rejected, and that
-    /// of the write which tells a peer to send wake-ups.
+    /// Returns on a wake-up, on TCP traffic or after the timeout. Only three kinds of completion
+    /// make it return: a write with [`Signaling::Prompt`], a completion that frees up space after a
+    /// write was rejected, and the write that tells a peer to send wake-ups.
     fn park(&mut self, timeout: Duration) {
         let end = Instant::now() + timeout.min(PARK_MAX);
         let counts_completions = self.prompt_region.is_some();
@@ -657,9 +671,9 @@ impl Transport for RdmaTransport {
             let armed_at = Instant::now();
             self.arm(armed_at);
 
-            // Completions before the arming cause no event: check once more. This also posts the
-            // state of this end to the peers. Its completion ends `park`, so that the caller checks
-            // the regions a last time before it blocks.
+            // Completions that arrived before we armed the queues cause no event, so check once
+            // more. This also posts our state to the peers. When that write completes, `park`
+            // returns, so that the caller checks its regions one last time before it blocks.
             let mut events = std::mem::take(&mut self.events);
             done |= self.turn_links(Some(armed_at), &mut events);
             self.events = events;
@@ -725,7 +739,10 @@ impl Transport for RdmaTransport {
         } else if link.is_some() && tcp.control_up && !messages_use_rdma {
             // Often only one end learns why a stream has failed.
             let error = if tcp.last_error.is_empty() { "none" } else { &tcp.last_error };
-            format!("messages use TCP (last error here: {error}); the peer may know more")
+            format!(
+                "messages use TCP instead of RDMA (last error on this replica: {error}). Check \
+                 the peer's status and log for the cause"
+            )
         } else if link.is_some() && messages_use_rdma && entry.fallbacks > 0 {
             format!("recovered from: {}", entry.fallback_reason)
         } else {
@@ -734,9 +751,9 @@ impl Transport for RdmaTransport {
 
         LinkStatus {
             data_up: entry.announced && !matches!(entry.channel, DataChannel::Down),
-            carrier: if link.is_some() { self.medium } else { "tcp" },
-            control_carrier: if messages_use_rdma { self.medium } else { "tcp" },
-            configured_carrier: self.medium,
+            transport: if link.is_some() { self.transport_name } else { "tcp" },
+            control_transport: if messages_use_rdma { self.transport_name } else { "tcp" },
+            configured_transport: self.transport_name,
             control_may_differ: self.is_iwarp(),
             fallbacks: entry.fallbacks,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),

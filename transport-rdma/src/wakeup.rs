@@ -1,28 +1,30 @@
-//! Wake-ups between the two ends of a connection.
+//! How one end of a connection wakes up the other.
 //!
-//! A one-sided write does not wake the peer's processor. A peer that may be blocked in `park` is
-//! woken by a write with immediate: the last write of a chain, or a short one of its own when no
-//! other write is due. With iWARP a send follows the writes instead.
+//! A one-sided write does not wake the peer's CPU. If the peer may be blocked in `park`, we wake it
+//! with a write with immediate. Normally that is the last write of a chain, but if there is nothing
+//! else to write, we send a short write just for this purpose. On iWARP, we follow the writes with
+//! a send instead.
 //!
-//! Each end writes its state into the peer's mailbox: whether it may block, and the number of
-//! wake-ups that it has received. It checks its regions once more after that write has completed,
-//! and only then blocks. While the peer may block, this end adds a wake-up to every chain, sends
-//! one for earlier writes, and reads the peer's state after every completion. Therefore no write is
-//! missed: either the peer's last check finds it, or the peer's state was here before the write
-//! completed.
+//! Each end writes its state into the peer's mailbox. The state says whether it may block and how
+//! many wake-ups it has received. Before an end blocks, it waits for that write to complete and
+//! then checks its regions once more. While the peer may block, we add a wake-up to every chain,
+//! send one for any earlier writes, and read the peer's state after every completion. No write can
+//! be missed this way: either the peer's final check finds it, or the peer's state had reached us
+//! before the write completed.
 //!
-//! A write that carries a wake-up cannot be missed, and needs no completion. If it has one, as
-//! the end of a chain, that does not interrupt its sender: see `Link::arm`.
+//! A write that includes a wake-up cannot be missed, so it needs no completion. If it has one
+//! anyway because it ends a chain, the completion does not wake the sender (see `Link::arm`).
 //!
-//! An end that does not block needs no completions for this. It reads the peer's state in every
-//! poll. Before it blocks it posts its own state, which is signaled and completes after its writes.
+//! An end that doesn't block needs no completions for any of this, because it reads the peer's
+//! state on every poll. Before it does block, it posts its own state, which is signaled and
+//! completes after its writes.
 //!
-//! A peer with a wake-up in flight does not stay blocked, so that the wake-ups in flight never
-//! exceed the receives that the peer has posted for them.
+//! A peer does not stay blocked while a wake-up is in flight, so we never need more wake-ups in
+//! flight than the peer has posted receives for.
 
 /// Maximum number of wake-ups in flight, and the number of receives posted for them.
 pub const WAKEUPS_MAX: u32 = 64;
-/// Number of received wake-ups after which the peer is sent the new total.
+/// After receiving this many wake-ups, we send the peer the new total.
 const ACKNOWLEDGE_AFTER: u32 = WAKEUPS_MAX / 4;
 /// Immediate data of a wake-up.
 pub(crate) const WAKEUP_IMMEDIATE: u32 = 0;
@@ -38,7 +40,7 @@ pub(crate) fn is_probe(received: &quorate_ffi::verbs::Completion) -> bool {
         .map_or(received.length as usize == PROBE_SEND_BYTES, |it| it == PROBE_IMMEDIATE)
 }
 
-/// The bit of a state that is set while its end may block. The low 32 bits are the wake-ups
+/// The state bit that is set while an end may block. The low 32 bits count the wake-ups it has
 /// received.
 const MAY_BLOCK: u64 = 1 << 63;
 
@@ -48,7 +50,7 @@ pub(crate) struct WakeUps {
     /// Whether this end may block.
     may_block: bool,
     received: u32,
-    /// The value of `received` that the peer was last sent.
+    /// The value of `received` that we last sent to the peer.
     acknowledged: u32,
     state_due: bool,
     sent: u32,
@@ -56,7 +58,7 @@ pub(crate) struct WakeUps {
 }
 
 impl WakeUps {
-    /// The state of this end, for the peer's mailbox.
+    /// Our state, encoded for the peer's mailbox.
     pub(crate) fn state(&self) -> u64 {
         u64::from(self.received) | if self.may_block { MAY_BLOCK } else { 0 }
     }
@@ -86,8 +88,8 @@ impl WakeUps {
         self.may_block = may_block;
     }
 
-    /// Makes the state due, although it is unchanged.
-    pub(crate) const fn repeat_state(&mut self) {
+    /// Forces the state to be sent again, even though it has not changed.
+    pub(crate) const fn resend_state(&mut self) {
         self.state_due = true;
     }
 

@@ -1,4 +1,4 @@
-//! The transport over shared memory instead of a network card.
+//! Tests the transport over shared memory instead of a NIC.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! State of the channels to a peer.
+//! The state of the two channels to a peer, including dialing and backoff.
 
 use crate::ByteStream;
 use crate::connection::{Connection, Ready};
@@ -14,19 +14,21 @@ use std::time::{Duration, Instant};
 
 /// Minimum delay before the next connection attempt. It doubles with each consecutive failure.
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(10);
-/// Maximum delay before the next connection attempt, without the jitter of up to one half.
+/// Maximum delay before the next connection attempt. Jitter adds up to 50% on top.
 pub const BACK_OFF_MAX: Duration = Duration::from_millis(250);
-/// Timeout of a connection attempt, and so the longest round trip between replicas. The kernel
-/// repeats a lost SYN after 1 s, 2 s, 4 s, …; a new attempt after this time finds a healed link
-/// earlier.
+/// Timeout for a connection attempt, which also limits the round-trip time between replicas.
+///
+/// The kernel retransmits a lost SYN after 1 s, 2 s, 4 s and so on. Starting a new attempt instead
+/// lets us notice sooner that a link has recovered.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// A connection is closed when sent data stays unacknowledged for this long, or when an idle
-/// connection's keepalive probes stay unanswered. Without the bound, a connection that outlives a
-/// partition waits for the kernel's next retransmission, and that interval doubles up to 120 s.
+/// How long sent data or keepalive probes may go unacknowledged before the connection is closed.
+///
+/// Without this limit, a connection that survives a partition would stall until the kernel's next
+/// retransmission, and that interval doubles up to 120 s.
 pub const PEER_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Time limit of a greeting.
+/// Timeout for the handshake on a new connection.
 pub const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
-/// A channel that was up for this long resets its back-off delay.
+/// A channel's backoff is reset once it has been up for this long.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) const CHANNELS: [Channel; 2] = [Channel::Control, Channel::Data];
@@ -34,10 +36,10 @@ pub(crate) const CHANNELS: [Channel; 2] = [Channel::Control, Channel::Data];
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
-    /// Empty if it is unknown.
+    /// The peer's address, or empty if it is unknown.
     pub(crate) address: String,
-    /// The address in the options of this transport. It is tried too: the peer may have moved while
-    /// there was no leader that could have replicated the new address.
+    /// The address from this transport's options. We try it too, because the peer may have moved
+    /// while there was no leader to replicate its new address.
     configured: String,
     /// In the order of [`CHANNELS`].
     pub(crate) channels: [ChannelSlot; 2],
@@ -45,11 +47,11 @@ pub(crate) struct Peer {
     /// Whether a lost channel has been logged as a warning since a channel last came up.
     pub(crate) is_loss_logged: bool,
     pub(crate) last_error: String,
-    /// The different error before the last one.
+    /// The previous error that differed from the last one.
     earlier_error: String,
 }
 
-/// The name that the certificate of a replica at `address` must contain.
+/// Returns the host name that the certificate of a replica at `address` must be valid for.
 pub(crate) fn host(address: &str) -> String {
     split_host(address).unwrap_or_else(|| address.to_owned())
 }
@@ -59,35 +61,35 @@ pub(crate) struct ChannelSlot {
     /// Identifies the events of the newest stream or connection attempt.
     pub(crate) token: Token,
     pub(crate) connection: Option<Connection>,
-    /// The greeting is complete. The channel comes up at the start of the next poll, after the end
-    /// of the previous epoch was reported.
+    /// A connection that has completed its handshake. The channel comes up at the start of the next
+    /// poll, after we have reported the end of the previous epoch.
     pub(crate) ready: Option<Ready>,
     pub(crate) dial: Dial,
     back_off: Duration,
-    /// Number of failed attempts. It selects one of several addresses.
+    /// Number of failed attempts, used to rotate through the peer's addresses.
     failures: usize,
-    /// Number of attempts that failed after this end's proof. It selects one of several secrets.
+    /// Number of attempts that failed after we sent our proof, used to rotate through our secrets.
     pub(crate) failed_proofs: usize,
     was_up: bool,
 }
 
-/// State of the dialing end. The listening end stays `Idle`, except for its knocks.
+/// State of the dialing end. The listening end stays `Idle` unless it is knocking (see `links.rs`).
 #[derive(Debug)]
 pub(crate) enum Dial {
     /// Nothing to do: the channel is up, the peer dials, or its address is unknown.
     Idle,
     /// The next attempt starts at this time.
     Waiting(Instant),
-    /// The connector has no stream yet. It is called again after a wake-up, or at this time.
+    /// The connector has no stream yet. We call it again after a wake-up, or at this time.
     Requested(Instant),
     /// The stream has not accepted a byte of the greeting yet.
     Connecting { greeting: Greeting, address: String },
-    /// Connected, greeting in progress.
+    /// The stream is connected and the handshake is in progress.
     Greeting(Greeting),
 }
 
 impl Dial {
-    /// The time of the next action that no socket event triggers.
+    /// Returns when the next timer is due.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         match self {
             Self::Idle => None,
@@ -126,7 +128,7 @@ impl ChannelSlot {
         self.dial = Dial::Waiting(Instant::now() + wait);
     }
 
-    /// The stream of the peer's process, if it is connected and is not `process`.
+    /// Returns the peer's stream if it is connected from a process other than `process`.
     fn other_process(&self, process: u64) -> Option<&dyn ByteStream> {
         let connection = self.connection.as_ref().filter(|connection| connection.is_open());
         let connected = connection.map(|connection| (&connection.stream, connection.process));
@@ -135,7 +137,7 @@ impl ChannelSlot {
         Some(stream.inner())
     }
 
-    /// Whether this is a rebuilt channel, not the first.
+    /// Records that the channel is up. Returns `true` if this is a reconnect.
     pub(crate) fn came_up(&mut self) -> bool {
         std::mem::replace(&mut self.was_up, true)
     }
@@ -169,7 +171,7 @@ impl Peer {
         (address, failures / 2)
     }
 
-    /// The host names or IP addresses that the certificate of this peer may name.
+    /// Returns the host names and IP addresses that we accept in this peer's certificate.
     pub(crate) fn hosts(&self) -> Vec<String> {
         let known = [&self.address, &self.configured].into_iter().filter(|at| !at.is_empty());
         let mut hosts: Vec<_> = known.map(|address| host(address)).collect();
@@ -177,8 +179,8 @@ impl Peer {
         hosts
     }
 
-    /// Records why an attempt failed. Returns whether that is new: with two addresses, two errors
-    /// alternate.
+    /// Records why an attempt failed, and returns `true` if the error is new. We remember two
+    /// errors, because they alternate when a peer has two addresses.
     pub(crate) fn note_failure(&mut self, reason: &str) -> bool {
         if self.last_error == reason {
             return false;
@@ -187,11 +189,11 @@ impl Peer {
         std::mem::replace(&mut self.earlier_error, earlier) != reason
     }
 
-    /// Rejects a second process with the ID of this peer. Otherwise the two would replace each
-    /// other's connections, forever. The connections of a process that has ended are closed by its
-    /// kernel, or by a timeout.
+    /// Rejects a second process that uses this peer's ID. Otherwise the two processes would keep
+    /// replacing each other's connections forever. A restarted peer is not locked out, because its
+    /// old connections are closed by its kernel or time out.
     ///
-    /// The error contains the address of the first process only if its reader `is_trusted`.
+    /// The error includes the first process's address only if the recipient `is_trusted`.
     pub(crate) fn check_process(&self, process: u64, is_trusted: bool) -> Result<(), LinkError> {
         let other = self.channels.iter().find_map(|slot| slot.other_process(process));
         other.map_or(Ok(()), |stream| {
@@ -207,15 +209,15 @@ impl Peer {
         &mut self.channels[channel_index(channel)]
     }
 
-    pub(crate) fn status(&self, carrier: &'static str) -> LinkStatus {
+    pub(crate) fn status(&self, transport: &'static str) -> LinkStatus {
         let up = |channel| self.channels[channel_index(channel)].connection.is_some();
         let connections = self.channels.iter().filter_map(|channel| channel.connection.as_ref());
         LinkStatus {
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
-            carrier,
-            control_carrier: carrier,
-            configured_carrier: carrier,
+            transport,
+            control_transport: transport,
+            configured_transport: transport,
             control_may_differ: false,
             queued_bytes: connections.map(Connection::queued_bytes).sum(),
             staged_bytes: 0,

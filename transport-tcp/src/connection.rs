@@ -1,4 +1,4 @@
-//! A connection: one epoch of one channel.
+//! An established connection. Each connection is one epoch of one channel.
 
 use crate::Statistics;
 use crate::queue::SendQueue;
@@ -11,17 +11,18 @@ use quorate_transport::region::RegionTable;
 use quorate_transport::{Channel, Event, Level, OpNumber, RegionId};
 use std::time::{Duration, Instant};
 
-/// Acknowledgements are sent with other frames, but at the latest after this number of writes.
+/// Acknowledgements piggyback on other frames, but are delayed by at most this many writes.
 const ACK_AFTER_WRITES: u64 = 32;
-/// Acknowledgements are sent with other frames, but at the latest after this number of polls.
+/// Acknowledgements piggyback on other frames, but are delayed by at most this many polls.
 const ACK_AFTER_POLLS: u32 = 32;
-/// The same as a time, for an end that blocks. Each frame of its own would wake the peer.
+/// The longest that an acknowledgement is delayed while this end is parked. We don't send it
+/// immediately, because every standalone acknowledgement wakes the peer.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
 pub(crate) struct Ready {
     pub(crate) stream: Stream,
-    /// The end of the greeting, which the stream has not accepted yet.
+    /// The rest of our handshake, which the stream has not accepted yet.
     pub(crate) unsent: Vec<u8>,
     pub(crate) epoch: Incarnation,
     /// Cluster ID of the peer.
@@ -45,11 +46,11 @@ pub(crate) struct Connection {
     pub(crate) writable: bool,
     /// The peer has closed its side, according to a socket event.
     pub(crate) read_closed: bool,
-    /// No socket event has arrived yet: read until the socket is empty.
+    /// No socket event has arrived yet, so we must read until the socket is empty.
     fresh: bool,
     /// See [`crate::ByteStream::short_read_drains`].
     short_read_drains: bool,
-    /// Error of a failed write. The remaining input is read before the connection is closed.
+    /// The error from a failed write. We read the remaining input before closing the connection.
     pub(crate) broken: Option<String>,
     /// The socket did not accept the whole queue.
     blocked: bool,
@@ -61,9 +62,9 @@ pub(crate) struct Connection {
     sent: u64,
     /// The last acknowledgement queued.
     acked: u64,
-    /// Polls with an acknowledgement due.
+    /// Number of polls since an acknowledgement became due.
     polls_since_due: u32,
-    /// When an acknowledgement is due although this end is blocked.
+    /// When we must wake up to send an acknowledgement if this end is parked.
     ack_deadline: Option<Instant>,
     /// The last completion reported.
     reported: u64,
@@ -109,8 +110,8 @@ impl Connection {
         self.queue.bytes()
     }
 
-    pub(crate) fn has_room(&self, bytes: usize, pieces: usize) -> bool {
-        self.queue.has_room(bytes, pieces)
+    pub(crate) fn has_capacity(&self, bytes: usize, pieces: usize) -> bool {
+        self.queue.has_capacity(bytes, pieces)
     }
 
     pub(crate) fn write(
@@ -170,8 +171,8 @@ impl Connection {
         self.queue.push(header, self.epoch, pieces);
     }
 
-    /// Sends an acknowledgement in a frame of its own, if many writes or polls passed without
-    /// another frame.
+    /// Sends a standalone acknowledgement if too many writes or polls have passed without a frame
+    /// to piggyback on.
     pub(crate) fn acknowledge(&mut self, statistics: &mut Statistics) {
         let due = self.receiver.applied() - self.acked;
         if due == 0 {
@@ -183,7 +184,8 @@ impl Connection {
         }
     }
 
-    /// The same for an end that is about to block. Returns when the next acknowledgement is due.
+    /// Like `acknowledge`, for when this end is about to park. Returns when the next
+    /// acknowledgement is due.
     pub(crate) fn acknowledge_in_time(&mut self, statistics: &mut Statistics) -> Option<Instant> {
         if self.receiver.applied() == self.acked {
             return None;
@@ -205,7 +207,7 @@ impl Connection {
 
     /// Sends as much of the queue as the socket accepts.
     pub(crate) fn flush(&mut self, statistics: &mut Statistics) {
-        // A stream can hold data although the queue is empty.
+        // The stream may still have buffered data even if our queue is empty.
         let is_idle = self.queue.bytes() == 0 && !self.blocked;
         if is_idle || !self.writable || self.broken.is_some() {
             return;
@@ -222,12 +224,12 @@ impl Connection {
         }
     }
 
-    /// Whether the socket accepts data again for a queue that it had blocked.
+    /// Whether the socket has become writable again after it blocked the queue.
     pub(crate) const fn unblocked(&self) -> bool {
         self.blocked && self.writable
     }
 
-    /// Reads the available data. An error ends the connection.
+    /// Reads the available data. The connection must be closed after an error.
     pub(crate) fn receive(
         &mut self,
         regions: &mut RegionTable,

@@ -1,40 +1,42 @@
-//! What all ports for clients have in common: clients leave file descriptors for the replica, and
-//! vanished clients are detected.
+//! Helpers shared by all client ports. They keep clients from using up the file descriptors that
+//! the replica needs, and detect clients that have disappeared.
 
 use rustix::process::{Resource, getrlimit};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
-/// Descriptors that clients never take: the log, checkpoints and connections to peers need them.
-/// With a limit below twice this number, clients get half of the descriptors.
+/// File descriptors reserved for the log, checkpoints and peer connections. If the process's limit
+/// is less than twice this number, we reserve half of the limit instead.
 const RESERVED_DESCRIPTORS: u64 = 128;
 
 /// Idle time before the first keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_PROBES: u32 = 3;
-/// A connection also ends when sent data is not acknowledged for this long.
+/// A connection is also closed if sent data goes unacknowledged for this long.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Number of descriptors that clients may take: all below this one. Without a limit of open files,
-/// the maximum.
+/// Returns how many file descriptors clients may use. Descriptors with this number or higher are
+/// reserved for the replica. If there is no limit on open files, this returns the maximum value.
 #[must_use]
 pub fn descriptors_for_clients() -> u64 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     limit - RESERVED_DESCRIPTORS.min(limit / 2)
 }
 
-/// Whether an accepted connection took a descriptor that is reserved for the replica. Close it.
+/// Returns `true` if an accepted connection uses a file descriptor that is reserved for the
+/// replica. You should close such a connection.
 ///
-/// The system assigns the lowest free number, so this needs no count of what else is open.
+/// The kernel always assigns the lowest free number, so this works without counting open files.
 #[must_use]
 pub fn takes_reserved_descriptor(connection: &impl AsRawFd) -> bool {
     // Descriptors are never negative.
     connection.as_raw_fd() as u64 >= descriptors_for_clients()
 }
 
-/// Sets the options of an accepted connection: replies are sent at once, and a client whose machine
-/// or network vanished is disconnected after two minutes. A failure has no other effect.
+/// Sets the socket options for an accepted client connection, so that replies are sent without
+/// delay and a client whose host or network has disappeared is disconnected after two minutes. If
+/// an option cannot be set, the connection still works without it.
 pub fn prepare(connection: &impl AsFd) {
     let socket = socket2::SockRef::from(connection);
     let keepalive = socket2::TcpKeepalive::new()

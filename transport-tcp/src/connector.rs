@@ -1,4 +1,4 @@
-//! [`Connector`] and [`ByteStream`]: where the connections of a transport come from.
+//! The [`Connector`] and [`ByteStream`] traits, which supply a transport's connections.
 
 use crate::Readiness;
 use mio::net::UnixStream;
@@ -10,55 +10,60 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 
-/// A source of byte streams between replicas: TCP, Unix sockets, QUIC, a port of the application.
+/// Opens and accepts byte streams between replicas, for example over TCP, Unix sockets, QUIC or
+/// your application's own port.
 ///
-/// Each pair of replicas uses two streams, which the replica with the higher ID opens. The
-/// transport adds framing, authentication, TLS and reconnection with back-off.
+/// Each pair of replicas uses two streams, both opened by the replica with the higher ID. The
+/// transport takes care of framing, authentication, TLS and reconnecting with backoff.
 ///
-/// All methods run on the replica's thread and **must not block**. Like a future, a method that
-/// cannot complete arranges a wake-up through its [`Readiness`] and fails with
+/// All methods run on the replica's thread and **must not block**. They work like futures: a method
+/// that cannot complete yet arranges a wake-up through its [`Readiness`] and returns
 /// [`io::ErrorKind::WouldBlock`].
 pub trait Connector: Send + 'static {
     /// Opens a stream to a peer.
     ///
-    /// The stream may still be connecting: its writes fail with `WouldBlock` until it is
-    /// established. The transport drops a stream that accepts no byte within 500 ms.
+    /// You may return a stream that is still connecting, as long as its writes return `WouldBlock`
+    /// until it is established. The transport drops a stream that has not accepted any data within
+    /// 500 ms.
     ///
     /// # Errors
-    /// After `WouldBlock` the transport repeats the call at the next wake-up, or after 500 ms,
-    /// without a limit: the connector must time out such an attempt. Another error appears in the
-    /// status of the link, and the next attempt follows within 375 ms.
+    /// If you return `WouldBlock`, the transport calls this method again at the next wake-up or
+    /// after 500 ms. It does so indefinitely, so the connector must time out the attempt itself.
+    /// Any other error is shown in the link's status, and the transport retries within 375 ms.
     fn connect(
         &mut self,
         target: Target<'_>,
         readiness: Readiness<'_>,
     ) -> io::Result<Box<dyn ByteStream>>;
 
-    /// Returns the next stream that a peer has opened. The transport identifies the peer.
+    /// Returns the next incoming stream. You don't need to identify the peer, because the transport
+    /// does that in its handshake.
     ///
     /// # Errors
-    /// `WouldBlock` if there is none: the next call follows a wake-up. Another error is logged, and
-    /// the next call follows after 100 ms.
+    /// Return `WouldBlock` if no stream is waiting, and the transport calls again after a wake-up.
+    /// Any other error is logged, and the transport calls again after 100 ms.
     fn accept(&mut self, readiness: Readiness<'_>) -> io::Result<Box<dyn ByteStream>>;
 
-    /// Checks the form of a peer's address, at the start and when a member is added. The error for
-    /// a new member is logged, and that member stays unconnected. The default accepts any text.
+    /// Checks that a peer's address is well formed. The default implementation accepts any string.
+    ///
+    /// This is called at startup and whenever a member is added. If a new member's address is
+    /// invalid, the error is logged and the replica doesn't connect to that member.
     ///
     /// # Errors
-    /// What is wrong with it, for the operator.
+    /// Return an error that tells the operator what is wrong with the address.
     fn check_address(&self, _address: &str) -> io::Result<()> {
         Ok(())
     }
 
-    /// The name of this network in the status of a link.
-    fn carrier(&self) -> &'static str {
+    /// Returns the transport name to show in a link's status.
+    fn transport(&self) -> &'static str {
         "stream"
     }
 }
 
 impl fmt::Debug for dyn Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Connector({})", self.carrier())
+        write!(f, "Connector({})", self.transport())
     }
 }
 
@@ -66,47 +71,52 @@ impl fmt::Debug for dyn Connector {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Target<'a> {
-    /// The address of the member, never empty. Only the connector interprets it.
+    /// The peer's address. It is never empty, and its format is up to the connector.
     pub address: &'a str,
-    /// The ID of the member.
+    /// The peer's ID.
     pub peer: NodeId,
-    /// The channel that the stream will carry. Each has at most one attempt at a time.
+    /// The channel that the stream is for. Each channel has at most one attempt in progress.
     pub channel: Channel,
-    /// Number of failed attempts so far. It can select one of several routes to the address.
+    /// The number of failed attempts so far. You can use it to rotate through several routes to the
+    /// address.
     pub failures: usize,
 }
 
-/// A reliable, ordered, non-blocking stream of bytes in both directions.
+/// A reliable, ordered, bidirectional byte stream that never blocks.
 ///
-/// * `read`, `write` and `flush` fail with [`io::ErrorKind::WouldBlock`] instead of waiting. A
-///   wake-up must follow when the call can make progress, also by failing.
-/// * Reads and writes may be short. A stream may hold written bytes until `flush`.
-/// * Dropping the stream closes it: `read` at the other end returns 0 or an error.
-/// * The stream must fail within seconds when the other end is unreachable, by a keepalive: a
-///   healthy stream may be idle. Until then the transport rejects a restarted peer as a duplicate.
+/// Implementations must follow these rules:
+///
+/// * `read`, `write` and `flush` return [`io::ErrorKind::WouldBlock`] instead of waiting. The
+///   stream must then wake the transport as soon as the call can make progress or would fail.
+/// * Reads and writes may be short, and the stream may buffer written bytes until `flush`.
+/// * Dropping the stream closes it, so that `read` at the other end returns 0 or an error.
+/// * If the other end becomes unreachable, the stream must fail within seconds. That requires a
+///   keepalive, because a healthy stream may be idle. Until the old stream fails, the transport
+///   rejects a restarted peer as a duplicate.
 pub trait ByteStream: Read + Write + Send + Any {
-    /// Arranges the wake-ups of this stream. It is called once, before the first read or write.
+    /// Registers this stream for wake-ups. It is called once, before the first read or write.
     ///
     /// # Errors
-    /// The transport drops the stream.
+    /// If this fails, the transport drops the stream.
     fn register(&mut self, readiness: Readiness<'_>) -> io::Result<()>;
 
     /// Like `write_vectored`. Sockets override it, because their `write_vectored` raises `SIGPIPE`
     /// if the peer has closed the connection.
     ///
     /// # Errors
-    /// Those of `write_vectored`.
+    /// Fails for the same reasons as `write_vectored`.
     fn send_vectored(&mut self, buffers: &[io::IoSlice<'_>]) -> io::Result<usize> {
         self.write_vectored(buffers)
     }
 
-    /// Whether a read that does not fill its buffer has emptied the stream, and the next byte
-    /// causes a wake-up. This holds for a socket, and saves the read that fails with `WouldBlock`.
+    /// Returns `true` if a short read means that the stream is drained and that the next byte will
+    /// trigger a wake-up. This is the case for sockets, and lets the transport skip the extra read
+    /// that would return `WouldBlock`.
     fn short_read_drains(&self) -> bool {
         false
     }
 
-    /// The address of the other end, for error messages.
+    /// Returns the other end's address, for use in error messages.
     fn remote_address(&self) -> Option<String> {
         None
     }

@@ -1,4 +1,4 @@
-//! A byte stream with TLS.
+//! A TLS wrapper around a byte stream.
 
 use crate::ByteStream;
 use rustls::Connection;
@@ -8,7 +8,7 @@ use rustls::server::ParsedCertificate;
 use std::io;
 use std::io::{IoSlice, IoSliceMut, Read, Write};
 
-/// Maximum number of bytes that a connection encrypts before the socket accepts them.
+/// Maximum number of encrypted bytes that we buffer while waiting for the socket.
 const UNSENT_BYTES_MAX: usize = 256 << 10;
 
 /// A socket whose data is encrypted. The handshake runs with the first reads and writes.
@@ -35,7 +35,7 @@ impl Encrypted {
     fn receive(&mut self) -> io::Result<bool> {
         let length = self.tls.read_tls(&mut *self.socket)?;
         let processed = self.tls.process_new_packets();
-        // The handshake has an answer, and an error an alert.
+        // Send any handshake response, or the alert after an error.
         let sent = self.flush();
         processed.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         match sent {
@@ -63,7 +63,7 @@ impl Write for NoSignal<'_> {
 }
 
 impl Read for Encrypted {
-    /// Fills the buffer as far as there is data, so that a short read means an empty socket.
+    /// Reads as much as is available, so that a short read means that the socket is empty.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
         while filled < buffer.len() {
@@ -74,7 +74,7 @@ impl Read for Encrypted {
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // The peer's process ended without a farewell.
+                // The peer's process exited without sending a TLS close notification.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                 Err(error) => return Err(error),
             }
@@ -123,7 +123,8 @@ impl Write for Encrypted {
         }
     }
 
-    /// Is never interrupted: the caller of a write would repeat bytes that TLS has accepted.
+    /// Never returns `Interrupted`, because a caller would then resend bytes that TLS has already
+    /// accepted.
     fn flush(&mut self) -> io::Result<()> {
         while self.tls.wants_write() {
             match self.tls.write_tls(&mut NoSignal(&mut *self.socket)) {

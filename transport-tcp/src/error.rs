@@ -1,4 +1,4 @@
-//! Errors while a connection is set up. Their messages appear in the status of the link.
+//! Errors that occur while a connection is being set up. They are shown in the link's status.
 
 use quorate_consensus::NodeId;
 use std::io;
@@ -7,65 +7,102 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
     #[error(
-        "another process uses the replica ID {}{place}: stop one of them, or give it an ID of \
-         its own",
+        "another process already uses replica ID {}{place}: stop one of the two, or give each a \
+         unique ID",
         .id
     )]
     DuplicateId { id: NodeId, place: String },
     #[error("rejected by replica {}: {text}", .id)]
     RejectedByPeer { id: NodeId, text: String },
-    #[error("replica {from} did not prove the secret of the cluster")]
+    #[error(
+        "replica {from} failed to authenticate: check that all replicas have the same cluster \
+         secret"
+    )]
     NoProof { from: NodeId },
     #[error("rejected replica {}: {reason}", .id)]
     Rejected { id: NodeId, reason: Box<Self> },
-    #[error("this is replica {}, not {}: check the addresses", .local, .to)]
+    #[error(
+        "the connection reached replica {}, but was meant for replica {}: check the member \
+         addresses",
+        .local, .to
+    )]
     WrongReplica { local: NodeId, to: NodeId },
-    #[error("replica {} is not a peer", .id)]
+    #[error(
+        "replica {} is not a peer of the replica that it connected to: check the member lists, or \
+         add it to the cluster",
+        .id
+    )]
     UnknownPeer { id: NodeId },
-    #[error("the replica with the higher ID must dial")]
+    #[error(
+        "the replica with the lower ID opened the connection, but only the higher ID may do so; \
+         this is normal while replicas are connecting"
+    )]
     WrongDirection,
     #[error(
-        "its certificate does not name the address of replica {} ({}): add that to its \
-         subjectAltName",
+        "the TLS certificate of replica {} is not valid for its address ({}): add the address to \
+         the certificate's subjectAltName",
         .id, .hosts.join(" or ")
     )]
     WrongCertificate { id: NodeId, hosts: Vec<String> },
-    #[error("it has no certificate: require one, or configure a secret")]
+    #[error(
+        "the connecting replica presented no TLS certificate: require client certificates, or \
+         configure a secret"
+    )]
     NoCertificate,
     #[error(
-        "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x}, \
-         without the data of this replica: start it with an empty directory, then add it as a \
-         member"
+        "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x} without \
+         this replica's data: start this replica with an empty directory, then add it as a member"
     )]
     RecoveredCluster { theirs: u64, ours: u64 },
-    #[error("wrong cluster: {theirs:016x} there, {ours:016x} here")]
+    #[error(
+        "wrong cluster: expected cluster {ours:016x}, but got {theirs:016x}. Check the member \
+         addresses and data directories"
+    )]
     WrongCluster { theirs: u64, ours: u64 },
-    #[error("replica {} answers at the address of replica {id}", .found)]
+    #[error("found replica {} at the address of replica {id}: check the member addresses", .found)]
     WrongAddress { found: NodeId, id: NodeId },
-    #[error("replica {id} sent an answer to another greeting")]
+    #[error(
+        "replica {id} sent a handshake reply that does not match this connection, which indicates \
+         a faulty proxy or a bug"
+    )]
     UnexpectedReply { id: NodeId },
-    #[error("replica {id} has a secret and this one has none: configure it")]
+    #[error(
+        "replica {id} requires a secret, but this replica has none: configure the cluster's \
+         secret here"
+    )]
     NoOwnSecret { id: NodeId },
-    #[error("replica {id} has no secret: configure that of the cluster there")]
+    #[error("replica {id} has no secret: configure the cluster's secret on that replica")]
     NoPeerSecret { id: NodeId },
-    #[error("replica {id} has another secret: give all replicas the same one")]
+    #[error("replica {id} has a different secret: give all replicas the same one")]
     WrongSecret { id: NodeId },
-    #[error("the system provides no random numbers: {error}")]
+    #[error(
+        "cannot get random numbers for the handshake from the kernel: {error}. Check that the \
+         getrandom system call is allowed"
+    )]
     Random { error: io::Error },
-    #[error("the connection attempt to {address} timed out")]
+    #[error(
+        "the connection attempt to {address} timed out: check that the host is up and that no \
+         firewall blocks the port"
+    )]
     Timeout { address: String },
     #[error("cannot connect to {address}: {error}")]
     Connect { address: String, error: io::Error },
-    #[error("connection lost during the greeting: {0}")]
+    #[error("connection lost during the handshake: {0}")]
     Lost(io::Error),
     #[error(
-        "connection closed during the greeting; see the peer's log. If it runs a pre-release \
-         build, take a backup there and restore it with this version"
+        "the peer closed the connection during the handshake; see its log for the reason. If it \
+         runs a pre-release build, take a backup there and restore it with this version"
     )]
     Closed,
-    #[error("a connection sent no greeting in time")]
+    #[error(
+        "an incoming connection did not complete the handshake in time; it may come from a port \
+         scanner or a misconfigured client"
+    )]
     NoGreeting,
-    #[error("the peer did not answer the greeting in time")]
+    #[error(
+        "the peer did not answer the handshake in time: check that it is responsive and that the \
+         address is its peer port"
+    )]
     NoReply,
     #[error(transparent)]
     Hello(#[from] crate::wire::HelloError),

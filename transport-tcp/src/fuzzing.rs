@@ -1,4 +1,4 @@
-//! Entry points for fuzz targets: the code that processes bytes from the network.
+//! Entry points that let fuzz targets reach the code that parses bytes from the network.
 
 use crate::Statistics;
 use crate::receiver::{ReceiveContext, Receiver, printable};
@@ -8,8 +8,8 @@ use quorate_transport::region::RegionTable;
 use quorate_transport::{Channel, Event};
 use std::io::{self, IoSliceMut, Read};
 
-/// A stream that returns its bytes in pieces of the given lengths, repeated cyclically. Between two
-/// pieces it blocks.
+/// A stream that returns its bytes in pieces, cycling through the given lengths. It returns
+/// `WouldBlock` between pieces.
 #[derive(Debug)]
 pub struct Pieces<'a> {
     bytes: &'a [u8],
@@ -19,8 +19,8 @@ pub struct Pieces<'a> {
 }
 
 impl<'a> Pieces<'a> {
-    /// Splits `bytes` into pieces of `lengths`, none of which is 0. Without lengths there is one
-    /// piece.
+    /// Splits `bytes` into pieces of the given `lengths`, which must not be 0. If `lengths` is
+    /// empty, there is a single piece.
     #[must_use]
     pub const fn new(bytes: &'a [u8], lengths: &'a [usize]) -> Self {
         Self { bytes, lengths, next: 0, pause: false }
@@ -57,7 +57,7 @@ impl Read for Pieces<'_> {
 /// write and the last acknowledgement.
 ///
 /// # Errors
-/// The reason for which the connection would be closed.
+/// Returns the reason why the connection would be closed.
 pub fn receive(
     (peer, channel, epoch): (NodeId, Channel, Incarnation),
     mut stream: Pieces<'_>,

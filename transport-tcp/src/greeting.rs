@@ -1,4 +1,4 @@
-//! The greeting at the start of a connection, with which both ends identify themselves.
+//! The handshake that opens a connection. Each end identifies itself by sending a greeting.
 
 use crate::connection::truncated;
 use crate::error::LinkError;
@@ -9,7 +9,7 @@ use mio::Token;
 use std::io::{self, Read, Write};
 use std::time::Instant;
 
-/// A connection whose greeting is incomplete.
+/// A connection whose handshake is still in progress.
 #[derive(Debug)]
 pub(crate) struct Greeting {
     pub(crate) stream: Stream,
@@ -41,8 +41,8 @@ impl Greeting {
         }
     }
 
-    /// Queues this end's greeting for [`Self::transmit`]. `text` is the reason of a rejection, or
-    /// else the address of this end.
+    /// Queues our greeting for [`Self::transmit`]. `text` is the reason if this is a rejection, and
+    /// our address otherwise.
     pub(crate) fn queue(&mut self, hello: &Hello, text: &str) {
         let text = truncated(text);
         let length = text.len() as u16;
@@ -55,8 +55,8 @@ impl Greeting {
         self.sent = Some(*hello);
     }
 
-    /// Sends this end's greeting, as far as the stream accepts it. [`Self::receive`] or the
-    /// connection sends the rest.
+    /// Sends as much of our greeting as the stream accepts. The rest is sent later, by
+    /// [`Self::receive`] or by the established connection.
     pub(crate) fn send(&mut self, hello: &Hello, reason: &str) -> Result<(), LinkError> {
         self.queue(hello, reason);
         self.transmit().map_err(LinkError::Lost)
@@ -82,8 +82,8 @@ impl Greeting {
         crate::queue::flush(&mut self.stream)
     }
 
-    /// Reads the peer's greeting, and not a byte more. Returns `None` while it is incomplete. If
-    /// the peer rejects this end, its reason is the error.
+    /// Reads the peer's greeting without reading past its end. Returns `None` while it is
+    /// incomplete. If the peer rejected us, the error contains its reason.
     pub(crate) fn receive(&mut self) -> Result<Option<Hello>, LinkError> {
         self.transmit().map_err(LinkError::Lost)?;
         loop {

@@ -1,17 +1,28 @@
-//! Transport over byte streams: implements the contract of `quorate_transport` on any network.
+//! Quorate's transport for TCP and other byte streams.
 //!
-//! A [`StreamTransport`] takes its connections from a [`Connector`]. [`TcpTransport`] is the one
-//! whose connector is [`Tcp`].
+//! This crate implements the `quorate_transport` contract on networks without RDMA. A
+//! [`StreamTransport`] gets its connections from a [`Connector`], and [`TcpTransport`] is simply a
+//! `StreamTransport` with the [`Tcp`] connector.
 //!
-//! Each pair of replicas has one connection per channel. One-sided writes are frames. The receiver
-//! copies their payload into the region when it reads the socket; large payloads are read directly
-//! into the region. Every write passes the same access check that an RDMA device would make. All
-//! work is done on the caller's thread, in `poll`, `flush` and `park`, except the resolution of
-//! host names.
+//! Each pair of replicas has one connection per channel. One-sided writes are emulated by sending
+//! frames, whose payload the receiver copies into the target region when it reads the socket. Large
+//! payloads are read directly into the region. Every write goes through the same access check that
+//! an RDMA device would perform. Apart from DNS lookups, all work happens on the caller's thread,
+//! inside `poll`, `flush` and `park`.
 //!
-//! Peers authenticate each other if there is a [`Secret`]. The cluster ID protects only from
-//! misconfiguration. The feature `tls` encrypts connections; without it, an attacker on the network
-//! can read and change commands.
+//! # Security
+//!
+//! If you configure a [`Secret`], peers authenticate each other. The cluster ID only guards against
+//! misconfiguration. Use the `tls` feature to encrypt connections. Without it, an attacker on the
+//! network can read and modify commands.
+//!
+//! # Why TCP is just a connector
+//!
+//! Emulating one-sided writes, authenticating peers and following membership changes work the same
+//! way on any kind of stream. We implement them once, and TCP uses the same public trait as
+//! everyone else, at the cost of one virtual call per read and write. The trait is non-blocking
+//! because blocking streams would need their own threads, which would add thread switches to every
+//! message.
 #![forbid(unsafe_code)]
 
 mod channel;
@@ -55,7 +66,7 @@ pub use tcp::{Tcp, TcpTransport};
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsConfig};
 
-/// TLS, which needs the feature `tls`.
+/// A placeholder for the TLS settings, which require the `tls` feature.
 #[cfg(not(feature = "tls"))]
 #[derive(Clone, Copy, Debug)]
 pub enum Tls {}

@@ -1,11 +1,12 @@
-//! Setup and end of channels: listening, dialing, greetings and back-off.
+//! Opening and closing channels: listening, dialing, handshakes and backoff.
 //!
-//! The replica with the higher ID dials, and the one with the lower ID listens. Each end sends a
-//! greeting with a nonce. The two nonces determine the incarnation of the epoch.
+//! Of each pair of replicas, the one with the higher ID dials and the other listens. Both ends send
+//! a greeting that contains a nonce, and the two nonces determine the new epoch's incarnation.
 //!
-//! A replica that has lost its disk may not know its peers any more, and would never dial those
-//! with lower IDs. So these *knock* while the data channel is down: they dial too, only to deliver
-//! their ID and address. A knock is always rejected, and neither end reports that as an error.
+//! A replica that has lost its disk may no longer know its peers, so it would never dial the ones
+//! with lower IDs. To cover that case, the lower replica also dials while the data channel is down,
+//! only to tell the other one its ID and address. We call this a knock. A knock is always rejected,
+//! and neither end reports the rejection as an error.
 
 use crate::channel::{BACK_OFF_MAX, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, host};
 use crate::connection::{Connection, Ready};
@@ -20,8 +21,8 @@ use quorate_transport::{Channel, Event};
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Maximum number of accepted connections with an incomplete greeting. A further one replaces the
-/// oldest.
+/// The maximum number of accepted connections that are still in their handshake. Beyond that, each
+/// new connection evicts the oldest.
 pub const PENDING_MAX: usize = 64;
 /// Maximum number of connections that a poll accepts.
 const ACCEPTS_PER_POLL: usize = 16;
@@ -44,7 +45,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         self.unsettled = true;
     }
 
-    /// Schedules a knock at a peer with a higher ID, which has usually dialed before it is due.
+    /// Schedules a knock on a peer with a higher ID. Usually the peer dials us before it is due.
     pub(crate) fn knock_later(&mut self, index: usize) {
         let is_wanted = self.local < self.peers[index].id && !self.address.is_empty();
         let slot = self.peers[index].channel(Channel::Data);
@@ -54,7 +55,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
     }
 
-    /// Brings up the channels whose greeting was completed in an earlier poll, and reports them.
+    /// Brings up the channels whose handshake completed in an earlier poll, and reports them.
     pub(crate) fn promote(&mut self, events: &mut Vec<Event>) {
         for peer in &mut self.peers {
             for (channel, slot) in CHANNELS.into_iter().zip(&mut peer.channels) {
@@ -65,13 +66,14 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 slot.dial = Dial::Idle;
                 peer.reconnects += u64::from(rebuilt);
                 peer.is_loss_logged = false;
-                tracing::debug!(peer = peer.id.0, ?channel, %epoch, "channel is up");
+                tracing::debug!(peer = peer.id.0, ?channel, %epoch, "connected to a peer");
                 events.push(Event::LinkUp { peer: peer.id, channel, incarnation: epoch });
             }
         }
     }
 
-    /// Ends an epoch of a channel. With `notify_peer`, the peer receives the reason.
+    /// Closes a channel's connection, which ends its epoch. With `notify_peer`, we tell the peer
+    /// why.
     pub(crate) fn drop_channel(
         &mut self,
         index: usize,
@@ -97,11 +99,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             if notify_peer {
                 connection.say_goodbye(reason);
             }
-            // A peer that dies takes both channels with it, and one warning is enough.
+            // Both channels go down when a peer dies, and one warning is enough.
             if std::mem::replace(&mut peer.is_loss_logged, true) {
-                tracing::debug!(peer = peer.id.0, ?channel, reason, "channel is down");
+                tracing::debug!(peer = peer.id.0, ?channel, reason, "lost a connection to a peer");
             } else {
-                tracing::warn!(peer = peer.id.0, ?channel, reason, "channel is down");
+                tracing::warn!(peer = peer.id.0, ?channel, reason, "lost a connection to a peer");
             }
             let reason = reason.to_owned();
             self.events.push(Event::LinkDown { peer: peer.id, channel, reason });
@@ -109,8 +111,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         self.knock_later(index);
     }
 
-    /// Advances everything except data transfer: new connections, greetings, connection attempts
-    /// and timers.
+    /// Drives everything except data transfer: accepting, dialing, handshakes and timers.
     pub(crate) fn step_channels(&mut self) {
         let now = Instant::now();
         self.accept(now);
@@ -168,7 +169,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 Ok(stream) => {
                     if let Err(error) = self.admit(stream, now) {
                         self.record_rejection(&format!(
-                            "cannot use an accepted connection: {error}"
+                            "cannot set up an incoming connection: {error}"
                         ));
                     }
                 }
@@ -187,12 +188,15 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     fn admit(&mut self, mut stream: Box<dyn ByteStream>, now: Instant) -> Result<(), LinkError> {
-        // The oldest one is not a peer, which completes its greeting in one round trip.
+        // The oldest connection is unlikely to be a real peer, which needs only one round trip.
         if self.acceptor.pending.len() == PENDING_MAX {
             let pending = self.acceptor.pending.iter().enumerate();
             let oldest = pending.min_by_key(|(_, pending)| pending.greeting.deadline);
             self.acceptor.pending.swap_remove(oldest.map_or(0, |(index, _)| index));
-            self.record_rejection("too many connections have not completed their greeting");
+            self.record_rejection(
+                "too many incoming connections are waiting in their handshake, so the oldest was \
+                 dropped; something other than a replica may be connecting to the peer port",
+            );
         }
         let token = tokens::of_accepted(self.acceptor.accepted);
         self.acceptor.accepted = self.acceptor.accepted.wrapping_add(1);
@@ -239,13 +243,13 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
     }
 
-    /// Answers a greeting, or rejects it with a reason. With a secret, the channel has to wait for
-    /// the proof of the peer.
+    /// Answers a greeting, or rejects it with a reason. If we have a secret, the channel doesn't
+    /// come up until the peer has sent its proof.
     fn answer_greeting(&mut self, mut pending: Pending, hello: &Hello) -> Result<(), LinkError> {
         if let Some((secret, opening)) = self.secret.as_ref().zip(pending.unproven) {
             let Some(sent) = pending.greeting.sent else { return Ok(()) };
             let Some(key) = secret.proved_key(&hello.proof, End::Dialer, &opening, &sent) else {
-                let reason = "it has another secret: give all replicas the same one";
+                let reason = "it has a different secret: give all replicas the same one";
                 let _ = pending.greeting.send(&Hello { rejection: Some(0), ..sent }, reason);
                 let from = opening.from;
                 return Err(LinkError::NoProof { from });
@@ -267,8 +271,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             rejection: None,
             address_bytes: 0,
         };
-        // A stranger is rejected only after its proof, which decides whether it is reported.
-        if self.secret.is_none() || !self.is_stranger(&pending.greeting, hello) {
+        // Don't reject an unknown peer until we have seen its proof, because we report it only if
+        // it knows the secret.
+        if self.secret.is_none() || !self.is_unknown_peer(&pending.greeting, hello) {
             self.admit_or_reject(&mut pending.greeting, hello, reply)?;
         }
 
@@ -283,9 +288,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         Ok(())
     }
 
-    /// Whether the greeting is from a member of a cluster that this replica could belong to, and
-    /// that member is no peer.
-    fn is_stranger(&self, greeting: &Greeting, hello: &Hello) -> bool {
+    /// Whether the greeting comes from a replica that is not one of our peers, but belongs to a
+    /// cluster that we could be a member of.
+    fn is_unknown_peer(&self, greeting: &Greeting, hello: &Hello) -> bool {
         !greeting.address.is_empty()
             && hello.to == self.local
             && hello.from != self.local
@@ -300,11 +305,12 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         hello: &Hello,
         reply: Hello,
     ) -> Result<(), LinkError> {
-        if self.is_stranger(greeting, hello) {
-            // Only the address of a known peer distinguishes its certificate from a client's.
+        if self.is_unknown_peer(greeting, hello) {
+            // With TLS alone, we cannot tell an unknown peer's certificate from a client's, because
+            // we have no address to check it against.
             let is_replica = self.tls.is_none() || self.secret.is_some();
             let address = is_replica.then(|| greeting.address.clone());
-            self.events.push(Event::Stranger { peer: hello.from, address });
+            self.events.push(Event::UnknownPeer { peer: hello.from, address });
         }
 
         let checked = self.check_greeting(hello);
@@ -325,7 +331,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             self.drop_channel(
                 index,
                 hello.channel,
-                "replaced by a newer connection of the same peer",
+                "replaced by a newer connection from the same peer",
                 false,
             );
         }
@@ -353,13 +359,13 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         if hello.from < self.local {
             return Err(LinkError::WrongDirection);
         }
-        // A rejection is sent before the peer has proved the secret.
+        // The peer sees a rejection before it has authenticated, so it must not reveal an address.
         self.peers[index].check_process(hello.process, self.secret.is_none())?;
         Ok(index)
     }
 
-    /// Checks that the certificate of a dialing peer names its address. One CA may also sign the
-    /// certificates of clients, which must not act as replicas.
+    /// Checks that a dialing peer's certificate is valid for its address. The same CA may also sign
+    /// client certificates, and those must not let a client act as a replica.
     fn check_name(&self, index: usize, stream: &Stream) -> Result<(), LinkError> {
         let peer = &self.peers[index];
         let hosts = peer.hosts();
@@ -388,7 +394,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let now = Instant::now();
         if self.acceptor.warned.is_none_or(|warned| now - warned >= WARNING_INTERVAL) {
             self.acceptor.warned = Some(now);
-            tracing::warn!(reason, refused = self.statistics.refused, "connection refused");
+            tracing::warn!(
+                reason,
+                refused = self.statistics.refused,
+                "rejected a connection to the peer port"
+            );
         }
     }
 
@@ -414,14 +424,19 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
     fn dial_failed(&mut self, index: usize, channel: Channel, reason: &str) {
         if self.local < self.peers[index].id {
-            // The count of failures selects the next address of the peer.
+            // Counting this as a failure makes the next attempt use the peer's next address.
             self.peers[index].channel(channel).back_off(&mut self.random, None);
             return self.knock_later(index);
         }
         let peer = &mut self.peers[index];
         // Log a repeated error only once.
         if peer.note_failure(reason) {
-            tracing::warn!(peer = peer.id.0, ?channel, reason, "cannot connect");
+            tracing::warn!(
+                peer = peer.id.0,
+                ?channel,
+                reason,
+                "cannot connect to a peer; retrying"
+            );
         }
         peer.channel(channel).back_off(&mut self.random, None);
     }
@@ -434,7 +449,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         now: Instant,
     ) -> Result<Dial, LinkError> {
         let peer = self.peers[index].id;
-        // The last connection of the channel may have been accepted, under another token.
+        // The channel's previous connection may have been an accepted one, with a different token.
         self.peers[index].channel(channel).token = tokens::of_channel(peer, channel);
         let (address, failures) = self.peers[index].next_address(channel);
         if address.is_empty() {
@@ -516,8 +531,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
     }
 
-    /// Sends the proof of this end, or checks that of the listening end, which follows it. Returns
-    /// whether the greeting is complete.
+    /// Sends our proof, or verifies the listener's proof that follows it. Returns `true` once the
+    /// handshake is complete.
     fn exchange_proofs(
         &self,
         key: usize,
@@ -550,8 +565,8 @@ fn new_nonce() -> Result<u64, LinkError> {
     nonce().map_err(|error| LinkError::Random { error })
 }
 
-/// Tries to write the greeting. A stream is established when it accepts the first byte; until then
-/// a write reports the failure of the attempt.
+/// Tries to write the greeting. A stream counts as established once it accepts the first byte.
+/// Until then, a write error means that the connection attempt failed.
 fn step_connecting(
     mut greeting: Greeting,
     address: String,

@@ -1,23 +1,26 @@
-//! Resolution of listen addresses.
+//! Resolves listen addresses.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-/// Resolves the listen address `HOST:PORT`. The result is never empty.
+/// Resolves a `HOST:PORT` listen address. The result is never empty.
 ///
-/// Debian's `/etc/hosts` maps the name of the machine itself to 127.0.1.1, where no other machine
-/// can connect. If a host name has only loopback addresses, the result is therefore the address of
-/// all interfaces. `localhost` and IP addresses are used as they are, except that `[::]` becomes
-/// `0.0.0.0` on a kernel without IPv6. So `[::]` means all interfaces on every machine.
+/// If a host name resolves only to loopback addresses, this returns the wildcard address instead.
+/// That is because Debian's `/etc/hosts` maps the machine's own name to 127.0.1.1, which other
+/// hosts cannot connect to.
+///
+/// `localhost` and IP addresses are used as given, except that `[::]` becomes `0.0.0.0` if the
+/// kernel has no IPv6 support. You can therefore use `[::]` to listen on all interfaces on any
+/// host.
 ///
 /// # Errors
-/// If the address is malformed, or the name cannot be resolved.
+/// Fails if the address is malformed or the name cannot be resolved.
 pub fn listen_addresses(address: &str) -> io::Result<Vec<SocketAddr>> {
     let usable = |address| without_missing_ipv6(address, has_ipv6);
     let resolved: Vec<SocketAddr> = address.to_socket_addrs()?.map(usable).collect();
     let addresses = if means_loopback(address) { resolved } else { reachable(resolved) };
     if addresses.is_empty() {
-        return Err(io::Error::other("the name has no IP address"));
+        return Err(io::Error::other("the host name does not resolve to any IP address"));
     }
     Ok(addresses)
 }
@@ -34,7 +37,7 @@ fn without_missing_ipv6(address: SocketAddr, has_ipv6: fn() -> bool) -> SocketAd
     address
 }
 
-/// Whether `address` names the loopback interface, and not a machine.
+/// Whether `address` explicitly asks for loopback, as opposed to naming a host.
 fn means_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     address.parse::<SocketAddr>().is_ok()

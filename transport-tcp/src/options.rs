@@ -1,48 +1,49 @@
-//! Options, errors and counters of the transport.
+//! The transport's options, errors and counters.
 
 use crate::{Secret, Tls};
 use quorate_consensus::NodeId;
 use std::io;
 use std::net::SocketAddr;
 
-/// Options of a [`crate::TcpTransport`].
+/// Options for a [`crate::TcpTransport`].
 pub type TcpOptions = StreamOptions<SocketAddr>;
 
-/// Options of a [`crate::StreamTransport`].
+/// Options for a [`crate::StreamTransport`].
 #[derive(Clone, Debug)]
 pub struct StreamOptions<L> {
     /// ID of this replica.
     pub local: NodeId,
-    /// Where replicas with higher IDs connect: a boxed [`crate::Connector`], or the listen address
-    /// for TCP. Port 0 selects a free port; see [`crate::StreamTransport::local_addr`].
+    /// Where to accept connections from replicas with higher IDs. This is a boxed
+    /// [`crate::Connector`], or a listen address for TCP. Port 0 picks a free port, which
+    /// [`crate::StreamTransport::local_addr`] returns.
     pub listen: L,
-    /// The peers with their addresses, for TCP `host:port`. A peer with an empty address is not
-    /// dialed until [`crate::StreamTransport::set_peer_address`].
+    /// The peers and their addresses (`host:port` for TCP). A peer with an empty address is not
+    /// dialed until you call [`crate::StreamTransport::set_peer_address`].
     pub peers: Vec<(NodeId, String)>,
     /// Cluster ID, or 0 if it is not known yet ([`quorate_transport::Transport::set_cluster`]).
     pub cluster: u64,
-    /// The secret that peers must prove, and this replica proves to them. `None`: any process that
-    /// reaches the port can act as a peer.
+    /// The secret that this replica and its peers use to authenticate each other. With `None`, any
+    /// process that can reach the port can act as a peer.
     pub secret: Option<Secret>,
-    /// TLS; `None` for plaintext. All replicas must have the same.
+    /// The TLS settings, or `None` for plaintext. Either all replicas use TLS or none does.
     pub tls: Option<Tls>,
 }
 
 impl<L> StreamOptions<L> {
-    /// Options without a secret and TLS.
+    /// Creates options with neither a secret nor TLS.
     #[must_use]
     pub const fn new(local: NodeId, listen: L, peers: Vec<(NodeId, String)>, cluster: u64) -> Self {
         Self { local, listen, peers, cluster, secret: None, tls: None }
     }
 }
 
-/// Error of [`crate::StreamTransport::new`] and [`crate::StreamTransport::bind`].
+/// The error returned by [`crate::StreamTransport::new`] and [`crate::StreamTransport::bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The address is in use.
     #[error(
-        "cannot listen on {address}: it is in use. Stop the program that uses it (`ss -ltnp` \
-         lists it), or configure another address"
+        "cannot listen on {address}: it is in use. Stop the process that uses it (`ss -ltnp` \
+         shows which one), or configure another address"
     )]
     InUse {
         /// The listen address.
@@ -57,7 +58,7 @@ pub enum BindError {
         source: io::Error,
     },
     /// Polling could not be set up.
-    #[error("cannot poll sockets: {0}")]
+    #[error("cannot set up socket polling: {0}. Check the limit on open files")]
     Poll(#[from] io::Error),
     /// The options are invalid.
     #[error("invalid options: {0}")]
@@ -79,8 +80,8 @@ pub struct Statistics {
     pub bytes_sent: u64,
     /// Bytes read from sockets.
     pub bytes_received: u64,
-    /// Connections that were rejected or did not complete the greeting.
+    /// Connections that were rejected or did not complete the handshake.
     pub refused: u64,
-    /// Waits in `park` that no event has ended.
+    /// Calls to `park` that timed out without an event.
     pub timeouts: u64,
 }

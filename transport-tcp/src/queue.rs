@@ -1,4 +1,4 @@
-//! Send queue of one connection.
+//! A connection's send queue.
 
 use crate::Statistics;
 use crate::wire::{HEADER_BYTES, Header};
@@ -7,14 +7,14 @@ use quorate_consensus::Incarnation;
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
 
-/// Maximum number of queued bytes per channel. Beyond it sends fail with
+/// The maximum number of queued bytes per channel. When the queue is full, sends fail with
 /// [`quorate_transport::PostError::Full`].
 pub const SEND_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of queued pieces per channel. Beyond it sends fail with
+/// The maximum number of queued buffers per channel. When the queue is full, sends fail with
 /// [`quorate_transport::PostError::Full`].
 pub const SEND_QUEUE_PIECES_MAX: usize = 1 << 16;
-/// Pieces up to this length are copied behind the preceding header, which is cheaper than another
-/// entry in the vector of a system call.
+/// Pieces up to this length are copied in after the preceding header, which is cheaper than adding
+/// another entry to a vectored write.
 const COALESCE_BYTES: usize = 512;
 const ARENA_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of pieces per system call.
@@ -35,7 +35,7 @@ impl SendQueue {
     }
 
     /// Whether `bytes` more bytes in `pieces` pieces fit into the queue.
-    pub(crate) fn has_room(&self, bytes: usize, pieces: usize) -> bool {
+    pub(crate) fn has_capacity(&self, bytes: usize, pieces: usize) -> bool {
         self.bytes + bytes + HEADER_BYTES <= SEND_QUEUE_BYTES_MAX
             && self.pieces.len() + pieces < SEND_QUEUE_PIECES_MAX
     }
@@ -53,7 +53,7 @@ impl SendQueue {
         }
     }
 
-    /// Copies `bytes` behind what was pushed last.
+    /// Appends a copy of `bytes` to the queue.
     pub(crate) fn append(&mut self, bytes: &[u8]) {
         if self.arena.capacity() - self.arena.len() < bytes.len() {
             self.seal();
@@ -122,7 +122,7 @@ impl SendQueue {
     }
 }
 
-/// Flushes `stream`, again if a signal interrupts that.
+/// Flushes `stream`, and retries if a signal interrupts the call.
 pub(crate) fn flush(stream: &mut impl Write) -> io::Result<()> {
     loop {
         match stream.flush() {
@@ -212,10 +212,10 @@ mod tests {
     #[test]
     fn the_queue_is_bounded_by_bytes_and_by_pieces() {
         let mut queue = SendQueue::default();
-        assert!(!queue.has_room(SEND_QUEUE_BYTES_MAX, 1));
+        assert!(!queue.has_capacity(SEND_QUEUE_BYTES_MAX, 1));
         let piece = Bytes::from(vec![0; 1000]);
         let mut frames = 0;
-        while queue.has_room(1000, 1) {
+        while queue.has_capacity(1000, 1) {
             queue.push(&header(1000), Incarnation(1), std::slice::from_ref(&piece));
             frames += 1;
         }

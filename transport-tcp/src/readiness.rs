@@ -1,4 +1,4 @@
-//! [`Readiness`]: how streams and connectors wake the transport.
+//! [`Readiness`], which streams and connectors use to wake the transport.
 
 use crate::tokens;
 use mio::unix::SourceFd;
@@ -9,10 +9,10 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-/// Wakes the transport for one stream, one connection attempt, or the listener.
+/// Wakes the transport when a stream, a connection attempt or the listener can make progress.
 ///
-/// A socket uses [`Readiness::watch`], anything else [`Readiness::waker`]. A needless wake-up is
-/// harmless.
+/// Use [`Readiness::watch`] for sockets and [`Readiness::waker`] for anything else. Spurious
+/// wake-ups are harmless.
 #[derive(Clone, Copy, Debug)]
 pub struct Readiness<'a> {
     pub(crate) registry: &'a Registry,
@@ -22,15 +22,16 @@ pub struct Readiness<'a> {
 
 impl Readiness<'_> {
     /// Makes `socket` non-blocking, and wakes the transport whenever it becomes readable or
-    /// writable, until its last descriptor is closed. The replica's thread waits for the socket
-    /// itself.
+    /// writable.
     ///
-    /// A socket wakes one stream or the listener. [`crate::Connector::accept`] may watch a socket
-    /// during a handshake of its own: [`crate::ByteStream::register`] takes the socket over. Any
-    /// other repeated call has no effect.
+    /// The replica's thread polls the socket directly, until its last file descriptor is closed.
+    ///
+    /// Each socket is tied to one stream or to the listener, and watching it again normally has no
+    /// effect. The exception is that [`crate::Connector::accept`] may watch a socket during its own
+    /// handshake, and [`crate::ByteStream::register`] then takes the socket over.
     ///
     /// # Errors
-    /// The error of the system call.
+    /// Fails if the underlying system call fails.
     pub fn watch(&self, socket: &impl AsFd) -> io::Result<()> {
         let socket = socket.as_fd();
         let interest = Interest::READABLE | Interest::WRITABLE;
@@ -41,13 +42,14 @@ impl Readiness<'_> {
             Err(_) if tokens::is_accepted(self.token) => {
                 self.registry.reregister(source, self.token, interest)
             }
-            // A new registration would report a writable socket again, and so repeat the call.
+            // Registering again would report the socket as writable, which would trigger this call
+            // in a loop.
             Err(_) => Ok(()),
         }
     }
 
-    /// A waker for any thread, which can be kept and used repeatedly. A wake-up costs at most one
-    /// system call.
+    /// Returns a waker that you can keep and use repeatedly, from any thread. Each wake-up costs at
+    /// most one system call.
     #[must_use]
     pub fn waker(&self) -> Waker {
         Arc::new(TokenWaker { wake_ups: Arc::clone(self.wake_ups), token: self.token }).into()
@@ -56,7 +58,7 @@ impl Readiness<'_> {
     /// Polls a future or a channel once, with [`Readiness::waker`] as its context.
     ///
     /// # Errors
-    /// `WouldBlock` if it is pending.
+    /// Returns `WouldBlock` if `poll` returns `Pending`.
     pub fn poll<T>(&self, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> io::Result<T> {
         match poll(&mut Context::from_waker(&self.waker())) {
             Poll::Ready(value) => Ok(value),
@@ -69,7 +71,7 @@ impl Readiness<'_> {
 #[derive(Debug)]
 pub(crate) struct WakeUps {
     poller: mio::Waker,
-    /// Without duplicates, so that the number of streams bounds it.
+    /// Contains no duplicates, so its length is bounded by the number of streams.
     tokens: Mutex<Vec<Token>>,
 }
 
@@ -90,9 +92,10 @@ impl WakeUps {
 
 impl quorate_transport::Wake for WakeUps {
     fn wake(&self) {
-        // Fails only if the kernel's counter is full: then a wake-up is already pending.
+        // This only fails if the kernel's counter is full, in which case a wake-up is already
+        // pending.
         if let Err(error) = self.poller.wake() {
-            tracing::debug!(%error, "wake-up failed");
+            tracing::debug!(%error, "cannot wake the transport");
         }
     }
 }
@@ -111,7 +114,7 @@ impl Wake for TokenWaker {
         }
         drop(tokens);
 
-        // The first token causes an event, after which the transport takes the later ones too.
+        // Only the first token needs an event, because the transport then takes all of them.
         if is_first {
             quorate_transport::Wake::wake(&*self.wake_ups);
         }

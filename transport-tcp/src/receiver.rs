@@ -1,4 +1,4 @@
-//! Receiving side of a connection: decodes frames and copies payloads into regions.
+//! The receiving side of a connection, which decodes frames and copies payloads into regions.
 
 use crate::Statistics;
 use crate::wire::{
@@ -11,7 +11,7 @@ use quorate_transport::region::{RegionTable, WriteRefused};
 use quorate_transport::{Channel, Event, RegionId};
 use std::io::{self, IoSliceMut, Read};
 
-/// Size of the buffer into which a system call reads many small frames.
+/// Size of the staging buffer, which lets one system call read many small frames.
 const STAGING_BYTES: usize = 64 << 10;
 /// Approximate number of bytes that a poll reads from one connection, for fairness.
 const READ_BYTES_PER_POLL: usize = 2 << 20;
@@ -19,7 +19,7 @@ const MESSAGE_CHUNK_BYTES: usize = 64 << 10;
 /// Messages of at least this length get their own memory.
 const OWN_MEMORY_BYTES: usize = MESSAGE_CHUNK_BYTES / 4;
 
-/// Cause of the end of a connection.
+/// Why a connection was closed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReceiveError {
     #[error("the peer closed the connection")]
@@ -30,26 +30,28 @@ pub(crate) enum ReceiveError {
     Header(#[from] HeaderError),
     #[error(transparent)]
     Refused(#[from] WriteRefused),
-    #[error("frame type {0:?} does not belong on this channel")]
+    #[error("protocol violation: frame type {0:?} does not belong on this channel")]
     WrongChannel(Kind),
-    #[error("frame length is {length} bytes, the limit is {limit}")]
+    #[error("protocol violation: the frame length is {length} bytes, but the limit is {limit}")]
     TooLong { length: usize, limit: usize },
-    #[error("frame {got} where {expected} should be")]
+    #[error("protocol violation: expected frame {expected}, but received frame {got}")]
     Sequence { got: u64, expected: u64 },
-    #[error("acknowledgement of write {ack}, but only {sent} were sent")]
+    #[error(
+        "protocol violation: received an acknowledgement of write {ack}, but only {sent} were sent"
+    )]
     InvalidAck { ack: u64, sent: u64 },
     #[error("closed by the peer: {0}")]
     Goodbye(String),
 }
 
 impl ReceiveError {
-    /// Whether the peer violated the protocol, so that it should receive the reason.
+    /// Whether the peer violated the protocol, in which case we tell it why we are disconnecting.
     pub(crate) const fn is_protocol_violation(&self) -> bool {
         !matches!(self, Self::Closed | Self::Broken(_) | Self::Goodbye(_))
     }
 }
 
-/// State of the transport that a connection needs while it receives.
+/// The parts of the transport's state that a connection needs while receiving.
 pub(crate) struct ReceiveContext<'a> {
     pub(crate) regions: &'a mut RegionTable,
     pub(crate) events: &'a mut Vec<Event>,
@@ -79,8 +81,8 @@ pub(crate) struct Receiver {
     hinted: Vec<RegionId>,
     /// Whether this poll has received a side message.
     had_side_message: bool,
-    /// A write behind a side message waits for the next poll, so that the caller can process the
-    /// message first.
+    /// Whether we are holding back a write that follows a side message. It waits for the next poll,
+    /// so that the caller can process the message first.
     pub(crate) holds_write: bool,
     arena: BytesMut,
 }
@@ -118,7 +120,7 @@ impl Receiver {
         self.applied
     }
 
-    /// Whether a write or a message has begun to arrive, and is not complete.
+    /// Whether a write or a message has only partly arrived.
     pub(crate) const fn is_inside_frame(&self) -> bool {
         self.current.is_some()
     }
@@ -127,9 +129,11 @@ impl Receiver {
         self.acknowledged
     }
 
-    /// Reads and processes the available data. Returns whether there may be more for the next poll.
-    /// With `thorough` it reads until `WouldBlock`: the stream may have been closed, or may cause
-    /// no wake-up after a short read.
+    /// Reads and processes the available data. Returns `true` if there may be more for the next
+    /// poll.
+    ///
+    /// With `thorough`, this keeps reading until `WouldBlock`. That is needed if the stream may
+    /// have been closed, or if it doesn't trigger a wake-up after a short read.
     pub(crate) fn receive(
         &mut self,
         stream: &mut impl Read,
@@ -168,8 +172,9 @@ impl Receiver {
         Ok(true)
     }
 
-    /// One system call: the rest of a large payload is read into its target, and the following
-    /// bytes into the staging buffer. Returns the received and the requested number of bytes.
+    /// Makes one vectored read, which puts the rest of a large payload directly into its target and
+    /// any following bytes into the staging buffer. Returns the number of bytes received and
+    /// requested.
     fn read(
         &mut self,
         stream: &mut impl Read,
@@ -188,10 +193,10 @@ impl Receiver {
                 self.end += length;
                 return Ok((length, asked));
             }
-            // Check access before every read: nothing lands after a fence.
+            // Check access before every read, so that nothing lands after a fence.
             Some(Current::Write { region, offset, rest }) => {
                 match regions.admit(self.peer, *region, *offset, *rest) {
-                    // Lent memory has other writers, so that there is no reference to it. Use the
+                    // Lent memory has other writers, so we cannot borrow it mutably. Use the
                     // staging buffer.
                     Err(WriteRefused::Lent(_)) => &mut [],
                     admitted => admitted?,
@@ -359,8 +364,8 @@ impl Receiver {
         match self.current.take() {
             Some(Current::Write { rest: 0, region, .. }) => {
                 self.applied = self.number;
-                // Report the write with its last byte, which may arrive many polls after the first:
-                // a reader that found an incomplete record must check again.
+                // Report the write when its last byte arrives, which may be many polls after the
+                // first. A reader that saw an incomplete record needs to check again.
                 if !self.hinted.contains(&region) {
                     self.hinted.push(region);
                     let peer = self.peer;
@@ -388,7 +393,7 @@ impl Receiver {
     }
 }
 
-/// Converts a reason of the peer to printable text for the log.
+/// Converts a reason that the peer sent into text that is safe to log.
 pub(crate) fn printable(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

@@ -1,7 +1,7 @@
-//! Resolution of host names on separate threads, because the system's resolver blocks.
+//! Resolves host names on background threads, because the system resolver blocks.
 //!
-//! Each lookup has a thread of its own. The name of a peer that is down may get no answer for many
-//! seconds, and behind a shared thread the names of the majority would wait as long.
+//! Each lookup gets its own thread. Looking up a peer that is down can hang for many seconds, and
+//! with a shared thread that would also delay connecting to the healthy majority.
 
 use quorate_consensus::NodeId;
 use quorate_transport::Channel;
@@ -24,8 +24,8 @@ struct Lookup {
     answer: Receiver<Answer>,
 }
 
-/// The lookups in progress. A channel waits for its answer before it asks again, so the number of
-/// channels bounds the number of threads, apart from those for an address that has just changed.
+/// The lookups in progress. Each channel has only one lookup at a time, so there are at most as
+/// many threads as channels, plus any lookups for addresses that have just changed.
 #[derive(Debug)]
 pub(crate) struct Resolver {
     look_up: fn(&str) -> Answer,
@@ -39,8 +39,8 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    /// Takes the answer for `name`, which `channel` dials, or fails with `WouldBlock` and calls
-    /// `waker` later.
+    /// Returns the addresses for `name`, which `channel` is dialing. If the lookup is still in
+    /// progress, this returns `WouldBlock` and calls `waker` when it finishes.
     pub(crate) fn resolve(
         &mut self,
         channel: (NodeId, Channel),
@@ -58,7 +58,9 @@ impl Resolver {
                 self.lookups.insert(channel, lookup);
                 Err(io::ErrorKind::WouldBlock.into())
             }
-            Err(TryRecvError::Disconnected) => Err(io::Error::other("the resolver has stopped")),
+            Err(TryRecvError::Disconnected) => {
+                Err(io::Error::other("the DNS lookup thread exited without an answer"))
+            }
         }
     }
 
@@ -71,17 +73,20 @@ impl Resolver {
                 waker.wake();
             }
         });
-        // A lack of threads is `EAGAIN`, which the transport would take for a lookup in progress.
-        thread.map_err(|error| io::Error::other(format!("no thread for the resolver: {error}")))?;
+        // Running out of threads gives `EAGAIN`, which the transport would mistake for a pending
+        // lookup.
+        thread.map_err(|error| {
+            io::Error::other(format!("cannot start a thread for the DNS lookup: {error}"))
+        })?;
         Ok(Lookup { name: name.to_owned(), answer })
     }
 }
 
 fn look_up(name: &str) -> Answer {
-    let failed = |error| io::Error::other(format!("cannot resolve the name: {error}"));
+    let failed = |error| io::Error::other(format!("cannot resolve the host name: {error}"));
     let addresses: Vec<_> = name.to_socket_addrs().map_err(failed)?.take(ADDRESSES_MAX).collect();
     if addresses.is_empty() {
-        return Err(io::Error::other("the name has no address"));
+        return Err(io::Error::other("the host name does not resolve to any IP address"));
     }
     Ok(addresses)
 }
@@ -93,7 +98,7 @@ mod tests {
     use std::sync::Mutex;
     use std::time::{Duration, Instant};
 
-    /// The lookup of the name `silent` ends when the test releases this lock.
+    /// Looking up the name `silent` blocks until the test releases this lock.
     static NAME_SERVER: Mutex<()> = Mutex::new(());
 
     #[test]

@@ -1,15 +1,15 @@
-//! Authentication of peers with a shared secret.
+//! Authenticates peers with a shared secret.
 //!
-//! Both ends of a connection prove that they have the secret, with a code (HMAC-SHA-256, RFC 2104)
-//! over both greetings. These contain a random number from the kernel of each end, so that a
-//! recorded proof is useless. The dialing end proves first: a proof would let anything that reaches
-//! the port test guesses of the secret offline. What follows is neither encrypted nor
-//! authenticated.
+//! Each end of a connection proves that it knows the secret by sending a MAC (HMAC-SHA-256,
+//! RFC 2104) over both greetings. The greetings contain a random nonce from each end's kernel, so a
+//! recorded proof cannot be replayed. The dialer sends its proof first. Otherwise anyone who can
+//! reach the port could obtain a MAC and use it to guess the secret offline. Traffic after the
+//! handshake is neither encrypted nor authenticated.
 //!
-//! An end may have several secrets, and two ends connect if they have one in common: the dialing
-//! end tries its next secret after each failure, and the listening end answers with the one that
-//! was proved. So a cluster can change its secret one replica at a time: all get the new one
-//! beside the old one, and then all drop the old one.
+//! A replica can have several secrets, and two replicas connect if they have one in common. The
+//! dialer tries its next secret after each failure, and the listener answers with whichever one the
+//! dialer used. This lets you rotate the secret one replica at a time: first add the new secret
+//! everywhere, then remove the old one.
 
 use crate::wire::{Hello, NO_PROOF, PROOF_BYTES};
 use hmac::{Hmac, KeyInit, Mac};
@@ -17,10 +17,11 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use sha2::Sha256;
 use std::{fmt, io};
 
-/// A secret that all replicas of a cluster share, or that they share with their clients.
+/// A shared secret that replicas use to authenticate each other, or their clients.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
-    /// Each one is accepted. A replica proves them in this order, until the peer accepts one.
+    /// All of these are accepted. When dialing, a replica tries them in order until the peer
+    /// accepts one.
     keys: Vec<Vec<u8>>,
 }
 
@@ -43,59 +44,61 @@ pub(crate) enum End {
     Listener = 2,
 }
 
-/// In place of an [`End`], in the codes of [`Secret::sign`].
+/// Used instead of an [`End`] in the MACs that [`Secret::sign`] computes.
 const OTHER_PROTOCOL: u8 = 3;
 
-/// In place of the listener's proof: it has a secret, and waits for the proof of the other end.
+/// Sent instead of the listener's proof, to say that it has a secret and wants the dialer's proof
+/// first.
 pub(crate) const PROOF_REQUESTED: [u8; PROOF_BYTES] = [0xff; PROOF_BYTES];
 
-/// A number that cannot be predicted, from getrandom(2).
+/// Returns an unpredictable number from getrandom(2).
 ///
 /// # Errors
-/// The kernel has no such call.
+/// Fails if the kernel doesn't provide that system call.
 pub fn nonce() -> io::Result<u64> {
     let mut bytes = [0; 8];
-    // A request of up to 256 bytes is never answered in part.
+    // getrandom never returns a short read for requests of up to 256 bytes.
     rustix::io::retry_on_intr(|| getrandom(&mut bytes, GetRandomFlags::empty()))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
 impl Secret {
-    /// Length of the shortest secret that a replica accepts.
+    /// The minimum length of a secret, in bytes.
     pub const BYTES_MIN: usize = 16;
 
-    /// Whether it has at least [`Secret::BYTES_MIN`] bytes.
+    /// Returns `true` if the secret has at least [`Secret::BYTES_MIN`] bytes.
     #[must_use]
     pub fn is_long_enough(&self) -> bool {
         self.keys.iter().all(|key| key.len() >= Self::BYTES_MIN)
     }
 
-    /// This secret, at an end that also accepts `other`. To change a secret without an outage,
-    /// restart each replica with `old.or(new)`, and then each with `new`. A client proves only
-    /// its first secret.
+    /// Returns a secret that accepts `other` as well.
+    ///
+    /// To rotate a secret without downtime, restart each replica with `old.or(new)`, and then
+    /// restart each one again with `new`. Clients only ever use their first secret.
     #[must_use]
     pub fn or(mut self, other: impl Into<Self>) -> Self {
         self.keys.extend(other.into().keys);
         self
     }
 
-    /// Whether both accept a common secret.
+    /// Returns `true` if `self` and `other` have a secret in common.
     #[must_use]
     #[doc(hidden)]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.keys.iter().any(|key| other.keys.contains(key))
     }
 
-    /// A code over `message`, for other protocols with the same secret. It is no valid proof
-    /// between replicas.
+    /// Computes a MAC over `message`, for other protocols that use the same secret. The result is
+    /// never valid in the handshake between replicas.
     #[must_use]
     #[doc(hidden)]
     pub fn sign(&self, message: &[u8]) -> [u8; 32] {
         begin(&self.keys[0], OTHER_PROTOCOL).chain_update(message).finalize().into_bytes().into()
     }
 
-    /// The accepted secret with which `code` is that of [`Secret::sign`], if there is one. Takes
-    /// the same time for each wrong code.
+    /// Verifies a MAC from [`Secret::sign`], and returns whichever of the accepted secrets produced
+    /// it. Rejecting a wrong MAC takes constant time.
     #[must_use]
     #[doc(hidden)]
     pub fn signer(&self, message: &[u8], code: &[u8]) -> Option<Self> {
@@ -105,13 +108,13 @@ impl Secret {
         self.keys.iter().find(verifies).cloned().map(Self::new)
     }
 
-    /// Any bytes, of which at least 16 should be random.
+    /// Creates a secret from arbitrary bytes, at least 16 of which should be random.
     #[must_use]
     pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
         Self { keys: vec![bytes.into()] }
     }
 
-    /// The proof of one end, for the greetings of both. `key` selects one of the secrets, and
+    /// Computes one end's proof over both greetings. `key` is the index of the secret to use, and
     /// wraps around.
     pub(crate) fn proof(
         &self,
@@ -127,8 +130,8 @@ impl Secret {
         proof
     }
 
-    /// The index of the secret that the other end has proved, if any. Takes the same time for each
-    /// wrong proof.
+    /// Returns the index of the secret that the other end's proof matches, if any. Rejecting a
+    /// wrong proof takes constant time.
     pub(crate) fn proved_key(
         &self,
         proof: &[u8; PROOF_BYTES],
@@ -149,7 +152,7 @@ fn code(key: &[u8], end: End, dialer: &Hello, listener: &Hello) -> Hmac<Sha256> 
     code
 }
 
-/// A code whose first byte separates its uses.
+/// Starts a MAC whose first byte provides domain separation.
 fn begin(key: &[u8], purpose: u8) -> Hmac<Sha256> {
     #[expect(clippy::expect_used, reason = "HMAC has no invalid key length")]
     Hmac::<Sha256>::new_from_slice(key).expect("any length").chain_update([purpose])

@@ -1,4 +1,4 @@
-//! The byte stream of a connection: that of the connector, with or without TLS.
+//! A connection's byte stream, which is the connector's stream with optional TLS on top.
 
 use crate::ByteStream;
 #[cfg(feature = "tls")]
@@ -14,7 +14,7 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    /// The stream of the connector.
+    /// Returns the connector's underlying stream.
     pub(crate) fn inner(&self) -> &dyn ByteStream {
         match self {
             Self::Plain(socket) => &**socket,
@@ -23,7 +23,8 @@ impl Stream {
         }
     }
 
-    /// Whether the certificate of the other end is valid for one of `hosts`; `None` without one.
+    /// Whether the other end's certificate is valid for one of `hosts`, or `None` if it presented
+    /// no certificate.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "no certificates"))]
     pub(crate) fn certificate_names_any(&self, hosts: &[String]) -> Option<bool> {
         match self {
@@ -69,7 +70,7 @@ impl Write for Stream {
         }
     }
 
-    /// Sends what the stream still holds. `WouldBlock` if the socket does not accept all of it.
+    /// Sends any buffered data. Returns `WouldBlock` if the socket doesn't accept all of it.
     fn flush(&mut self) -> io::Result<()> {
         match self {
             Self::Plain(socket) => socket.flush(),

@@ -1,4 +1,4 @@
-//! [`Tcp`]: the connector for TCP, and [`TcpTransport`].
+//! The [`Tcp`] connector, and the [`TcpTransport`] that uses it.
 
 use crate::channel::PEER_TIMEOUT;
 use crate::connector::send_without_signal;
@@ -15,7 +15,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Idle time before the kernel's first keepalive probe, and the interval between probes. At least
-/// two probes must fit into [`PEER_TIMEOUT`], so that one lost segment closes nothing.
+/// two probes must fit into [`PEER_TIMEOUT`], so that a single lost segment doesn't close the
+/// connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest timeout that Linux accepts for `TCP_USER_TIMEOUT`: 24 days.
@@ -25,17 +26,17 @@ const USER_TIMEOUT_MAX: Duration = Duration::from_millis(i32::MAX as u64);
 pub type TcpTransport = StreamTransport<Tcp>;
 
 impl StreamTransport<Tcp> {
-    /// Listens, and starts to dial the peers with lower IDs.
+    /// Binds the listen address and starts dialing the peers with lower IDs.
     ///
     /// # Errors
-    /// [`BindError`], with a remedy.
+    /// Returns a [`BindError`] if the options are invalid or the address cannot be bound.
     pub fn bind(options: TcpOptions) -> Result<Self, BindError> {
         let TcpOptions { local, listen, peers, cluster, secret, tls } = options;
         let listen = Box::new(Tcp::bind(listen)?);
         Self::new(StreamOptions { local, listen, peers, cluster, secret, tls })
     }
 
-    /// The listen address, with the actual port if the options asked for any.
+    /// Returns the listen address. If you asked for port 0, this has the port that was assigned.
     #[must_use]
     pub const fn local_addr(&self) -> SocketAddr {
         self.connector.local_addr()
@@ -43,12 +44,13 @@ impl StreamTransport<Tcp> {
 }
 
 impl<C: Connector + ?Sized> StreamTransport<C> {
-    /// Sets whether the current TCP connection of a channel stays open while its peer is silent.
-    /// The caller must then detect an unreachable peer itself. Without such a connection, this has
-    /// no effect.
+    /// Sets whether a channel's current TCP connection stays open while the peer is silent. If you
+    /// enable this, you must detect unreachable peers yourself. It has no effect if the channel has
+    /// no TCP connection.
     ///
-    /// Keepalive probes continue, so that a peer that has lost the connection resets it after the
-    /// partition. Only `TCP_USER_TIMEOUT` decides when they end it (tcp(7)).
+    /// Keepalive probes are still sent, so a peer that has dropped the connection resets it once
+    /// the partition heals. Unanswered probes don't close it, because only `TCP_USER_TIMEOUT`
+    /// decides that (see tcp(7)).
     pub fn outlast_partitions(&self, peer: NodeId, channel: Channel, outlasts: bool) {
         let stream = self.stream(peer, channel).map(|stream| stream as &dyn Any);
         let Some(socket) = stream.and_then(<dyn Any>::downcast_ref::<TcpStream>) else { return };
@@ -68,7 +70,7 @@ pub struct Tcp {
 }
 
 impl Tcp {
-    /// The listen address, with the actual port.
+    /// Returns the listen address, including the port that was assigned.
     #[must_use]
     pub const fn local_addr(&self) -> SocketAddr {
         self.address
@@ -77,7 +79,8 @@ impl Tcp {
     /// Listens at `address`. Port 0 selects a free port.
     ///
     /// # Errors
-    /// [`BindError::InUse`] or [`BindError::Listen`].
+    /// Returns [`BindError::InUse`] if the address is taken, and [`BindError::Listen`] for any
+    /// other failure.
     pub fn bind(address: SocketAddr) -> Result<Self, BindError> {
         let listener = TcpListener::bind(address).map_err(|source| match source.kind() {
             io::ErrorKind::AddrInUse => BindError::InUse { address },
@@ -120,12 +123,12 @@ impl Connector for Tcp {
         }
     }
 
-    fn carrier(&self) -> &'static str {
+    fn transport(&self) -> &'static str {
         "tcp"
     }
 }
 
-/// The host name or IP address of `host:port`. `None` if the address has another form.
+/// Returns the host part of `host:port`, or `None` if the address has a different form.
 pub(crate) fn split_host(address: &str) -> Option<String> {
     if let Ok(literal) = address.parse::<SocketAddr>() {
         return Some(literal.ip().to_string());
@@ -139,8 +142,8 @@ impl ByteStream for TcpStream {
         send_without_signal(self, buffers)
     }
 
-    /// Also sets the options of a peer connection: low latency, and an end within 2.5 s when the
-    /// peer is unreachable. A refused option is logged, and the connection is used without it.
+    /// Also tunes the socket for low latency, and makes it fail within 2.5 s if the peer becomes
+    /// unreachable. If an option cannot be set, we log that and continue without it.
     fn register(&mut self, readiness: Readiness<'_>) -> io::Result<()> {
         let socket = socket2::SockRef::from(&*self);
         let keepalive = socket2::TcpKeepalive::new()

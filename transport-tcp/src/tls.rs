@@ -9,17 +9,19 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-/// The configuration of both ends of a connection.
+/// The rustls configurations for outgoing and incoming connections.
 #[derive(Clone, Debug)]
 pub struct TlsConfig {
-    /// For connections to replicas with lower IDs.
+    /// Used when this replica connects to replicas with lower IDs.
     pub client: Arc<ClientConfig>,
-    /// For connections of replicas with higher IDs. It must require a client certificate, unless
-    /// there is a secret. The certificate must name the address of its replica.
+    /// Used when replicas with higher IDs connect to this one. Unless you also configure a secret,
+    /// it must require a client certificate. Each certificate must be valid for its replica's
+    /// address.
     pub server: Arc<ServerConfig>,
 }
 
-/// TLS for all connections of a transport. Each new connection uses the present configuration.
+/// The TLS settings for a transport. Each new connection fetches the current configuration, so you
+/// can rotate certificates without a restart.
 #[derive(Clone)]
 pub struct Tls(Arc<dyn Fn() -> TlsConfig + Send + Sync>);
 
@@ -30,18 +32,19 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// `config` returns the present configuration without blocking.
+    /// Creates the settings from a function that returns the current configuration. The function
+    /// must not block.
     pub fn new(config: impl Fn() -> TlsConfig + Send + Sync + 'static) -> Self {
         Self(Arc::new(config))
     }
 
-    /// The present configuration.
+    /// Returns the current configuration.
     #[must_use]
     pub fn config(&self) -> TlsConfig {
         (self.0)()
     }
 
-    /// The dialing end. `host` must be in the certificate of the peer.
+    /// Wraps an outgoing connection. The peer's certificate must be valid for `host`.
     pub(crate) fn connect(&self, socket: Box<dyn ByteStream>, host: &str) -> io::Result<Stream> {
         let name = server_name(host)?;
         let connection = ClientConnection::new((self.0)().client, name);
@@ -49,7 +52,7 @@ impl Tls {
         Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
 
-    /// The listening end.
+    /// Wraps an incoming connection.
     pub(crate) fn accept(&self, socket: Box<dyn ByteStream>) -> io::Result<Stream> {
         let connection = ServerConnection::new((self.0)().server);
         let connection = connection.map_err(io::Error::other)?;
@@ -63,7 +66,8 @@ pub(crate) fn server_name(host: &str) -> io::Result<ServerName<'static>> {
         io::Error::new(
             io::ErrorKind::InvalidInput,
             format!(
-                "a certificate cannot name \"{host}\": with TLS, an address is HOST or HOST:PORT"
+                "\"{host}\" is not a host name that a certificate can contain: with TLS, each \
+                 address must be HOST or HOST:PORT"
             ),
         )
     })

@@ -1,4 +1,4 @@
-//! Identification of streams in readiness events.
+//! The mio tokens that identify streams in readiness events.
 
 use crate::channel::channel_index;
 use mio::Token;
@@ -9,13 +9,14 @@ pub(crate) const WAKER: Token = Token(0);
 pub(crate) const LISTENER: Token = Token(1);
 /// Descriptors that belong to the caller.
 pub(crate) const WATCHED: Token = Token(2);
-/// The same for those that always end `park`, also that of a transport on top of this one.
+/// Descriptors of the caller that always interrupt `park`, even the `park` of a transport built on
+/// top of this one.
 pub(crate) const WAKING: Token = Token(3);
 const FIRST_CHANNEL: usize = 4;
 /// Above the tokens of all channels of 65,535 replicas.
 const FIRST_ACCEPTED: usize = 1 << 20;
 
-/// The token of the attempts to dial a channel, and of their streams.
+/// Returns the token for a channel's outgoing connection attempts and the resulting streams.
 pub(crate) const fn of_channel(peer: NodeId, channel: Channel) -> Token {
     Token(FIRST_CHANNEL + peer.0 as usize * 2 + channel_index(channel))
 }

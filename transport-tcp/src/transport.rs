@@ -1,4 +1,4 @@
-//! [`StreamTransport`]: the transport contract over byte streams.
+//! [`StreamTransport`], which implements the transport contract over byte streams.
 
 use crate::channel::{CHANNELS, Dial, Peer, channel_index};
 use crate::connection::Connection;
@@ -30,11 +30,11 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of readiness events per system call.
 const EVENTS_MAX: usize = 256;
-/// Time after an event in which one poll needs no system call. It follows the turn that processed
-/// the event, and rarely finds another.
+/// For this long after an event, one poll may skip its system call. That poll directly follows the
+/// loop iteration that handled the event, and would rarely find another one.
 const RECENT_EVENT: Duration = Duration::from_micros(100);
-/// Shorter waits are timed in nanoseconds, which costs a second system call. `epoll_wait` rounds
-/// the others up to whole milliseconds.
+/// Waits shorter than this use a nanosecond timeout, which costs a second system call. Longer ones
+/// use `epoll_wait`, which rounds up to whole milliseconds.
 const PRECISE_WAIT_MAX: Duration = Duration::from_millis(4);
 /// Maximum length of a write: the capacity of a send queue.
 const WRITE_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX - HEADER_BYTES;
@@ -49,7 +49,7 @@ pub(crate) struct Poller {
     polled: bool,
     /// All of these events concerned watched descriptors.
     only_watched: bool,
-    /// When the last system call returned events, unless a poll has relied on that already.
+    /// When the last system call returned events. Cleared once a poll has skipped its system call.
     event_at: Option<Instant>,
     /// See [`Transport::take_readable`].
     source_is_readable: bool,
@@ -89,7 +89,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// A waker does not report its cause.
+    /// A waker doesn't tell us what happened, so we assume both directions are ready.
     const UNKNOWN: Self = Self { readable: true, writable: true, closed: false };
 
     fn of(event: &mio::event::Event) -> Self {
@@ -130,7 +130,7 @@ pub struct StreamTransport<C: ?Sized> {
     pub(crate) acceptor: Acceptor,
     /// Sorted by ID.
     pub(crate) peers: Vec<Peer>,
-    /// The addresses in the options, also of peers that were removed since.
+    /// The addresses from the options, including those of peers that have since been removed.
     configured: Vec<(NodeId, String)>,
     regions: RegionTable,
     /// Events for the end of this poll or the start of the next.
@@ -142,15 +142,17 @@ pub struct StreamTransport<C: ?Sized> {
 
     pub(crate) random: Randomness,
     pub(crate) statistics: Statistics,
-    /// A channel is being set up, or a connection has not completed its greeting.
+    /// Whether any channel is still being set up, or any connection is still in its handshake.
     pub(crate) unsettled: bool,
 }
 
 impl<C: Connector + ?Sized> StreamTransport<C> {
-    /// Accepts the peers with higher IDs, and starts to dial those with lower IDs.
+    /// Creates a transport that accepts peers with higher IDs and starts dialing those with lower
+    /// IDs.
     ///
     /// # Errors
-    /// [`BindError::Options`] or [`BindError::Poll`].
+    /// Returns [`BindError::Options`] if the options are invalid, or [`BindError::Poll`] if polling
+    /// cannot be set up.
     pub fn new(options: StreamOptions<Box<C>>) -> Result<Self, BindError> {
         let StreamOptions { local, listen: connector, peers, cluster, secret, tls } = options;
         let peers = check_peers(local, peers)?;
@@ -205,7 +207,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         Ok(transport)
     }
 
-    /// Checks that the connector can dial `address`, and that a certificate can name it.
+    /// Checks that the connector can dial `address` and, with TLS, that a certificate can be valid
+    /// for it.
     fn check_address(&self, address: &str) -> io::Result<()> {
         if address.is_empty() {
             return Ok(());
@@ -221,9 +224,13 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     /// Sets the address at which `peer` is dialed. Established channels stay up.
     ///
     /// # Errors
-    /// [`BindError::Options`] for an unknown peer or an invalid address.
+    /// Returns [`BindError::Options`] if the peer is unknown or the address is invalid.
     pub fn set_peer_address(&mut self, peer: NodeId, address: &str) -> Result<(), BindError> {
-        let unknown = || BindError::Options(format!("replica {peer} is not a peer"));
+        let unknown = || {
+            BindError::Options(format!(
+                "cannot set the address of replica {peer}, because it is not a peer"
+            ))
+        };
         let index = self.peer_index(peer).ok_or_else(unknown)?;
         self.check_address(address).map_err(|error| BindError::Options(error.to_string()))?;
         self.peers[index].address = address.to_owned();
@@ -231,17 +238,17 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         Ok(())
     }
 
-    /// Counters of frames, system calls and bytes.
+    /// Returns the counters for frames, system calls and bytes.
     #[must_use]
     pub const fn statistics(&self) -> Statistics {
         self.statistics
     }
 
-    /// Like `register`, with memory of the caller that may have other writers. Received data is
-    /// copied into it.
+    /// Like `register`, but uses memory that the caller owns and that may have other writers.
+    /// Received data is copied into it.
     ///
     /// # Errors
-    /// [`RegionError::Exists`].
+    /// Returns [`RegionError::Exists`] if the region is already registered.
     pub fn lend(
         &mut self,
         region: RegionId,
@@ -250,11 +257,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         self.regions.lend(region, memory)
     }
 
-    /// Makes `park` return when `source` becomes readable. The caller reads it. The watch ends when
-    /// the last descriptor of `source` is closed.
+    /// Makes `park` return when `source` becomes readable. Reading from it is up to you. The watch
+    /// is removed when the last file descriptor for `source` is closed.
     ///
     /// # Errors
-    /// The error of the system call.
+    /// Fails if the underlying system call fails.
     pub fn watch(&self, source: &impl AsRawFd) -> io::Result<()> {
         let fd = source.as_raw_fd();
         self.poller.poll.registry().register(
@@ -264,18 +271,20 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         )
     }
 
-    /// Whether the last `park` ended only because of watched descriptors.
+    /// Returns `true` if the last `park` was woken only by watched descriptors.
     #[must_use]
     pub const fn only_watched_is_ready(&self) -> bool {
         self.poller.only_watched
     }
 
-    /// Sends a message of up to 64 KiB on the data channel, in order with its writes, to the
-    /// transport that is built on this one at the peer. Without such a transport the peer discards
-    /// it.
+    /// Sends a side message of up to 64 KiB on the data channel, ordered with that channel's
+    /// writes.
+    ///
+    /// Side messages are for transports that are built on top of this one. A peer that doesn't use
+    /// such a transport discards them.
     ///
     /// # Errors
-    /// [`PostError`]. The message was not queued.
+    /// Returns a [`PostError`] if the message could not be queued.
     pub fn send_side_message(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {
         let index = self.peer_index(peer).ok_or(PostError::Unknown(peer))?;
         let length = message.len();
@@ -285,7 +294,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let connection = &mut self.peers[index].channel(Channel::Data).connection;
         match connection.as_mut().filter(|connection| connection.broken.is_none()) {
             None => Err(PostError::Down(peer)),
-            Some(connection) if !connection.has_room(length, 1) => Err(PostError::Full(peer)),
+            Some(connection) if !connection.has_capacity(length, 1) => Err(PostError::Full(peer)),
             Some(connection) => {
                 connection.send_side_message(message, &mut self.statistics);
                 Ok(())
@@ -293,25 +302,25 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
     }
 
-    /// Takes the received side messages. They are discarded until the first call. Writes behind a
-    /// side message land in a later poll than the one that received it.
+    /// Moves the received side messages to `into`. Until you first call this, side messages are
+    /// discarded. Writes that follow a side message only land in a later poll than the message.
     pub fn take_side_messages(&mut self, into: &mut Vec<(NodeId, Bytes)>) {
         self.side_messages_wanted = true;
         into.append(&mut self.side_messages);
     }
 
-    /// The connector.
+    /// Returns the connector.
     #[must_use]
     pub fn connector(&self) -> &C {
         &self.connector
     }
 
-    /// The connector, for a transport that is built on this one and controls it.
+    /// Returns the connector mutably, so that a transport built on top of this one can control it.
     pub fn connector_mut(&mut self) -> &mut C {
         &mut self.connector
     }
 
-    /// The connector's stream that carries a channel. `None` while the channel is down.
+    /// Returns the stream that a channel runs over, or `None` while the channel is down.
     #[must_use]
     pub fn stream(&self, peer: NodeId, channel: Channel) -> Option<&dyn ByteStream> {
         let slot = &self.peers[self.peer_index(peer)?].channels[channel_index(channel)];
@@ -400,8 +409,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let broken = connection.broken.take();
         match (received, broken) {
             (Ok(()), None) => {}
-            // After a failed write, the end of the stream is a consequence. Report the error of the
-            // write.
+            // If a write failed, that is the real cause of the close, so report the write error.
             (Ok(()) | Err(ReceiveError::Closed), Some(reason)) => {
                 self.drop_channel(index, channel, &reason, false);
             }
@@ -424,7 +432,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 }
 
-/// The connection for a write of `length` bytes in that many `pieces`, if it has room for it.
+/// Returns the connection for a write of `length` bytes in `pieces` buffers, if its queue has
+/// space.
 fn data_connection(
     peers: &mut [Peer],
     peer: NodeId,
@@ -439,7 +448,7 @@ fn data_connection(
     let connection = &mut entry.channel(Channel::Data).connection;
     match connection.as_mut().filter(|connection| connection.broken.is_none()) {
         None => Err(PostError::Down(peer)),
-        Some(connection) if !connection.has_room(length, pieces) => Err(PostError::Full(peer)),
+        Some(connection) if !connection.has_capacity(length, pieces) => Err(PostError::Full(peer)),
         Some(connection) => Ok(connection),
     }
 }
@@ -454,13 +463,13 @@ fn check_peers(local: NodeId, given: Vec<(NodeId, String)>) -> Result<Vec<Peer>,
     let twice = peers.windows(2).find(|pair| pair[0].id == pair[1].id);
     if let Some(pair) = twice {
         return Err(BindError::Options(format!(
-            "replica {} is listed as a peer twice",
+            "replica {} is listed as a peer twice: give each replica a unique ID",
             pair[0].id
         )));
     }
 
     if local.0 == 0 || peers.iter().any(|peer| peer.id.0 == 0 || peer.id == local) {
-        let what = "replica IDs start at 1, and a replica must not be its own peer";
+        let what = "a replica must not be listed as its own peer, and replica IDs start at 1";
         return Err(BindError::Options(what.into()));
     }
     Ok(peers)
@@ -499,7 +508,9 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
     fn add_peer(&mut self, peer: NodeId, address: &str) -> Result<(), PeerError> {
         let unusable = |reason: String| PeerError::Unusable(peer, address.to_owned(), reason);
         if peer == self.local || peer.0 == 0 {
-            return Err(unusable("a replica must not be its own peer, and IDs start at 1".into()));
+            return Err(unusable(
+                "a replica must not be listed as its own peer, and replica IDs start at 1".into(),
+            ));
         }
 
         self.check_address(address).map_err(|error| unusable(error.to_string()))?;
@@ -550,8 +561,9 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
     }
 
     fn revoke(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError> {
-        // Bytes land only inside of `poll`, on this thread, after an access check before each read.
-        // Without the grant no write can be in progress (TC4). Acknowledged writes have landed.
+        // Bytes only land inside `poll`, on this thread, and we check access before each read. So
+        // once the grant is gone, no write can be in progress (TC4). Acknowledged writes have
+        // already landed.
         self.regions.revoke(region, peer)
     }
 
@@ -601,7 +613,7 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
         let connection = &mut self.peers[index].channel(Channel::Control).connection;
         match connection.as_mut().filter(|connection| connection.broken.is_none()) {
             None => Err(PostError::Down(peer)),
-            Some(connection) if !connection.has_room(length, 1) => Err(PostError::Full(peer)),
+            Some(connection) if !connection.has_capacity(length, 1) => Err(PostError::Full(peer)),
             Some(connection) => {
                 connection.send(message, &mut self.statistics);
                 Ok(())
@@ -689,6 +701,6 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
 
     fn status(&self, peer: NodeId) -> LinkStatus {
         let Some(index) = self.peer_index(peer) else { return LinkStatus::default() };
-        self.peers[index].status(self.connector.carrier())
+        self.peers[index].status(self.connector.transport())
     }
 }

@@ -4,12 +4,13 @@ use quorate_consensus::{Incarnation, NodeId, checksum};
 use quorate_transport::integrity::mix;
 use quorate_transport::{Channel, RegionId};
 
-/// Length of a greeting. A rejection is followed by its reason, any other by the address of
-/// its sender, which may be empty.
+/// Length of a greeting. A rejection is followed by its reason. Any other greeting is followed by
+/// the sender's address, which may be empty.
 pub(crate) const HELLO_BYTES: usize = 64;
-/// Length of the proof that the sender has the secret of the cluster.
+/// Length of the MAC that proves the sender knows the cluster's secret.
 pub(crate) const PROOF_BYTES: usize = 16;
-/// In place of a proof: no secret is configured, or the other end must prove it first.
+/// Sent instead of a proof if no secret is configured, or if the other end must send its proof
+/// first.
 pub(crate) const NO_PROOF: [u8; PROOF_BYTES] = [0; PROOF_BYTES];
 /// Maximum length of a reason. Longer ones are truncated.
 pub(crate) const REASON_BYTES_MAX: usize = 400;
@@ -44,9 +45,15 @@ pub(crate) struct Hello {
 /// Greeting decode error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum HelloError {
-    #[error("the peer does not use the replica protocol")]
+    #[error(
+        "the other end does not speak Quorate's replica protocol: check that it uses the right \
+         port, and that TLS is on at both ends or at neither"
+    )]
     Magic,
-    #[error("the peer uses wire version {0}, which this replica does not support ({WIRE_VERSION})")]
+    #[error(
+        "the peer uses wire version {0}, but this replica only supports version {WIRE_VERSION}: \
+         run compatible versions of Quorate on both"
+    )]
     Version(u16),
     #[error(
         "the peer runs a pre-release build (wire version {0}), so a rolling upgrade is not \
@@ -54,9 +61,12 @@ pub(crate) enum HelloError {
          this version"
     )]
     Obsolete(u16),
-    #[error("checksum mismatch in the greeting")]
+    #[error(
+        "checksum mismatch in the handshake, which indicates corruption on the network or a \
+         faulty peer"
+    )]
     Checksum,
-    #[error("malformed greeting")]
+    #[error("malformed handshake message, which indicates a faulty peer")]
     Malformed,
 }
 
@@ -103,8 +113,8 @@ impl Hello {
             _ => return Err(HelloError::Malformed),
         };
 
-        // Either text is read before its sender is authenticated, so both are bounded. One limit
-        // serves both, since a host name has at most 253 bytes (RFC 1035).
+        // We read the reason or address before the sender is authenticated, so its length must be
+        // bounded. One limit covers both, since a host name has at most 253 bytes (RFC 1035).
         let length = u16_at(bytes, 58);
         let address_bytes = u16_at(bytes, 56);
         if usize::from(length.max(address_bytes)) > REASON_BYTES_MAX {
@@ -163,13 +173,22 @@ pub(crate) struct Header {
 /// Frame header decode error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum HeaderError {
-    #[error("invalid frame header: the stream lost its framing")]
+    #[error(
+        "invalid frame header: the stream has lost its framing, which indicates corruption on the \
+         network or a faulty peer"
+    )]
     Magic,
-    #[error("unsupported frame version {0}; this replica supports {FRAME_VERSION}")]
+    #[error(
+        "unsupported frame version {0}; this replica supports version {FRAME_VERSION}. Run \
+         compatible versions of Quorate on all replicas"
+    )]
     Version(u8),
-    #[error("damaged frame header, or a frame of another epoch of the channel")]
+    #[error(
+        "corrupt frame header: the checksum does not match, so the frame was altered on the \
+         network or belongs to another connection"
+    )]
     Checksum,
-    #[error("unknown frame type {0}")]
+    #[error("protocol violation: unknown frame type {0}")]
     Kind(u8),
 }
 
@@ -227,7 +246,8 @@ impl Header {
     }
 }
 
-/// 32 bits suffice here: a byte stream has no stale bytes, so this only detects lost framing.
+/// 32 bits are enough here. A byte stream never contains stale bytes, so the checksum only has to
+/// detect lost framing.
 fn checksum(epoch: Incarnation, bytes: &[u8]) -> u32 {
     checksum::seeded(epoch.0, bytes) as u32
 }
@@ -304,9 +324,9 @@ mod tests {
         let bytes = HEADER.encode(epoch);
         assert_eq!(Header::decode(&bytes, epoch), Ok(HEADER));
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Header::decode(&damaged, epoch).is_err(), "bit {bit}");
+            let mut corrupted = bytes;
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(Header::decode(&corrupted, epoch).is_err(), "bit {bit}");
         }
         assert_eq!(Header::decode(&bytes, Incarnation(43)), Err(HeaderError::Checksum));
     }
@@ -316,9 +336,9 @@ mod tests {
         let bytes = HELLO.encode();
         assert_eq!(Hello::decode(&bytes), Ok(HELLO));
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Hello::decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupted = bytes;
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(Hello::decode(&corrupted).is_err(), "bit {bit}");
         }
     }
 

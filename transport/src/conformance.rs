@@ -1,7 +1,9 @@
-//! The conformance suite for transports. It tests contracts TC1 to TC5 under faults.
+//! The conformance suite for transports. Run it against your own [`Transport`] to check that it
+//! keeps contracts TC1 to TC5, even under faults.
 //!
-//! An implementation provides a function that builds connected endpoints. The suite does not depend
-//! on the implementation. Malformed frames, for example, are tested in the crates that use sockets.
+//! All you have to provide is a function that builds connected endpoints. The suite knows nothing
+//! about how a transport is implemented, so it cannot test details such as malformed frames. The
+//! crates that use sockets test those themselves.
 //!
 //! ```
 //! use quorate_transport::{Transport, conformance};
@@ -36,11 +38,12 @@ pub type Build<'a> = dyn FnMut(u16) -> Vec<Box<dyn Transport>> + 'a;
 /// The transport under test, for one scenario.
 struct Network<'a> {
     build: &'a mut Build<'a>,
-    /// Why an endpoint has used another carrier than its configured one.
+    /// Why an endpoint fell back from its configured transport.
     fallback: Arc<OnceLock<String>>,
 }
 
-/// Runs a scenario. It fails after any fallback, since it would then have tested another transport.
+/// Runs a scenario. Any fallback makes it fail, because it would then have tested a different
+/// transport.
 fn attempt<T>(
     build: &mut Build<'_>,
     scenario: fn(&mut Network<'_>) -> Result<T, String>,
@@ -62,9 +65,9 @@ pub struct Report {
 pub struct Case {
     /// The scenario's name.
     pub name: &'static str,
-    /// The reason of a failure.
+    /// Why the scenario failed, if it did.
     pub failure: Option<String>,
-    /// The reason why the scenario was skipped: the transport does not support the feature.
+    /// Why the scenario was skipped, if the transport does not support the feature that it tests.
     pub skipped: Option<&'static str>,
 }
 
@@ -96,7 +99,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Scenarios that a transport may lack the feature for.
+/// Scenarios for a feature that not every transport has.
 struct Optional {
     scenarios: &'static [(&'static str, cases::Scenario)],
     is_supported: fn(&mut Network<'_>) -> Result<bool, String>,
@@ -116,12 +119,14 @@ const OPTIONAL: [Optional; 2] = [
     },
 ];
 
-/// Runs all scenarios. One in which a channel [falls back](crate::LinkStatus::is_fallback) fails.
+/// Runs all scenarios. A scenario fails if a channel [falls back](crate::LinkStatus::is_fallback)
+/// to another transport during it.
 pub fn run(build: &mut Build<'_>) -> Report {
     run_matching(build, "")
 }
 
-/// Runs all scenarios until one fails. On a broken device, each further one could take minutes.
+/// Runs the scenarios and stops at the first failure. On a broken device, each further scenario
+/// could take minutes.
 pub fn run_until_failure(build: &mut Build<'_>) -> Report {
     run_selected(build, "", true)
 }

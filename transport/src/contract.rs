@@ -1,22 +1,23 @@
-//! The [`Transport`] trait: the contract between the protocol and its links.
+//! The [`Transport`] trait, which defines what the protocol expects from the network.
 //!
-//! There are two channels per peer. The *data* channel carries one-sided writes to regions that the
-//! peer has granted. The *control* channel carries messages. The contract:
+//! A transport keeps two channels to each peer. The *data* channel carries one-sided writes into
+//! memory regions that the peer has granted access to. The *control* channel carries messages.
+//! Every transport must follow this contract:
 //!
-//! * **TC1 FIFO or failure.** Operations on one channel take effect in post order. After a failure
-//!   no later operation takes effect until the channel is rebuilt under a new incarnation
-//!   ([`Event::LinkDown`], then [`Event::LinkUp`]). The outcome of operations in flight is
-//!   *unknown*.
-//! * **TC2 No atomicity.** A reader may see any mixture of old and new bytes of an unfinished
-//!   write. After a crash or a fence the mixture is permanent.
-//! * **TC3 Completion levels.** A completion states its [`Level`]: accepted by the remote end,
-//!   visible to its processor, or durable.
-//! * **TC4 Fence.** When [`Transport::revoke`] returns, the peer's grant no longer changes any byte
-//!   of the region, and every write that is ever reported to the peer as successful is visible.
-//!   The only exception is a reset of the device, which [`Transport::device_resets`] reports.
-//! * **TC5 Incarnations.** Bytes of an older incarnation are never valid in a newer one. They may
-//!   still arrive late and overwrite newer bytes: a writer must detect that a record is not
-//!   consumed.
+//! * **TC1 FIFO or failure.** Operations on one channel take effect in the order in which they were
+//!   posted. After a failure, no later operation takes effect until the channel has been rebuilt
+//!   under a new incarnation ([`Event::LinkDown`], then [`Event::LinkUp`]). The outcome of
+//!   operations that were in flight is unknown.
+//! * **TC2 No atomicity.** While a write is in progress, a reader may see any mixture of old and
+//!   new bytes. If a crash or a fence interrupts the write, that mixture is permanent.
+//! * **TC3 Completion levels.** Each completion states its [`Level`]: the write was accepted by the
+//!   remote end, is visible to its CPU, or is durable.
+//! * **TC4 Fence.** Once [`Transport::revoke`] returns, the peer can no longer change any byte of
+//!   the region under that grant, and every write that is ever reported to the peer as successful
+//!   is visible. The only exception is a device reset, which [`Transport::device_resets`] reports.
+//! * **TC5 Incarnations.** Bytes from an older incarnation are never valid in a newer one. They may
+//!   still arrive late and overwrite newer bytes, so a writer must detect when a record is not
+//!   being consumed.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Incarnation, NodeId};
@@ -28,19 +29,19 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 
-/// The ID of a region within one replica. Both ends derive it from its purpose: see
+/// Identifies a region within one replica. Both ends derive the ID from the region's purpose; see
 /// [`RegionId::inbox`] and [`RegionId::row`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RegionId(pub u32);
 
 impl RegionId {
-    /// The ring for the records of `writer`.
+    /// The ring that receives `writer`'s records.
     #[must_use]
     pub const fn inbox(writer: NodeId) -> Self {
         Self(0x1_0000 | writer.0 as u32)
     }
 
-    /// The row of `writer`.
+    /// The region that receives `writer`'s row.
     #[must_use]
     pub const fn row(writer: NodeId) -> Self {
         Self(0x2_0000 | writer.0 as u32)
@@ -56,23 +57,23 @@ pub enum Channel {
     Data,
 }
 
-/// The progress of a write.
+/// How far a write has progressed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Level {
-    /// The remote end has received the write, and completes it unless it crashes (a verbs WRITE
+    /// The remote end has received the write, and will complete it unless it crashes (a verbs WRITE
     /// completion).
     Accepted,
-    /// The remote processor can read the bytes.
+    /// The remote CPU can read the bytes.
     Visible,
-    /// The bytes survive a power failure of the remote end.
+    /// The bytes survive a power failure at the remote end.
     Durable,
 }
 
-/// An event since the last poll.
+/// Something that happened since the last poll.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// A channel is up. Both ends have agreed on `incarnation` for this epoch of the channel.
-    /// Granted regions of the peer can be written.
+    /// A channel is up, and both ends have agreed on `incarnation` for this epoch of the channel.
+    /// You can now write to the regions that the peer has granted.
     LinkUp {
         /// The peer.
         peer: NodeId,
@@ -106,8 +107,9 @@ pub enum Event {
         /// The region.
         region: RegionId,
     },
-    /// A part of a long write or message of `peer` arrived. A transport whose links can be slow
-    /// reports this, so that the peer is not taken for failed while its heartbeats wait behind it.
+    /// Part of a long write or message from `peer` has arrived. A transport whose links can be slow
+    /// reports this, so that the peer is not considered dead while its heartbeats are queued behind
+    /// that data.
     Receiving {
         /// The sender.
         peer: NodeId,
@@ -123,13 +125,14 @@ pub enum Event {
         /// The level that they reached.
         level: Level,
     },
-    /// A replica that is no peer has tried to connect, and was rejected. It will try again, so the
-    /// caller may [add](Transport::add_peer) it. This is how a cluster finds a member that has lost
-    /// its disk, and with it the IDs and addresses of the others.
-    Stranger {
+    /// A replica that is not a peer tried to connect and was rejected. It will try again, so the
+    /// caller may [add](Transport::add_peer) it. This is how a cluster reconnects with a member
+    /// that has lost its disk, and with it the other members' IDs and addresses.
+    UnknownPeer {
         /// The replica.
         peer: NodeId,
-        /// Its address for [`Transport::add_peer`]. `None` if it could not prove to be a replica.
+        /// Its address, to pass to [`Transport::add_peer`]. `None` if it could not prove that it is
+        /// a replica.
         address: Option<String>,
     },
 }
@@ -145,39 +148,40 @@ impl Event {
             | Self::Written { peer, .. }
             | Self::Receiving { peer, .. }
             | Self::Completed { peer, .. }
-            | Self::Stranger { peer, .. } => *peer,
+            | Self::UnknownPeer { peer, .. } => *peer,
         }
     }
 }
 
-/// The number of a write in one epoch of a data channel, from 1.
+/// Numbers the writes within one epoch of a data channel, starting at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct OpNumber(pub u64);
 
-/// When the completion of a write is reported.
+/// When to report a write's completion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Signaling {
-    /// As soon as possible: the caller waits for it, so it also ends [`Transport::park`]. The same
-    /// holds for a later [`Transport::write`] to that region.
+    /// As soon as possible. The caller is waiting for the completion, so it also wakes
+    /// [`Transport::park`]. The same applies to a later [`Transport::write`] to that region.
     Prompt,
-    /// Within some milliseconds while the caller polls, or with that of a later write.
+    /// Within a few milliseconds as long as the caller polls, or together with a later write's
+    /// completion.
     Lazy,
 }
 
-/// An error of posting an operation. The operation has no effect.
+/// Why an operation could not be posted. The operation had no effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PostError {
     /// The channel is down until [`Event::LinkUp`].
-    #[error("the link to replica {0} is down")]
+    #[error("the connection to replica {0} is down; retry when it is back up")]
     Down(NodeId),
-    /// The send queue is full. This is back-pressure: retry after the next poll.
-    #[error("the send queue to replica {0} is full")]
+    /// The send queue is full. This is backpressure, so retry after the next poll.
+    #[error("the send queue to replica {0} is full; retry when it has drained")]
     Full(NodeId),
     /// The replica is not a peer.
-    #[error("replica {0} is not a peer of this transport")]
+    #[error("cannot send to replica {0}, because it is not one of this transport's peers")]
     Unknown(NodeId),
     /// The operation is too large for the transport.
-    #[error("{length} bytes are more than the limit of {limit}")]
+    #[error("cannot send {length} bytes in one operation; this transport's limit is {limit} bytes")]
     TooLarge {
         /// The requested size.
         length: usize,
@@ -186,42 +190,51 @@ pub enum PostError {
     },
 }
 
-/// An error of an operation on a region.
+/// An error from an operation on a region.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RegionError {
     /// The region is already registered.
-    #[error("region {0:?} is already registered")]
+    #[error("memory region {0:?} is already registered")]
     Exists(RegionId),
     /// The region is not registered.
-    #[error("region {0:?} is not registered")]
+    #[error("memory region {0:?} is not registered")]
     Missing(RegionId),
     /// The memory is not available.
-    #[error("region {0:?} of {1} bytes: {2}")]
+    #[error("cannot allocate {1} bytes for memory region {0:?}: {2}")]
     Refused(RegionId, usize, String),
-    /// The transport, or the carrier of the channel at present, only supports grants that outlast
-    /// the channel.
-    #[error("region {0:?}: the link to replica {1} does not support grants for one epoch")]
+    /// This transport, or the one that the channel currently runs over, only supports grants that
+    /// outlast the channel.
+    #[error(
+        "cannot grant replica {1} access to region {0:?} for one connection only, because the \
+         transport in use only supports lasting grants"
+    )]
     Lasting(RegionId, NodeId),
     /// A grant for one epoch was revoked, and cannot be renewed in the same epoch.
-    #[error("region {0:?} was fenced from replica {1} in this epoch of the channel")]
+    #[error(
+        "replica {1}'s write access to region {0:?} was revoked, and cannot be granted again \
+         until it reconnects"
+    )]
     Fenced(RegionId, NodeId),
 }
 
-/// An error of adding a peer.
+/// Why a peer could not be added.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PeerError {
     /// The transport cannot add peers.
-    #[error("this transport does not accept new peers: restart it with replica {0} among them")]
+    #[error(
+        "this transport cannot add peers while it is running; restart it with replica {0} in its \
+         list of peers"
+    )]
     Fixed(NodeId),
     /// The address is invalid, or the peer is the replica itself.
-    #[error("replica {0} at {1:?} cannot be a peer: {2}")]
+    #[error("cannot add replica {0} at {1:?} as a peer: {2}")]
     Unusable(NodeId, String, String),
 }
 
 /// Wakes a thread in [`Transport::park`], from any thread.
 pub trait Wake: Send + Sync {
-    /// The current or the next `park` returns immediately. This may be a system call: callers first
-    /// check whether the thread is parked.
+    /// Makes the current or the next `park` return immediately. This may be a system call, so
+    /// callers first check whether the thread is parked.
     fn wake(&self);
 }
 
@@ -233,30 +246,31 @@ pub struct LinkStatus {
     pub control_up: bool,
     /// Whether the data channel is up.
     pub data_up: bool,
-    /// The carrier of the data channel: "tcp", "rdma", "shm", "memory", or the name that a custom
-    /// network chooses.
-    #[cfg_attr(feature = "serde", serde(deserialize_with = "carrier"))]
-    pub carrier: CarrierName,
-    /// The carrier of the control channel.
-    #[cfg_attr(feature = "serde", serde(deserialize_with = "carrier"))]
-    pub control_carrier: CarrierName,
-    /// The carrier that both channels should have. Empty if the transport has no fallback.
-    #[cfg_attr(feature = "serde", serde(deserialize_with = "carrier"))]
-    pub configured_carrier: CarrierName,
-    /// Whether the device may be unable to carry the control channel, as most iWARP devices are.
-    /// Another carrier of that channel is then no fallback, since no repair would end it.
+    /// What the data channel runs over: "tcp", "rdma", "shm", "memory", or a name chosen by a
+    /// custom network.
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "transport"))]
+    pub transport: TransportName,
+    /// What the control channel runs over.
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "transport"))]
+    pub control_transport: TransportName,
+    /// What both channels are configured to run over. Empty if the transport has no fallback.
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "transport"))]
+    pub configured_transport: TransportName,
+    /// Whether the device may be unable to carry the control channel, which is true of most iWARP
+    /// devices. In that case it does not count as a fallback if the control channel uses another
+    /// transport, because there is nothing to fix.
     #[cfg_attr(feature = "serde", serde(default))]
     pub control_may_differ: bool,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
-    /// Bytes that were copied into registered memory for the peer. A copy that serves several
-    /// peers counts for the first of them.
+    /// Bytes that were copied into registered memory for the peer. A copy that serves several peers
+    /// is counted for the first of them.
     #[cfg_attr(feature = "serde", serde(default))]
     pub staged_bytes: u64,
     /// The number of times a channel was rebuilt after a failure.
     pub reconnects: u64,
     /// The number of times a channel came up as a [fallback](Self::is_fallback). Unlike the
-    /// carriers, it still shows a fallback that has ended.
+    /// transport names, this still shows a fallback after it is over.
     #[cfg_attr(feature = "serde", serde(default))]
     pub fallbacks: u64,
     /// The last failure; empty if there was none.
@@ -264,48 +278,52 @@ pub struct LinkStatus {
 }
 
 /// An alias, because serde would try to borrow a field of type `&str` from its input.
-type CarrierName = &'static str;
+type TransportName = &'static str;
 
 /// Reads the name of a built-in transport, or `other`.
 #[cfg(feature = "serde")]
-fn carrier<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
+fn transport<'de, D: serde::Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
     let name: String = serde::Deserialize::deserialize(from)?;
     let mut known = ["", "tcp", "rdma", "shm", "memory"].into_iter();
     Ok(known.find(|known| *known == name).unwrap_or("other"))
 }
 
 impl LinkStatus {
-    /// Whether a channel is up, but not on the configured carrier. `last_error` has the reason.
+    /// Whether a channel is up, but not running over the configured transport. `last_error` gives
+    /// the reason.
     #[must_use]
     pub fn is_fallback(&self) -> bool {
-        let differs =
-            |carrier| !self.configured_carrier.is_empty() && carrier != self.configured_carrier;
-        self.data_up && differs(self.carrier)
-            || self.control_up && !self.control_may_differ && differs(self.control_carrier)
+        let differs = |transport| {
+            !self.configured_transport.is_empty() && transport != self.configured_transport
+        };
+        self.data_up && differs(self.transport)
+            || self.control_up && !self.control_may_differ && differs(self.control_transport)
     }
 }
 
-/// The transport of one replica, for use by one thread. Only `park` blocks.
+/// One replica's connections to its peers. It is used from a single thread, and only `park` blocks.
 ///
-/// Implement it for a network with one-sided writes. A network of byte streams only needs a
-/// `quorate::streams::Connector`.
+/// Implement this trait for a network that has one-sided writes. For a network of byte streams, you
+/// only need to implement `quorate::streams::Connector`.
 pub trait Transport: Send {
-    /// This replica.
+    /// This replica's ID.
     fn local(&self) -> NodeId;
 
     /// The current peers, in order of their IDs.
     fn peers(&self) -> Vec<NodeId>;
 
-    /// Adds a peer, or changes the address of an existing one.
+    /// Adds a peer, or changes an existing peer's address.
     ///
-    /// `address` has the form of the transport (`HOST:PORT` for TCP), or is empty if the peer
-    /// connects to this replica. An empty address does not change an existing one. If the peer is
-    /// not found there, an address that the transport was created with is tried too. The channels
-    /// come up ([`Event::LinkUp`]) when both ends have each other as peers. Register and grant the
-    /// regions that the peer writes before this call.
+    /// The format of `address` depends on the transport (`HOST:PORT` for TCP). Pass an empty
+    /// address if the peer will connect to this replica; that leaves an existing address unchanged.
+    /// If the peer is not found at `address`, the transport also tries an address that it was
+    /// created with.
+    ///
+    /// The channels come up ([`Event::LinkUp`]) once both ends have added each other. Before
+    /// calling this, register and grant the regions that the peer will write to.
     ///
     /// # Errors
-    /// [`PeerError`]: nothing was changed.
+    /// [`PeerError`]. Nothing is changed in that case.
     fn add_peer(&mut self, peer: NodeId, _address: &str) -> Result<(), PeerError> {
         if self.peers().contains(&peer) { Ok(()) } else { Err(PeerError::Fixed(peer)) }
     }
@@ -323,7 +341,7 @@ pub trait Transport: Send {
         Ok(())
     }
 
-    /// Allocates a region of `length` zeros, for writes by peers.
+    /// Allocates a zeroed region of `length` bytes for peers to write to.
     ///
     /// # Errors
     /// [`RegionError`] if the region exists or the memory is not available.
@@ -335,41 +353,44 @@ pub trait Transport: Send {
     /// [`RegionError::Missing`].
     fn grant(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError>;
 
-    /// Allows `peer` to write to `region` in the current epoch of its data channel only.
+    /// Allows `peer` to write to `region`, but only during the current epoch of its data channel.
     ///
-    /// When the epoch ends, the grant is revoked. Contract TC4 holds before [`Event::LinkDown`] is
-    /// polled, and no write of another epoch is accepted, not even a late one. After a revocation
-    /// the grant is not renewed in the same epoch. Writes of later epochs wait for a new grant.
-    /// Passive followers require this (decision 23).
+    /// The grant is revoked when the epoch ends. Contract TC4 holds before [`Event::LinkDown`] is
+    /// polled, and no write from another epoch is accepted, not even a late one. Once revoked, the
+    /// grant cannot be renewed in the same epoch. Writes in later epochs wait for a new grant.
+    /// Passive followers depend on this (decision 23).
     ///
-    /// Where a channel can fall back to a carrier that only supports lasting grants, the transport
-    /// may grant the region for an epoch on that carrier by itself. It does so at the first poll
-    /// after the one that reported the end of the last epoch. A caller that reads the region
-    /// between these polls misses no write.
+    /// If a channel falls back to a transport that only supports lasting grants, the implementation
+    /// may grant the region automatically for that epoch. It does so in the first poll after the
+    /// one that reported the end of the previous epoch, so a caller that reads the region between
+    /// these two polls misses no write.
     ///
-    /// A lasting grant of the region to this peer is revoked first, as by [`Transport::revoke`].
-    /// The current epoch is that of the last polled [`Event::LinkUp`]. If the channel is down
-    /// again, nothing is granted, and writes of the next epoch wait. A later [`Transport::grant`]
-    /// replaces this grant by a lasting one.
+    /// If the peer has a lasting grant for the region, that grant is revoked first, as if by
+    /// [`Transport::revoke`]. "Current epoch" means the epoch of the last polled [`Event::LinkUp`].
+    /// If the channel has gone down since, nothing is granted, and the next epoch's writes wait. A
+    /// later [`Transport::grant`] replaces this grant with a lasting one.
     ///
     /// # Errors
-    /// [`RegionError::Missing`]; [`RegionError::Fenced`] after a revocation in this epoch;
-    /// [`RegionError::Lasting`] if the transport, or the current carrier of the channel, does not
-    /// support such grants. Then nothing was changed, and [`Transport::grant`] is the alternative.
+    /// [`RegionError::Missing`] if the region is not registered, and [`RegionError::Fenced`] if the
+    /// grant was revoked in this epoch. [`RegionError::Lasting`] if this transport, or the one that
+    /// the channel currently runs over, does not support such grants. In that case nothing is
+    /// changed, and you can use [`Transport::grant`] instead.
     fn grant_for_epoch(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError> {
         Err(RegionError::Lasting(region, peer))
     }
 
-    /// Revokes a grant. Contract TC4 holds when this returns. A later write of the peer fails its
-    /// data channel.
+    /// Revokes a grant. Contract TC4 holds when this returns. If the peer writes to the region
+    /// afterwards, its data channel fails.
     ///
     /// # Errors
     /// [`RegionError::Missing`].
     fn revoke(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError>;
 
-    /// How often the device was reset or removed, which destroys writes that it has accepted and
-    /// not placed yet. After a revocation or the end of an epoch, the count includes every reset
-    /// that may have destroyed a write under that grant. It may take a system call.
+    /// Returns how many times the device has been reset or removed. A reset destroys writes that
+    /// the device has accepted but not yet placed in memory.
+    ///
+    /// After a revocation or the end of an epoch, the count includes every reset that may have
+    /// destroyed a write under that grant. This may make a system call.
     fn device_resets(&mut self) -> u64 {
         0
     }
@@ -381,7 +402,7 @@ pub trait Transport: Send {
     /// If the range is not inside the region.
     fn copy_out(&self, region: RegionId, offset: usize, into: &mut [u8]);
 
-    /// As [`Transport::copy_out`], but appends `length` bytes to `into`. A transport may override
+    /// Like [`Transport::copy_out`], but appends `length` bytes to `into`. A transport may override
     /// it to avoid zeroing them first.
     fn append_out(&self, region: RegionId, offset: usize, length: usize, into: &mut BytesMut) {
         let start = into.len();
@@ -389,14 +410,17 @@ pub trait Transport: Send {
         self.copy_out(region, offset, &mut into[start..]);
     }
 
-    /// Loads an aligned little-endian word with acquire ordering: bytes that the same channel wrote
-    /// before the word are visible to later reads. An idle follower calls this in a loop: a
-    /// transport may override it to avoid the copy.
+    /// Loads an aligned little-endian word with acquire ordering, so that bytes that the same
+    /// channel wrote before the word are visible to later reads. An idle follower calls this in a
+    /// loop, so a transport may override it to avoid the copy.
     ///
     /// # Panics
     /// If `offset` is not a multiple of 8 or not inside the region.
     fn load(&self, region: RegionId, offset: usize) -> u64 {
-        assert!(offset.is_multiple_of(8), "a word of a region is loaded from a multiple of 8");
+        assert!(
+            offset.is_multiple_of(8),
+            "the offset of a word in a region must be a multiple of 8"
+        );
         let mut word = [0; 8];
         self.copy_out(region, offset, &mut word);
         fence(Ordering::Acquire);
@@ -416,14 +440,15 @@ pub trait Transport: Send {
         pieces: &[Bytes],
     ) -> Result<OpNumber, PostError>;
 
-    /// Memory from which [`Transport::write`] sends without a copy, if other memory needs one.
+    /// Returns a pool of buffers that [`Transport::write`] can send without copying, if this
+    /// transport has to copy ordinary memory.
     #[doc(hidden)]
     fn buffer_pool(&self) -> Option<Arc<BufferPool>> {
         None
     }
 
-    /// As [`Transport::write`], for a few hundred bytes that are copied before this returns. The
-    /// write may start without a [`Transport::flush`].
+    /// Like [`Transport::write`], but for up to a few hundred bytes, which are copied before this
+    /// returns. The write may start without a [`Transport::flush`].
     ///
     /// # Errors
     /// [`PostError`]: nothing was posted.
@@ -451,9 +476,11 @@ pub trait Transport: Send {
     /// Appends the events since the last poll. Never blocks.
     fn poll(&mut self, events: &mut Vec<Event>);
 
-    /// Whether [`Transport::poll`] should be called now. A caller that waits for writes asks this
-    /// in a loop, so it must be cheap: what takes a system call to find may wait for the next poll,
-    /// which follows within microseconds in any case.
+    /// Whether [`Transport::poll`] should be called now.
+    ///
+    /// A caller that is waiting for writes calls this in a loop, so it must be cheap. Events that
+    /// take a system call to discover can wait for the next poll, which follows within microseconds
+    /// anyway.
     fn has_events(&mut self) -> bool {
         true
     }
@@ -464,17 +491,18 @@ pub trait Transport: Send {
     /// A handle for waking this transport from other threads.
     fn waker(&self) -> Arc<dyn Wake>;
 
-    /// Makes [`Transport::park`] return whenever `source` has new input, until it is closed. The
-    /// caller reads it, after [`Transport::poll`] and before it parks.
+    /// Makes [`Transport::park`] return whenever `source` has new input, until `source` is closed.
+    /// The caller must read that input after [`Transport::poll`] and before parking again.
     ///
     /// # Errors
-    /// `Unsupported` if the transport does not block on descriptors, or the error of the system.
+    /// `Unsupported` if the transport does not block on file descriptors, or the underlying OS
+    /// error.
     fn wake_on(&mut self, _source: BorrowedFd<'_>) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Whether a source of [`Transport::wake_on`] may have had new input since the last call, as
-    /// far as [`Transport::poll`] and [`Transport::park`] have seen.
+    /// Whether a source passed to [`Transport::wake_on`] may have received new input since the last
+    /// call, as far as [`Transport::poll`] and [`Transport::park`] have seen.
     fn take_readable(&mut self) -> bool {
         true
     }
@@ -486,19 +514,21 @@ pub trait Transport: Send {
     }
 
     /// Closes both channels to `peer` after a protocol error, and rebuilds them after the usual
-    /// back-off. [`Event::LinkDown`] follows.
+    /// backoff. [`Event::LinkDown`] follows.
     fn reset(&mut self, peer: NodeId, reason: &str);
 
-    /// Sets the cluster ID, which is not 0. From now on the transport rejects members of other
+    /// Sets the cluster ID, which must not be 0. From now on the transport rejects members of other
     /// clusters in its handshake, if it has one. Peers without a cluster ID are accepted.
     ///
     /// `recovered_from` is the cluster that this one replaced after a quorum loss. Its members are
-    /// rejected with that reason.
+    /// rejected, and told why.
     fn set_cluster(&mut self, _cluster: u64, _recovered_from: Option<u64>) {}
 
-    /// Sets the address of this replica, once it belongs to a cluster. From now on a peer that does
-    /// not know this replica should get an [`Event::Stranger`] with it. If a transport does not
-    /// report that event, an empty replica joins only through the members that it is started with.
+    /// Tells the transport this replica's address, once the replica belongs to a cluster.
+    ///
+    /// From then on, a peer that does not know this replica should get an [`Event::UnknownPeer`]
+    /// with that address. If a transport does not report this event, an empty replica can only
+    /// join through the members that it was started with.
     fn advertise(&mut self, _address: &str) {}
 
     /// The state of the link to `peer`.

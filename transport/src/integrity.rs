@@ -4,9 +4,9 @@ use quorate_consensus::prng;
 
 pub use quorate_consensus::prng::Prng as Randomness;
 
-/// Hashes three words into one: the finalizer of `SplitMix64` (Steele, Lea, Flood, "Fast splittable
-/// pseudorandom number generators", 2014), applied between the words. A change of any word changes
-/// about half of the bits.
+/// Hashes three words into one, using the `SplitMix64` finalizer (Steele, Lea, Flood, "Fast
+/// splittable pseudorandom number generators", 2014) between the words. A change of any word
+/// changes about half of the bits.
 #[must_use]
 pub const fn mix(a: u64, b: u64, c: u64) -> u64 {
     scramble(scramble(scramble(a).wrapping_add(b)).wrapping_add(c))

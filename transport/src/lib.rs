@@ -1,11 +1,12 @@
-//! The transport interface of Quorate, and the parts that all transports share.
+//! Quorate's transport interface, and the code that all transports share.
 //!
-//! [`Transport`] defines the contract of a link (TC1 to TC5). The data structures of log shipping,
-//! [`ring`] and [`row`], and the [`codec`] of the control channel only use this contract.
-//! [`conformance`] is the test suite for implementations.
+//! The [`Transport`] trait defines what a connection between replicas must guarantee (contracts TC1
+//! to TC5). Log replication is built on nothing but that contract: the leader writes records into a
+//! [`ring`], each replica publishes its vote in a [`row`], and the [`codec`] encodes control
+//! messages. If you write your own transport, test it with the [`conformance`] suite.
 //!
-//! This crate uses neither sockets nor verbs. Of the consensus protocol it only uses the message
-//! types.
+//! This crate uses neither sockets nor RDMA verbs, and needs only the message types from the
+//! consensus crate.
 #![forbid(unsafe_code)]
 
 pub mod codec;

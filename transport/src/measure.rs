@@ -1,7 +1,7 @@
-//! Measurement of the connection between two hosts, with the operations that replication uses.
+//! Measures the connection between two hosts, using the same operations as replication.
 //!
-//! One end answers ([`answer`]), the other one measures ([`measure`]). Both poll without blocking,
-//! as a replica with `spin` does.
+//! One host calls [`answer`] and the other calls [`measure`]. Both busy-poll, like a replica with
+//! `spin` enabled.
 
 use crate::{Channel, Event, PostError, RegionId, Transport};
 use bytes::Bytes;
@@ -13,13 +13,18 @@ use std::time::{Duration, Instant};
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum MeasureError {
-    #[error("{what}: no result within {limit:?} ({})", .last_error)]
+    #[error("timed out after {limit:?} waiting for {what} ({})", .last_error)]
     Timeout { what: String, limit: Duration, last_error: String },
-    #[error("traffic fell back to TCP: {0}")]
+    #[error(
+        "the connection fell back to TCP, so the measurement would not show the requested \
+         transport: {0}"
+    )]
     Fallback(String),
-    #[error("the fence test did not end")]
+    #[error(
+        "timed out waiting for the peer to finish the fence test; check that it is still running"
+    )]
     FenceTimeout,
-    #[error("unexpected answer {text:?}")]
+    #[error("unexpected reply {text:?} from the peer; check that both hosts run the same release")]
     UnexpectedReply { text: String },
     #[error(transparent)]
     Region(#[from] crate::RegionError),
@@ -43,18 +48,18 @@ const BULK_BYTES: usize = 64 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const STEP_TIME: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time in which a write after a revocation would be noticed.
+/// How long we watch for late writes after a revocation.
 const LATE_TIME: Duration = Duration::from_millis(20);
 const FENCE_ROUNDS: u32 = 5;
-/// The last message of the measuring end. Any other one requests the fence test.
+/// The measuring end's last message. Any other message requests the fence test.
 const DONE: &str = "done";
 
 /// Result of a measurement.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Measured {
-    /// Latencies of writes with 8 and with 1,024 bytes.
+    /// The latencies of 8-byte and 1,024-byte writes.
     pub latencies: [Latency; 2],
-    /// Rate of writes with 64 KiB, in bytes per second.
+    /// The throughput of 64 KiB writes, in bytes per second.
     pub bytes_per_second: f64,
     /// Number of times that the grant was revoked under load.
     pub fences: u32,
@@ -83,7 +88,7 @@ struct End<'t> {
     control_epochs: u64,
     data_up: bool,
     messages: Vec<Bytes>,
-    /// Number of echoes so far: each has another one.
+    /// The number of echoes so far, which gives each echo a unique number.
     echoes: u64,
 }
 
@@ -125,7 +130,7 @@ impl<'t> End<'t> {
                 Event::Written { .. }
                 | Event::Receiving { .. }
                 | Event::Completed { .. }
-                | Event::Stranger { .. } => {}
+                | Event::UnknownPeer { .. } => {}
             }
         }
     }
@@ -151,7 +156,7 @@ impl<'t> End<'t> {
         Ok(())
     }
 
-    /// Posts a write, as soon as the queue has room.
+    /// Posts a write as soon as the queue has space.
     fn write(&mut self, region: RegionId, bytes: &Bytes) -> Result<(), MeasureError> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
@@ -172,25 +177,27 @@ impl<'t> End<'t> {
         (bytes as u64) << 32 | self.echoes
     }
 
-    /// Sends a message, which may be lost: the control channel can end with the data channel, and
-    /// so with each fence. The measuring end repeats its request on each new connection.
+    /// Sends a message, which may get lost. Every fence closes the data channel, and that can close
+    /// the control channel too. The measuring end therefore resends its request on each new
+    /// connection.
     fn send(&mut self, text: String) {
         let _ = self.transport.send(self.peer, Bytes::from(text));
     }
 
     /// Whether the control channel is up, or comes up again.
     fn is_connected_soon(&mut self) -> bool {
-        self.control_up || self.until("the peer", STEP_TIMEOUT, |end| end.control_up).is_ok()
+        self.control_up
+            || self.until("the peer to reconnect", STEP_TIMEOUT, |end| end.control_up).is_ok()
     }
 }
 
-/// Answers one measurement, and returns when the peer has ended it or is gone.
+/// Answers one measurement, and returns when the peer has finished or disconnected.
 ///
 /// # Errors
-/// The connection failed during the measurement, or no peer connected within `wait`.
+/// Fails if no peer connects within `wait`, or if the connection fails during the measurement.
 pub fn answer(transport: &mut dyn Transport, wait: Duration) -> Result<(), MeasureError> {
     let mut end = End::new(transport, MEASURING)?;
-    end.until("no peer connected", wait, |end| end.control_up && end.data_up)?;
+    end.until("a peer to connect", wait, |end| end.control_up && end.data_up)?;
     let mut last = 0;
     let mut fenced = None;
     while end.is_connected_soon() {
@@ -219,18 +226,18 @@ pub fn answer(transport: &mut dyn Transport, wait: Duration) -> Result<(), Measu
 
 /// Revokes the peer's grant while it writes. Returns the number of rounds, and of late writes.
 ///
-/// Each round ends the data channel, and after some of them it may use another carrier: then the
-/// rest is not tested.
+/// Each round closes the data channel. If it falls back to another transport after a few rounds, we
+/// skip the rest.
 fn fence(end: &mut End<'_>) -> Result<(u32, u32), MeasureError> {
-    let carrier = end.transport.status(end.peer).carrier;
+    let transport = end.transport.status(end.peer).transport;
     let mut rounds = 0;
     let mut late = 0;
     while rounds < FENCE_ROUNDS {
         let before = end.transport.load(FENCED, 0);
-        end.until("the writes for the fence", STEP_TIMEOUT, |end| {
+        end.until("the peer's writes in the fence test", STEP_TIMEOUT, |end| {
             end.transport.load(FENCED, 0) != before
         })?;
-        if end.transport.status(end.peer).carrier != carrier {
+        if end.transport.status(end.peer).transport != transport {
             break;
         }
         end.transport.revoke(FENCED, end.peer)?;
@@ -267,7 +274,7 @@ fn numbered(number: u64) -> Bytes {
 /// If there is no connection, or it fails or falls back to TCP during the measurement.
 pub fn measure(transport: &mut dyn Transport) -> Result<Measured, MeasureError> {
     let mut end = End::new(transport, ANSWERING)?;
-    end.until("the connection", CONNECT_TIMEOUT, |end| end.control_up && end.data_up)?;
+    end.until("the connection to the peer", CONNECT_TIMEOUT, |end| end.control_up && end.data_up)?;
     let result = measure_connected(&mut end);
     end.send(DONE.into());
     end.turn();
@@ -296,7 +303,7 @@ fn latency(end: &mut End<'_>, bytes: usize) -> Result<Latency, MeasureError> {
         let message = numbered(number);
         let sent = Instant::now();
         end.write(ECHO, &message)?;
-        end.until("an answer", STEP_TIMEOUT, |end| {
+        end.until("the peer to echo a write", STEP_TIMEOUT, |end| {
             end.transport.load(ECHO, 0) == number && end.transport.load(ECHO, bytes - 8) == number
         })?;
         times.push(sent.elapsed() / 2);
@@ -319,7 +326,7 @@ fn bandwidth(end: &mut End<'_>) -> Result<f64, MeasureError> {
         // An answer arrives after everything before it.
         let number = end.next_number(8);
         end.write(ECHO, &numbered(number))?;
-        end.until("the end of the long writes", STEP_TIMEOUT, |end| {
+        end.until("the bulk writes to arrive", STEP_TIMEOUT, |end| {
             end.transport.load(ECHO, 0) == number
         })?;
         written += burst * bytes.len();
@@ -328,7 +335,8 @@ fn bandwidth(end: &mut End<'_>) -> Result<f64, MeasureError> {
     Ok(written as f64 / begin.elapsed().as_secs_f64())
 }
 
-/// Writes until the peer has reported its fence test. Each revocation ends the channel.
+/// Keeps writing until the peer reports the result of its fence test. Each revocation closes the
+/// channel.
 fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32), MeasureError> {
     let mut requested_in = 0;
     let deadline = Instant::now() + STEP_TIMEOUT * FENCE_ROUNDS;
@@ -345,7 +353,8 @@ fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32), MeasureError> {
         number += 1;
         let bytes: Vec<u8> = number.to_le_bytes().repeat(BULK_BYTES / 8);
         if end.data_up {
-            // A full queue or a channel that has just ended: the next write will do.
+            // If the queue is full or the channel has just closed, we simply try again with the
+            // next write.
             let _ = end.transport.write(end.peer, FENCED, 0, &[bytes.into()]);
         }
         end.turn();

@@ -13,15 +13,17 @@ use std::sync::Arc;
 /// The size limit of [`RegionTable::register`]: 16 GiB.
 pub const REGION_BYTES_MAX: usize = 16 << 30;
 
-/// The regions of one replica, and their grants. One thread owns the table, so removing a grant is
-/// a fence (contract TC4): no other thread can be in the middle of a write.
+/// One replica's regions and their grants.
+///
+/// A single thread owns the table, so no other thread can be in the middle of a write. That makes
+/// removing a grant a fence (contract TC4).
 #[derive(Debug, Default)]
 pub struct RegionTable {
     regions: BTreeMap<RegionId, Region>,
 }
 
-/// Memory outside the table, which other devices may write as well, for example a network card. It
-/// is accessed by copying, never by reference.
+/// Memory that the table does not own, and that devices such as a NIC may also write to. It is
+/// always accessed by copying, never by reference.
 pub trait LentMemory: fmt::Debug + Send + Sync {
     /// The size in bytes.
     fn length(&self) -> usize;
@@ -39,12 +41,12 @@ pub trait LentMemory: fmt::Debug + Send + Sync {
 
 /// Regions of at least 256 KiB are mapped separately.
 ///
-/// The allocator often returns memory that was used before, and then writes the zeros immediately.
-/// For the ring of a new peer (16 MiB) that blocked the replica's thread for 45 ms. The pages of a
-/// mapping are zeroed on first use, so the rings of an empty shard (512 KiB each) are not resident.
+/// The allocator often returns recycled memory, which it has to zero right away. For a new peer's
+/// 16 MiB ring, that blocked the replica's thread for 45 ms. The pages of a mapping are zeroed on
+/// first use, so the rings of an empty shard (512 KiB each) are not resident.
 const MAPPED_FROM: usize = 256 << 10;
 
-/// Memory of the table, initially zeros.
+/// Memory that the table owns, initially zeroed.
 #[derive(Debug)]
 enum Own {
     Allocated(Vec<u8>),
@@ -95,20 +97,26 @@ struct Region {
     grants: Vec<NodeId>,
 }
 
-/// Why a write of a peer is rejected.
+/// Why a peer's write was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WriteRefused {
     /// The region does not exist.
-    #[error("a write to region {0:?}, which does not exist here")]
+    #[error("the peer wrote to region {0:?}, which does not exist on this replica")]
     Missing(RegionId),
     /// The peer has no grant for the region.
-    #[error("a write to region {0:?}, which is not granted to the writer")]
+    #[error("the peer wrote to region {0:?} without having write access to it")]
     NotGranted(RegionId),
     /// The memory is external. Only [`RegionTable::land`] can write to it.
-    #[error("region {0:?} is lent memory, which is not written in place")]
+    #[error(
+        "region {0:?} is external memory and cannot be written in place; this is a bug in the \
+         transport"
+    )]
     Lent(RegionId),
     /// The range is not inside the region.
-    #[error("a write of {length} bytes at {offset} of region {region:?}, which has {size}")]
+    #[error(
+        "the peer wrote {length} bytes at offset {offset} of region {region:?}, which only has \
+         {size} bytes"
+    )]
     OutOfRange {
         /// The region.
         region: RegionId,
@@ -147,7 +155,7 @@ impl RegionTable {
         self.regions.remove(&region).map(drop).ok_or(RegionError::Missing(region))
     }
 
-    /// As [`Self::register`], with external memory.
+    /// Like [`Self::register`], but uses external memory.
     ///
     /// # Errors
     /// [`RegionError::Exists`].
@@ -231,10 +239,10 @@ impl RegionTable {
         &self.regions.get(&region).expect("the caller reads regions that it registered").memory
     }
 
-    /// Checks a write of `peer`, and returns the memory to write to.
+    /// Checks a write from `peer`, and returns the memory to write to.
     ///
     /// # Errors
-    /// [`WriteRefused`]: the caller must drop the channel of the write.
+    /// [`WriteRefused`]: the caller must drop the channel that the write arrived on.
     pub fn admit(
         &mut self,
         peer: NodeId,
@@ -249,10 +257,10 @@ impl RegionTable {
         }
     }
 
-    /// Checks a write of `peer`.
+    /// Checks a write from `peer`.
     ///
     /// # Errors
-    /// [`WriteRefused`]: the caller must drop the channel of the write.
+    /// [`WriteRefused`]: the caller must drop the channel that the write arrived on.
     pub fn check(
         &mut self,
         peer: NodeId,
@@ -263,10 +271,10 @@ impl RegionTable {
         self.gate(peer, region, offset, length).map(|_| ())
     }
 
-    /// Checks a write of `peer` and copies its bytes, for memory of either kind.
+    /// Checks a write from `peer` and copies its bytes. Works for both owned and lent memory.
     ///
     /// # Errors
-    /// [`WriteRefused`]: the caller must drop the channel of the write.
+    /// [`WriteRefused`]: the caller must drop the channel that the write arrived on.
     pub fn land(
         &mut self,
         peer: NodeId,
@@ -306,8 +314,8 @@ impl RegionTable {
             .ok_or(WriteRefused::OutOfRange { region, offset, length, size })
     }
 
-    /// The bytes of a region that is not lent, whatever its grants. For transports that check the
-    /// grant when a write begins, and move its bytes later.
+    /// Returns the bytes of a region that is not lent, without checking grants. This is for
+    /// transports that check the grant when a write begins, and move its bytes later.
     pub fn bytes_mut(&mut self, region: RegionId) -> Option<&mut [u8]> {
         match &mut self.regions.get_mut(&region)?.memory {
             Memory::Own(bytes) => Some(bytes),
@@ -323,7 +331,7 @@ mod tests {
     /// The number of page faults of this thread.
     fn faults() -> u64 {
         let stat = std::fs::read_to_string("/proc/thread-self/stat").expect("procfs");
-        // proc(5): behind the name in parentheses, `minflt` is the eighth field.
+        // proc(5): `minflt` is the eighth field after the name in parentheses.
         let (_, fields) = stat.rsplit_once(')').expect("a name");
         fields.split_whitespace().nth(7).expect("a field").parse().expect("a number")
     }

@@ -1,4 +1,5 @@
-//! The row that a replica publishes to one peer: its vote, ring credit and heartbeat, in one write.
+//! Encodes the row that a replica publishes to each peer. A row carries the replica's vote, ring
+//! credit and heartbeat in a single write.
 //!
 //! All numbers are little endian:
 //!
@@ -13,9 +14,9 @@
 //! A row is valid if its checksum matches and its sequence is higher than the last one. A torn or
 //! old row is ignored, and the next one overwrites it.
 //!
-//! The last part changes rarely. A vote leaves it out, and is then short enough to be sent inline
-//! by Intel's, Broadcom's and Alibaba's cards. Each heartbeat includes it, since a late write of an
-//! earlier epoch may have overwritten it (contract TC5).
+//! The last part (from offset 96) rarely changes. A vote leaves it out, which makes the write short
+//! enough for Intel, Broadcom and Alibaba NICs to send inline. Every heartbeat includes it, because
+//! a late write from an earlier epoch may have overwritten it (contract TC5).
 
 use crate::integrity::{word32, word64};
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
@@ -26,7 +27,7 @@ use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slo
 pub const ROW_BYTES: usize = 120;
 /// The size of a row without the part that changes rarely.
 pub const VOTE_BYTES: usize = 96;
-/// The sequence and the clock are split, so that a vote has room for a 64-bit checksum.
+/// The sequence and the clock are split in halves, so that a vote has space for a 64-bit checksum.
 const LOW_HALVES: usize = 8;
 const HIGH_HALVES: usize = 112;
 
@@ -42,7 +43,8 @@ pub struct RowWriter {
 }
 
 impl RowWriter {
-    /// For the rows of `local`. Its peers receive them in [`RegionId::row`] of `local`.
+    /// Creates a writer for `local`'s rows. Each peer receives them in its [`RegionId::row`] region
+    /// for `local`.
     #[must_use]
     pub fn new(local: NodeId) -> Self {
         Self {
@@ -70,7 +72,8 @@ impl RowWriter {
     /// Posts a row, and the credit for the peer's ring. Replaces the last row.
     ///
     /// # Errors
-    /// [`PostError`]: nothing was posted. The next row contains the same information or newer.
+    /// [`PostError`], if nothing could be posted. There is no need to resend this row, because the
+    /// next one contains the same or newer information.
     pub fn publish(
         &mut self,
         transport: &mut dyn Transport,
@@ -115,7 +118,7 @@ impl RowWriter {
     }
 }
 
-/// The checksum of all of a row but its first word, which is where the checksum goes.
+/// The checksum of a row, excluding the first word, which is where the checksum goes.
 #[inline]
 fn row_checksum(incarnation: Incarnation, row: &[u8]) -> u64 {
     let covered: &[u8; ROW_BYTES - 8] = row.last_chunk().expect("a whole row");
@@ -132,7 +135,8 @@ pub struct RowReader {
 }
 
 impl RowReader {
-    /// For the row of `peer`, in this replica's [`RegionId::row`] of `peer`, of [`ROW_BYTES`].
+    /// Creates a reader for `peer`'s row, which arrives in this replica's [`RegionId::row`] region
+    /// for `peer`. That region must be [`ROW_BYTES`] long.
     #[must_use]
     pub fn new(peer: NodeId) -> Self {
         Self { region: RegionId::row(peer), incarnation: Incarnation(0), sequence: 0 }
@@ -159,7 +163,7 @@ impl RowReader {
         if self.is_ready(transport) { self.read(transport) } else { None }
     }
 
-    /// As [`RowReader::poll`], for a caller that has just seen [`RowReader::is_ready`].
+    /// Like [`RowReader::poll`], for a caller that has just checked [`RowReader::is_ready`].
     pub fn read(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
         let mut bytes = [0; ROW_BYTES];
         transport.copy_out(self.region, 0, &mut bytes);

@@ -1,7 +1,7 @@
-//! What replicas send to each other has the bytes that the release has recorded.
+//! Checks that what replicas send to each other is encoded exactly as recorded for the release.
 //!
-//! The fields of a sample all differ, so that an exchange of two of them changes its bytes. New
-//! samples go to the end of their list.
+//! All fields in a sample have different values, so that swapping two of them changes the bytes.
+//! Add new samples at the end of their list.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::*;

@@ -306,7 +306,7 @@ fn records_of_earlier_epochs_are_rejected() {
 }
 
 #[test]
-fn a_damaged_payload_is_an_error_after_a_time() {
+fn a_corrupt_payload_is_an_error_after_a_time() {
     let mut rig = Rig::new(4096);
     let mut bad = value(100, 1);
     bad.checksum ^= 1;
@@ -397,8 +397,8 @@ fn mix_of(rig: &Rig) -> u64 {
 
 proptest::proptest! {
     #[test]
-    fn damaged_records_are_never_accepted(
-        damage in proptest::collection::vec((0usize..2048, 1u8..=255), 1..6),
+    fn corrupt_records_are_never_accepted(
+        corruption in proptest::collection::vec((0usize..2048, 1u8..=255), 1..6),
         lengths in proptest::collection::vec(0usize..400, 1..5),
     ) {
         let mut rig = Rig::new(2048);
@@ -409,8 +409,8 @@ proptest::proptest! {
         }
 
         rig.turn();
-        for (at, flip) in damage {
-            rig.follower.damage(RegionId::inbox(LEADER), at, flip);
+        for (at, flip) in corruption {
+            rig.follower.corruption(RegionId::inbox(LEADER), at, flip);
         }
 
         // The reader may return any prefix of the records, and then nothing or an error.

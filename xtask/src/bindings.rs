@@ -74,7 +74,9 @@ pub(crate) fn run(check: bool) -> Result<Report> {
     let kept = fs::read_to_string(&path).unwrap_or_default();
     report.checked(1);
     if check && kept != made {
-        report.fault(format!("{OUTPUT} differs from the headers: run `cargo xtask bindings`"));
+        report.fault(format!(
+            "{OUTPUT} does not match the headers; run `cargo xtask bindings` to regenerate it"
+        ));
     }
     if !check {
         fs::write(&path, made).with_context(|| path.display().to_string())?;
@@ -90,7 +92,7 @@ fn missing() -> Option<String> {
             let found = found.unwrap_or_else(|| "nothing".into());
             return Some(format!(
                 "found {found}, but {BINDGEN} is required: run `cargo install bindgen-cli \
-                 --version 0.73.2 --locked`, or set BINDGEN to the program"
+                 --version 0.73.2 --locked`, or set BINDGEN to the path of that binary"
             ));
         }
     }
@@ -124,7 +126,7 @@ fn generate() -> Result<String> {
     let mut command = Command::new(bindgen());
 
     command.arg(&header).args(COMMON).args(ARGUMENTS);
-    let output = command.output().map_err(|error| anyhow!("bindgen cannot be started: {error}"))?;
+    let output = command.output().map_err(|error| anyhow!("cannot run bindgen: {error}"))?;
     if !output.status.success() {
         bail!("bindgen: {}", String::from_utf8_lossy(&output.stderr));
     }

@@ -1,8 +1,9 @@
-//! Part of `cargo xtask rules`: compares the contracts in the code with the rules and the tests.
+//! The part of `cargo xtask rules` that checks the contracts in the code against the rules and the
+//! tests.
 //!
-//! Faults: a contract with a missing rule or an unknown tier; two contracts with the same text; a
-//! contract that no test reaches. `tests/protocol/tests/contracts.rs` counts how often the scripts,
-//! random walks and property tests reach each contract.
+//! It reports contracts that cite a nonexistent rule or an unknown tier, contracts with duplicate
+//! text, and contracts that no test reaches. `tests/protocol/tests/contracts.rs` counts how often
+//! the scripts, random walks and property tests reach each contract.
 
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,10 +37,12 @@ pub(crate) fn check(sources: &[Source], known: &BTreeSet<&str>, report: &mut Rep
         let Contract { at, tier, rule, text } = contract;
         *rules.entry(rule).or_default() += 1;
         if !known.contains(rule.as_str()) {
-            report.fault(format!("{at}: rule {rule} does not exist: {text}"));
+            report.fault(format!(
+                "{at}: this contract cites rule {rule}, which does not exist: {text}"
+            ));
         }
         if tier != "always" && tier != "checked" {
-            report.fault(format!("{at}: unknown tier {tier}: {text}"));
+            report.fault(format!("{at}: this contract has the unknown tier {tier}: {text}"));
         }
         if !texts.insert(text) {
             report.fault(format!("{at}: duplicate contract text: {text}"));
@@ -70,7 +73,10 @@ pub(crate) fn check_reached(sources: &[Source], report: &mut Report) -> Result<(
 
     for contract in contracts(sources) {
         if !reached.contains(contract.text.as_str()) {
-            report.fault(format!("{}: no test reaches: {}", contract.at, contract.text));
+            report.fault(format!(
+                "{}: no test reaches this contract: {}",
+                contract.at, contract.text
+            ));
         }
     }
     Ok(())

@@ -1,15 +1,15 @@
-//! Commands for contributors: `cargo xtask <command>`.
+//! Commands for contributors, run as `cargo xtask <command>`.
 //!
-//! - `tidy`: conventions of this repository that the compiler does not check.
-//! - `bindings [--check]`: generate the declarations of libibverbs.
-//! - `no-io`: prove that `consensus` cannot do I/O.
-//! - `rules`: check that the rules of `docs/spec` have code and tests, and that tests
+//! - `tidy` checks repository conventions that the compiler does not.
+//! - `bindings [--check]` generates the libibverbs declarations.
+//! - `no-io` proves that `consensus` cannot do I/O.
+//! - `rules` checks that every rule in `docs/internals/spec` has code and tests, and that the tests
 //!   reach every contract.
-//! - `mutations [--only NAME|--random COUNT]`: the tests detect each deliberate defect of the
-//!   catalogue `tests/mutations/`. With `--check`: its edits apply.
+//! - `mutations [--only NAME|--random COUNT]` checks that the tests catch each deliberate bug in
+//!   `tests/mutations/`. With `--check`, it only verifies that the edits still apply.
 //!
-//! Each command prints its faults with file and line and a summary, and fails if there is a fault.
-//! Policies are constants at the top of each module.
+//! Each command prints the problems that it found, with file and line, followed by a summary. It
+//! fails if there are any. The policies are constants at the top of each module.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,8 @@
 //! `cargo xtask no-io`: proves that `consensus` cannot do I/O.
 //!
-//! Without the standard library there is no socket, file, clock or thread. The proof covers the
-//! core and all crates that it links, built alone with their default features:
+//! Without the standard library there is no socket, file, clock or thread. The check builds the
+//! core on its own with default features, and verifies three things about it and every crate that
+//! it links:
 //!
 //! 1. The core's dependencies are on a short list, and none has the feature `std`.
 //! 2. A program with its own panic handler compiles against the core (`fixtures/no_io.rs`). The
@@ -35,7 +36,7 @@ const CORE: &str = "quorate-consensus";
 const MAY_LINK: [&str; 3] = [CORE, "bytes", "twox-hash"];
 
 /// Foreign functions that may be called: memory operations, the entry points of the allocator
-/// (which the program provides), and unwinding.
+/// (which the final binary provides), and unwinding.
 const MAY_CALL: [&str; 8] = [
     "DW.ref.rust_eh_personality",
     "_Unwind_Resume",
@@ -87,7 +88,7 @@ fn link_faults(line: &str) -> Vec<String> {
     let name = package.split(' ').next().unwrap_or_default();
     let mut faults = Vec::new();
     if !MAY_LINK.contains(&name) {
-        faults.push(format!("{CORE} links {name}: not in MAY_LINK"));
+        faults.push(format!("{CORE} links {name}, which is not listed in MAY_LINK"));
     }
     if features.split(',').any(|feature| feature.trim_end_matches(" (*)") == "std") {
         faults.push(format!("{CORE} links {name} with its feature `std`"));
@@ -129,7 +130,7 @@ fn compiles_without_std(library: &Path, directory: &Path) -> Result<Result<()>> 
     let fixture = root().join("xtask/fixtures/no_io.rs");
     let mut subject = std::ffi::OsString::from("subject=");
     subject.push(library);
-    let beside = library.parent().unwrap_or(directory);
+    let parent = library.parent().unwrap_or(directory);
 
     let result = rustc()
         .args(["--edition", "2024", "--crate-type", "lib", "-C", "panic=abort"])
@@ -138,12 +139,12 @@ fn compiles_without_std(library: &Path, directory: &Path) -> Result<Result<()>> 
         .arg("--extern")
         .arg(subject)
         .arg("-L")
-        .arg(dependency_path(beside))
+        .arg(dependency_path(parent))
         .arg("-L")
-        .arg(dependency_path(&beside.join("deps")))
+        .arg(dependency_path(&parent.join("deps")))
         .arg(fixture)
         .output()
-        .map_err(|error| anyhow!("rustc cannot be started: {error}"))?;
+        .map_err(|error| anyhow!("cannot run rustc: {error}"))?;
 
     if result.status.success() {
         return Ok(Ok(()));
@@ -170,9 +171,9 @@ fn foreign_calls(library: &Path) -> Result<Vec<String>> {
     // `nm` would load a plugin for the embedded bitcode, which may come from another LLVM version.
     let mut readelf = Command::new("readelf");
     readelf.args(["--symbols", "--wide"]).arg(library);
-    let result = readelf.output().map_err(|error| {
-        anyhow!("readelf cannot be started: {error}; install the package binutils")
-    })?;
+    let result = readelf
+        .output()
+        .map_err(|error| anyhow!("cannot run readelf: {error}; install the binutils package"))?;
     // readelf reports an error for the archive's metadata member, which is not an object file, and
     // continues.
 

@@ -1,4 +1,4 @@
-//! Result of a command.
+//! Collects and prints the problems that a command finds.
 
 /// Faults and notes of a command, and the number of checked items.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Report {
             println!("fault: {fault}");
         }
         let Report { name, what, checked, .. } = self;
-        println!("{name}: {checked} {what} checked, {} faults", self.faults.len());
+        println!("{name}: {checked} {what} checked, {} problems", self.faults.len());
         self.faults.is_empty()
     }
 }

@@ -1,12 +1,17 @@
-//! `cargo xtask rules`: compares the numbered rules in `docs/spec` with code and tests.
+//! `cargo xtask rules` checks the numbered rules in `docs/internals/spec` against the code and the
+//! tests. It also checks the contracts (see `contracts.rs`).
 //!
-//! Contracts are compared with the rules too: see `contracts.rs`.
+//! It reports:
 //!
-//! Faults: a rule without code; a rule that refers to a missing file or symbol; a rule without a
-//! test; a citation of a missing rule. A test cites a rule by `Rule R7` or `Rules R7, R9` in a
-//! script or in a line of the test. The specification's table of checks after every event counts as
-//! a citation too. Further faults: a rule that the proof neither has nor excuses, a guard of
-//! the proof that names no rule, and a safety rule above the log that no mutation breaks.
+//! - a rule that refers to no code, or to a file or symbol that does not exist;
+//! - a rule that no test cites;
+//! - a citation of a rule that does not exist;
+//! - a rule that the proof neither covers nor lists as out of scope;
+//! - a guard in the proof that does not name a rule;
+//! - a safety rule of the layers above the log that no mutation breaks.
+//!
+//! A test cites a rule by writing `Rule R7` or `Rules R7, R9` in a script or in the test's source.
+//! The specification's table of checks that run after every event also counts as a citation.
 
 use crate::contracts;
 use crate::mutations::broken_rules;
@@ -16,14 +21,14 @@ use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The pages with the rules.
-const SPEC: &str = "docs/spec/";
+const SPEC: &str = "docs/internals/spec/";
 
-/// The proved models, and the page that lists the rules which they lack.
+/// The proved models, and the page that lists the rules they leave out.
 const MODELS: [&str; 2] = ["tests/proof/model.py", "tests/proof/clusters.py"];
-const PROOF_PAGE: &str = "docs/proof.md";
+const PROOF_PAGE: &str = "docs/internals/proof.md";
 
-/// The groups of rules that the replay against the proof does not reach. Only the simulator checks
-/// their code, so each needs a mutation which shows that a random run would notice.
+/// The rule groups that the replay against the proof does not reach. Only the simulator checks
+/// their code, so each rule needs a mutation to show that a random run would notice a bug.
 const SIMULATED_GROUPS: [char; 3] = ['S', 'K', 'N'];
 
 /// Files that may cite rules. Elsewhere the same letters number clauses of the transport contract
@@ -280,7 +285,7 @@ mod tests {
     fn faults(spec: &str, code: &str, test: &str) -> Vec<String> {
         let source = |path: &str, text: &str| Source { path: path.into(), text: text.into() };
         let sources = [
-            source("docs/spec/a.md", spec),
+            source("docs/internals/spec/a.md", spec),
             source("consensus/src/a.rs", code),
             source("tests/protocol/scripts/a.script", test),
         ];
@@ -325,7 +330,8 @@ mod tests {
     #[test]
     fn a_safety_rule_above_the_log_needs_a_mutation_for_the_simulator() {
         let text = "- **S1 A.**\n- **S2 B.**\n- **K1 C.**\n- **K2 D.** *Progress.*\n- **A1 E.**\n";
-        let rules = rules_of(&[Source { path: "docs/spec/a.md".into(), text: text.into() }]);
+        let rules =
+            rules_of(&[Source { path: "docs/internals/spec/a.md".into(), text: text.into() }]);
         let broken = [("S1", true), ("S2", false), ("S9", true)];
         let mut report = Report::new("rules", "rules");
         check_mutations(&rules, &broken.map(|(name, it)| (name.into(), it)).into(), &mut report);

@@ -1,7 +1,7 @@
-//! `cargo xtask tidy`: conventions of this repository that neither the compiler, clippy nor the
-//! link checker covers.
+//! `cargo xtask tidy` checks the repository conventions that the compiler, clippy and the link
+//! checker do not cover.
 //!
-//! The rules match lines of text. They catch oversights, not deliberate evasion.
+//! The checks are simple text matches, meant to catch oversights rather than deliberate evasion.
 
 use crate::report::Report;
 use crate::workspace::{Source, sources};
@@ -18,7 +18,7 @@ const UNSAFE_CRATES: [(&str, &str); 4] = [
     ("c-api/", "the C API"),
     ("ffi/", "CPU instructions and C functions"),
     ("pmem-log/", "memory-mapped log files"),
-    ("tests/cards/", "simulated RDMA cards, which C functions call"),
+    ("tests/nics/", "simulated RDMA NICs, which C functions call"),
 ];
 
 pub(crate) fn run() -> Result<Report> {
@@ -48,14 +48,16 @@ fn size(source: &Source, report: &mut Report) {
     let path = &source.path;
     let lines = source.text.lines().count();
     if lines > LINES_MAX {
-        report.fault(format!("{path} has {lines} lines, over {LINES_MAX}: split it by subject"));
+        report.fault(format!(
+            "{path} has {lines} lines, but the limit is {LINES_MAX}; split it by subject"
+        ));
     }
 
     for (number, line) in (1..).zip(source.text.lines()) {
         let Some(comment) = line.trim_start().strip_prefix("//") else { continue };
         let is_table_or_link = comment.contains(" | ") || comment.contains("://");
         if line.chars().count() > COLUMNS_MAX && !is_table_or_link {
-            report.fault(format!("{path}:{number}: more than {COLUMNS_MAX} columns"));
+            report.fault(format!("{path}:{number}: the line is longer than {COLUMNS_MAX} columns"));
         }
     }
 }

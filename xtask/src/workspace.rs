@@ -1,4 +1,4 @@
-//! The repository's files, and calls of cargo.
+//! Helpers for listing the repository's files and running cargo.
 
 use anyhow::{Result, anyhow, bail};
 use std::fs;
@@ -15,8 +15,9 @@ pub(crate) fn root() -> PathBuf {
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
-    // `cargo run` has set these for this program. The build script of `ring` watches them, so it
-    // and all that depends on it would be built again, here and by the next ordinary command.
+    // `cargo run` set these variables for xtask itself. The build script of `ring` watches them, so
+    // passing them on would rebuild `ring` and everything that depends on it, both now and in the
+    // next ordinary cargo command.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -32,7 +33,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     let result = command
         .stderr(std::process::Stdio::inherit())
         .output()
-        .map_err(|error| anyhow!("{what} cannot be started: {error}"))?;
+        .map_err(|error| anyhow!("cannot run {what}: {error}"))?;
     if !result.status.success() {
         bail!("{command:?} failed ({})", result.status);
     }

@@ -1,4 +1,4 @@
-//! The configuration of the two replicas.
+//! Sets up the benchmark's two replicas.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use quorate::options::MediumKind;
@@ -14,7 +14,7 @@ pub(crate) const LEADER: u16 = 1;
 pub(crate) const FOLLOWER: u16 = 2;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the vote of a follower means.
+/// What a follower has done with a record by the time its vote counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
     /// The record is in a log in memory.
@@ -47,7 +47,7 @@ impl std::str::FromStr for Mode {
     }
 }
 
-/// The first and the last core of this process, or `None` if it has only one.
+/// The first and last CPU cores that this process may use, or `None` if it has only one.
 #[must_use]
 pub fn two_cores() -> Option<[usize; 2]> {
     let allowed = sched_getaffinity(None).ok()?;
@@ -69,7 +69,7 @@ impl StateMachine for Nothing {
     }
 }
 
-/// What both replicas must agree on.
+/// The settings that both replicas share.
 pub(crate) struct Cluster {
     mode: Mode,
     directory: PathBuf,
@@ -94,14 +94,15 @@ impl Cluster {
 
     pub(crate) fn from_arguments(arguments: &[String]) -> Result<Self> {
         let [mode, directory, first, second] = arguments else {
-            bail!("expected a mode, a directory and two addresses, not {arguments:?}");
+            bail!("expected a mode, a directory and two addresses, but got {arguments:?}");
         };
         let members = [first.clone(), second.clone()];
         Ok(Self { mode: mode.parse()?, directory: directory.into(), members })
     }
 
     pub(crate) fn builder(&self, node: u16) -> Result<Builder> {
-        let cores = two_cores().context("each replica needs a core: use a larger machine")?;
+        let cores = two_cores()
+            .context("this benchmark needs two CPU cores, one per replica; use a larger machine")?;
         let is_passive = self.mode == Mode::Passive;
         let builder = Replica::builder(node)
             .members(&self.members)
@@ -118,12 +119,12 @@ impl Cluster {
         })
     }
 
-    /// Whether `leader` leads, and reaches its follower in the way that is to be measured.
+    /// Whether `leader` is the leader and reaches its follower in the mode that we want to measure.
     pub(crate) fn is_connected(&self, leader: &Replica) -> bool {
         let status = leader.status();
         let Some(follower) = status.peers.first() else { return false };
         status.role == RoleName::Leader
-            && follower.link.carrier == "shm"
+            && follower.link.transport == "shm"
             && follower.link.fallbacks == 0
             && follower.passive == (self.mode == Mode::Passive)
     }
@@ -134,7 +135,8 @@ impl Cluster {
         while !self.is_connected(leader) {
             ensure!(
                 start.elapsed() < START_TIMEOUT,
-                "no leader over shared memory after {START_TIMEOUT:?}: {:?}",
+                "the replicas did not elect a leader and connect over shared memory within \
+                 {START_TIMEOUT:?}: {:?}",
                 leader.status()
             );
             std::thread::sleep(Duration::from_millis(10));

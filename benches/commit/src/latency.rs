@@ -1,4 +1,4 @@
-//! The latency of a commit between two processes.
+//! Measures commit latency between two processes.
 
 use crate::COMMAND;
 use crate::cluster::{Cluster, FOLLOWER, LEADER, Mode, Nothing};
@@ -12,8 +12,8 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// This first part of a run is a closed loop, and is not recorded. The replicas' queues grow to
-/// their usual size in it.
+/// A run starts with an unrecorded closed-loop warm-up, during which the replicas' queues grow to
+/// their usual size.
 const WARM_UP_NANOS: u64 = 100_000_000;
 const LATENCY_NANOS_MAX: u64 = 60_000_000_000;
 
@@ -38,8 +38,8 @@ pub struct Latency {
     pub commands_per_second: f64,
 }
 
-/// Runs the leader in this process for `time`. `follower` must pass its further arguments to
-/// [`follow`].
+/// Runs the leader in this process for `time`. `follower` must pass the arguments that we append on
+/// to [`follow`].
 ///
 /// # Errors
 /// If a replica cannot start, a command fails, or the replicas do not use shared memory.
@@ -49,7 +49,7 @@ pub fn measure(mode: Mode, load: Load, time: Duration, mut follower: Command) ->
     let mut follower = follower.spawn().context("cannot start the follower")?;
 
     let latency = lead(&cluster, load, time);
-    // This closes the standard input of the follower first.
+    // `wait` first closes the follower's standard input, which makes it exit.
     follower.wait()?;
     latency
 }
@@ -85,7 +85,10 @@ fn lead(cluster: &Cluster, load: Load, time: Duration) -> Result<Latency> {
     start.get_or_init(Instant::now);
     let latencies = result.recv().context("the leader stopped")?.context("a command failed")?;
     ensure!(cluster.is_connected(&leader), "the connection over shared memory broke");
-    ensure!(!latencies.is_empty(), "no command was due in {time:?}: measure for longer");
+    ensure!(
+        !latencies.is_empty(),
+        "no command was scheduled within {time:?}; measure for longer or raise the rate"
+    );
 
     let quantile_us = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
     Ok(Latency {

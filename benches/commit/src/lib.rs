@@ -1,8 +1,9 @@
-//! A commit over shared memory, through the public interface: a leader and one follower with a
-//! core each, an empty state machine, and commands of 64 bytes.
+//! Benchmarks a commit over shared memory, using only the public API. The setup is a leader and one
+//! follower with a CPU core each, an empty state machine, and 64-byte commands.
 //!
-//! The client is a [`quorate::front_end::FrontEnd`] of the leader. [`measure`] takes its latency,
-//! and [`run_lockstep`] is the program whose instructions `.ci/instructions` counts.
+//! The client runs inside the leader as a [`quorate::front_end::FrontEnd`]. [`measure`] reports the
+//! latency that it sees. [`run_lockstep`] runs the workload whose instructions `.ci/instructions`
+//! counts.
 #![forbid(unsafe_code)]
 
 mod cluster;
@@ -15,5 +16,5 @@ pub use latency::{Latency, Load, follow, measure};
 pub use lockstep::run_lockstep;
 pub use shards::measure_shard;
 
-/// The command of every measurement.
+/// The command that every measurement proposes.
 pub const COMMAND: [u8; 64] = [7; 64];

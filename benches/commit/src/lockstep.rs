@@ -1,11 +1,12 @@
-//! Two replicas of one process whose threads alternate, so that a count of their instructions does
-//! not depend on timing.
+//! Runs two replicas in one process and strictly alternates their threads, so that instruction
+//! counts do not depend on timing.
 //!
-//! The front ends pass a baton. A commit is then exactly: a turn of the leader that proposes, a
-//! turn of the follower, a turn of the leader that commits, and a pass of the leader's front end.
+//! The two front ends pass a baton back and forth. Each commit therefore consists of exactly four
+//! steps: a leader iteration that proposes, a follower iteration, a leader iteration that commits,
+//! and one call to the leader's front end.
 //!
-//! `.ci/instructions` splits its profile at the calls of `keep_in_step` and `Stepper::run`, so it
-//! relies on these names.
+//! Don't rename `keep_in_step` or `Stepper::run`: `.ci/instructions` splits its profile at calls to
+//! these functions.
 
 use crate::COMMAND;
 use crate::cluster::{Cluster, FOLLOWER, LEADER, Mode, Nothing};
@@ -18,7 +19,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-/// Commits before the count, in which buffers reach their final size.
+/// Commits that run before counting starts, so that buffers reach their final size.
 const WARM_UP_COMMITS: u64 = 2_000;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -50,7 +51,7 @@ pub fn run_lockstep(mode: Mode, commits: u64, pauses: bool) -> Result<()> {
     shared.has_started.store(true, Ordering::Relaxed);
     let wait = || results.recv_timeout(TIMEOUT).context("the replicas made no progress");
     let outcome = wait().and_then(|outcome| outcome.context("a command failed"));
-    // A replica that waits for the baton could not stop.
+    // Release the baton, because a replica that is waiting for it cannot shut down.
     shared.release();
     outcome?;
 
@@ -58,7 +59,7 @@ pub fn run_lockstep(mode: Mode, commits: u64, pauses: bool) -> Result<()> {
     Ok(())
 }
 
-/// Keeps timers from firing between two commits, which take long under a profiler.
+/// Keeps timers from firing between commits, which are slow under a profiler.
 fn slow_timers(options: &mut NodeOptions) {
     options.heartbeat_interval = Duration::from_millis(1_000);
     options.commit_notice_delay = Duration::from_millis(1_000);
@@ -107,7 +108,7 @@ enum Phase {
     Done,
 }
 
-/// The front end of either replica. That of the leader is also the client.
+/// The front end of either replica. The leader's front end also acts as the client.
 struct Stepper {
     node: u16,
     shared: Arc<Shared>,

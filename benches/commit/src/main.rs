@@ -1,4 +1,4 @@
-//! Measures a commit over shared memory: see [`USAGE`].
+//! Command-line entry point of the shared-memory commit benchmark. See [`USAGE`].
 #![forbid(unsafe_code)]
 
 use anyhow::{Result, bail};

@@ -1,4 +1,4 @@
-//! The commit latency of one shard next to idle ones.
+//! Measures the commit latency of one active shard on hosts that also run idle shards.
 
 use crate::COMMAND;
 use crate::cluster::Nothing;
@@ -15,8 +15,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Long enough for the other shards to become quiescent.
 const WARM_UP: Duration = Duration::from_secs(2);
 
-/// Returns the median latency of one shard, whose hosts also run `idle` other shards. Two hosts in
-/// this process use shared memory, and another thread proposes one command at a time for `time`.
+/// Returns the median commit latency of one shard whose hosts also run `idle` idle shards. Both
+/// hosts run in this process and talk over shared memory, while another thread proposes one command
+/// at a time for `time`.
 ///
 /// # Errors
 /// If a host cannot start, a command fails, or the hosts do not use shared memory.
@@ -45,7 +46,12 @@ pub fn measure_shard(idle: u16, time: Duration) -> Result<Duration> {
     let leader = leader.context("the shard has no leader")?;
     let mut latencies = latencies(leader, time)?;
     let link = leader.status().peers.remove(0).link;
-    ensure!(link.carrier == "shm", "the hosts use {}: {}", link.carrier, link.last_error);
+    ensure!(
+        link.transport == "shm",
+        "the hosts are connected over {} instead of shared memory: {}",
+        link.transport,
+        link.last_error
+    );
     latencies.sort_unstable();
     latencies.get(latencies.len() / 2).copied().context("no command has completed")
 }

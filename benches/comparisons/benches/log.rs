@@ -1,18 +1,16 @@
-//! Latency of commits to the log, and speed of its recovery.
+//! Measures the log's commit latency and recovery speed. Run it with `cargo bench --bench log`.
 //!
-//! The log on `emulated` is compared with `memcpy + clwb + sfence` of the same bytes, on `file`
-//! with `pwrite + fdatasync`. The ratios are printed at the end.
+//! Each storage backend is compared with a baseline that only writes the same bytes:
+//! `memcpy + clwb + sfence` for `emulated`, and `pwrite + fdatasync` for `file`. The log is also
+//! compared with raft-engine. The ratios are printed at the end.
 //!
-//! `cargo bench --bench log` also compares it with
-//! raft-engine.
-//!
-//! Environment:
+//! Environment variables:
 //!
 //! - `QUORATE_BENCH_MEMORY`: directory for `emulated` [default: `/dev/shm`].
 //! - `QUORATE_BENCH_DISK`: directory for `file` [default: in the build directory].
-//! - `QUORATE_DAX_DIR`: directory on a DAX file system; without it `dax` is skipped.
-//! - `QUORATE_BENCH_TURNS`: rounds per median [default: 101]. Disks with varying sync times need
-//!   many.
+//! - `QUORATE_DAX_DIR`: directory on a DAX file system. Without it, `dax` is skipped.
+//! - `QUORATE_BENCH_ROUNDS`: rounds per median [default: 101]. Use many rounds on disks whose fsync
+//!   times vary.
 
 use criterion::{
     BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
@@ -26,7 +24,7 @@ use tempfile::TempDir;
 
 const SIZES: [usize; 4] = [64, 256, 1 << 10, 64 << 10];
 const BATCHES: [usize; 3] = [1, 16, 256];
-/// Minimum number of rounds per median, unless they exceed the time limit.
+/// Minimum number of rounds per median, unless running them takes too long.
 const ROUNDS: usize = 101;
 const ROUND_LIMIT: Duration = Duration::from_millis(80);
 /// Payload of the recovered log.
@@ -59,8 +57,8 @@ fn temporary_directory(medium: MediumKind) -> Option<TempDir> {
 }
 
 fn commits(criterion: &mut Criterion) {
-    let rounds = std::env::var("QUORATE_BENCH_TURNS")
-        .map_or(ROUNDS, |rounds| rounds.parse().expect("QUORATE_BENCH_TURNS is a number"));
+    let rounds = std::env::var("QUORATE_BENCH_ROUNDS")
+        .map_or(ROUNDS, |rounds| rounds.parse().expect("QUORATE_BENCH_ROUNDS must be a number"));
 
     for medium in [MediumKind::Dax, MediumKind::Emulated, MediumKind::File] {
         let shapes: &[bool] = if medium == MediumKind::File { &[false] } else { &[false, true] };
@@ -126,8 +124,8 @@ fn recovery(criterion: &mut Criterion) {
                 bencher.iter_custom(|count| {
                     let times = &mut times;
                     let opened = (0..count).map(|_| {
-                        let (wall, processor) = log.open();
-                        times.push((wall, processor));
+                        let (wall, cpu) = log.open();
+                        times.push((wall, cpu));
                         wall
                     });
                     opened.sum()
@@ -141,12 +139,12 @@ fn recovery(criterion: &mut Criterion) {
             };
 
             if !times.is_empty() {
-                let (wall, processor) = times.into_iter().unzip();
+                let (wall, cpu) = times.into_iter().unzip();
                 let line = format!(
-                    "{:<9} entries of {bytes:>6} B  {:>6.2} GB/s, {:>6.2} GB/s of processor time",
+                    "{:<9} entries of {bytes:>6} B  {:>6.2} GB/s, {:>6.2} GB/s of CPU time",
                     medium.to_string(),
                     rate(wall),
-                    rate(processor)
+                    rate(cpu)
                 );
                 RECOVERIES.with_borrow_mut(|lines| lines.push(line));
             }

@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
-"""Compares Quorate with openraft in interleaved turns, and prints a Markdown table.
+"""Compares Quorate with openraft in interleaved rounds, and prints a Markdown table.
+
+Both ratios say how many times better Quorate is, so higher is better.
 
 openraft runs in several arrangements. Its columns show the best rate and the lowest CPU time of any
-of them, each a median over the turns. Run this on an otherwise idle machine. It uses the loopback
+of them, each a median over the rounds. Run this on an otherwise idle machine. It uses the loopback
 ports 28100 to 28102.
 """
 import argparse
@@ -36,7 +38,7 @@ def run(binary, arrangement, clients, size):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument('--turns', type=int, default=5)
+    parser.add_argument('--rounds', type=int, default=5)
     parser.add_argument('loads', nargs='*', metavar='CLIENTS:BYTES',
                         default=['1:0', '64:0', '4096:0', '64:1024'])
     args = parser.parse_args()
@@ -48,19 +50,19 @@ def main():
           '| Quorate, commands/s | openraft | ratio |\n' + '| --- ' * 8 + '|')
     for load in args.loads:
         clients, size = load.split(':')
-        turns = {name: [] for ours, theirs in ROWS.values() for name in [ours, *theirs]}
-        for _ in range(args.turns):
-            for arrangement, results in turns.items():
+        samples = {name: [] for ours, theirs in ROWS.values() for name in [ours, *theirs]}
+        for _ in range(args.rounds):
+            for arrangement, results in samples.items():
                 results.append(run(binary, arrangement, clients, size))
         medians = {name: [statistics.median(column) for column in zip(*results)]
-                   for name, results in turns.items()}
+                   for name, results in samples.items()}
 
         for network, (ours, theirs) in ROWS.items():
             rate, cpu = medians[ours]
             best_rate = max(medians[name][0] for name in theirs)
             best_cpu = min(medians[name][1] for name in theirs)
             print(f'| {int(clients):,}, {int(size):,} | {network} | {cpu:.2f} | {best_cpu:.2f} '
-                  f'| {cpu / best_cpu:.2f} | {rate:,.0f} | {best_rate:,.0f} '
+                  f'| {best_cpu / cpu:.2f} | {rate:,.0f} | {best_rate:,.0f} '
                   f'| {rate / best_rate:.2f} |', flush=True)
 
 

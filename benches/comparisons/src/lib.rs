@@ -1,8 +1,8 @@
-//! Benchmarks of single components, in one process. The program `quorate-benches` measures
-//! clusters.
+//! In-process benchmarks of individual components. To measure whole clusters, use the
+//! `quorate-benches` binary.
 //!
-//! [`CorePump`] runs three consensus cores on one thread, without network, log or state machine. It
-//! measures the cost of the protocol alone and predicts nothing about a deployed cluster.
+//! [`CorePump`] runs three consensus cores on one thread, with no network, log or state machine. It
+//! measures only the cost of the protocol and says nothing about how a deployed cluster performs.
 #![forbid(unsafe_code)]
 
 pub mod log;
@@ -10,8 +10,8 @@ pub mod log;
 use bytes::Bytes;
 use quorate_consensus::{Accept, Nanos, Paxos, PersistNumber, Value, ValueKind};
 
-/// Three cores that exchange messages without delay. Every persist completes at once. No
-/// time passes after the election, so that no timer runs.
+/// Three cores that exchange messages without delay. Every persist completes immediately. The clock
+/// stops after the election, so no timer fires.
 #[derive(Debug)]
 pub struct CorePump {
     cores: Vec<Paxos>,

@@ -1,13 +1,14 @@
-//! Unavailability of writes when the leader changes.
+//! Measures how long writes are unavailable when the leader changes.
 //!
-//! One client per replica writes in a closed loop. After a kill, the unavailability ends when every
-//! surviving replica has acknowledged a write that was sent after the kill. For a leadership
-//! transfer it is the longest time without an acknowledgement at any replica. Scheduling and slow
-//! fsyncs cause such gaps as well, so the same span before each transfer is measured for
-//! comparison.
+//! Each replica has one client that writes in a closed loop. When we kill the leader, the outage
+//! lasts until every surviving replica has acknowledged a write that was sent after the kill. For a
+//! leadership transfer, the outage is the longest time during which no replica acknowledges a
+//! write. Scheduling delays and slow fsyncs cause such gaps too, so for comparison we also measure
+//! an equally long window before each transfer.
 //!
-//! The kernel frees the memory of a killed process before it closes its sockets. The followers see
-//! nothing until then, so that time is reported too: an idle connection to the leader measures it.
+//! The kernel frees a killed process's memory before it closes its sockets, and the followers
+//! notice nothing until then. We report that delay separately, and measure it with an idle
+//! connection to the leader.
 
 use crate::FailoverArgs;
 use crate::scratch::{Scratch, manifest, settings};
@@ -171,7 +172,7 @@ impl Run {
             }
             thread::sleep(Duration::from_millis(20));
         }
-        bail!("the cluster is not stable after {} s", TIMEOUT.as_secs())
+        bail!("the cluster did not stabilize within {} s", TIMEOUT.as_secs())
     }
 
     fn kill_leader(&mut self) -> Result<()> {
@@ -180,7 +181,7 @@ impl Run {
         idle.write_all(b"PING\r\n")?;
         idle.read_exact(&mut [0; b"+PONG\r\n".len()])?;
         let closed = thread::spawn(move || {
-            // The end of the stream and an error mean the same.
+            // EOF and an error both mean that the connection has closed.
             let _ = idle.read(&mut [0]);
             Instant::now()
         });
@@ -188,7 +189,8 @@ impl Run {
         self.acknowledgements.with(Vec::clear);
         let killed = Instant::now();
         self.cluster.replica(leader).kill();
-        let closed = closed.join().ok().context("the thread of the idle connection failed")?;
+        let closed =
+            closed.join().ok().context("the thread that watches the idle connection failed")?;
         self.closings.saturating_record((closed - killed).as_micros() as u64);
 
         let mut gap = Duration::ZERO;
@@ -216,7 +218,7 @@ impl Run {
 
     fn transfer_leadership(&mut self) -> Result<()> {
         let leader = self.wait_until_stable()?;
-        // The last one remains: a gap may have begun already.
+        // Keep the last acknowledgement, because a gap may already have begun.
         self.acknowledgements.with(|all| drop(all.drain(..all.len().saturating_sub(1))));
         thread::sleep(SPAN + Duration::from_millis(20));
 
@@ -234,8 +236,10 @@ impl Run {
         let mut times: Vec<Instant> =
             self.acknowledgements.with(|all| all.iter().map(|one| one.at).collect());
         times.sort_unstable();
-        let gap = longest_gap(&times, requested).context("no write during the transfer")?;
-        let before = longest_gap(&times, requested - SPAN).context("no write before it")?;
+        let gap = longest_gap(&times, requested)
+            .context("no write was acknowledged during the transfer")?;
+        let before = longest_gap(&times, requested - SPAN)
+            .context("no write was acknowledged before the transfer")?;
         self.gaps.saturating_record(gap.as_micros() as u64);
         self.gaps_before.saturating_record(before.as_micros() as u64);
         Ok(())

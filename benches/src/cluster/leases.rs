@@ -1,8 +1,8 @@
-//! Linearizable reads at the leader, with the read index and with leases: through the library in
-//! the leader's process, and over RESP.
+//! Compares linearizable reads at the leader with and without leases (without, reads use the read
+//! index). It measures them both through the library, in the leader's process, and over RESP.
 //!
-//! Two clusters run at the same time and are measured in alternating intervals, so that other load
-//! on the machine affects both alike.
+//! The two clusters run at the same time and are measured in alternating intervals, so that other
+//! load on the machine affects both equally.
 
 use crate::scratch::{Scratch, manifest, settings};
 use crate::{ClusterArgs, LeaseArgs};

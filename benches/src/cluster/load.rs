@@ -1,4 +1,5 @@
-//! The load generator. All clients share one thread, because they share the cores with the servers.
+//! The load generator. All clients run on one thread, because they compete with the servers for CPU
+//! cores.
 
 use crate::machine::{cpu_seconds, settle};
 use crate::process::{Process, ids};
@@ -15,27 +16,27 @@ use tokio::time::timeout;
 
 /// Time before the measurement starts.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// Time by which clients may exceed the duration of their load.
+/// How long clients may overrun the planned duration of a load.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum wait for the background work that a load leaves behind.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without a reply after which a [`Prompter`] requests acknowledgements.
 const PROMPT_AFTER: Duration = Duration::from_millis(2);
-/// Keys are those of redis-benchmark: a prefix and digits.
+/// Keys have the same format as in redis-benchmark: a prefix followed by digits.
 const PREFIX: &str = "key:";
 const DIGITS: usize = 12;
 
-/// The key with a number.
+/// Returns the key with the given number.
 pub(crate) fn key(number: u64) -> String {
     format!("{PREFIX}{number:0DIGITS$}")
 }
 
-/// The receiver of a load.
+/// The server or cluster under load.
 pub(crate) struct Server {
     pub(crate) address: String,
     /// The processes whose CPU time counts.
     pub(crate) processes: Vec<u32>,
-    /// The one among them that listens on the address.
+    /// The process that listens on the address.
     leader: u32,
 }
 
@@ -93,9 +94,9 @@ impl Operation {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Keys {
-    /// Random ones of this number of keys, until the time is over.
+    /// Pick random keys out of this many, until time is up.
     Random(u64),
-    /// Each of them once.
+    /// Use each of this many keys once.
     Each(u64),
 }
 
@@ -194,12 +195,17 @@ impl Load {
                 clients.spawn_local(Client::new(*self, stream, number).run(recorder.clone()));
             }
             let outcomes = timeout(self.time + TIMEOUT, clients.join_all()).await;
-            outcomes.context("the server does not reply")?.into_iter().collect::<Result<()>>()
+            outcomes
+                .context("timed out waiting for the server to reply")?
+                .into_iter()
+                .collect::<Result<()>>()
         })?;
 
-        // Deferred work, such as a checkpoint, belongs to this load and not to the next one.
+        // Wait for deferred work, such as a checkpoint, so that it is charged to this load and not
+        // the next.
         settle(&server.processes, SETTLE_TIMEOUT);
-        let mut result = Rc::into_inner(recorder.0).context("a client still runs")?.into_inner();
+        let mut result =
+            Rc::into_inner(recorder.0).context("a client is still running")?.into_inner();
         result.cpu_seconds = cpu_seconds(&server.processes) - cpu_before;
         result.leader_cpu_seconds = cpu_seconds(&[server.leader]) - leader_cpu_before;
         Ok(result)
@@ -342,7 +348,8 @@ impl Client {
             if received.is_empty() {
                 bail!("the server closed the connection");
             }
-            // No value contains it, and all keys that are read exist.
+            // A `-` can only start an error: no value contains one, and all keys that we read
+            // exist.
             if received.contains(&b'-') {
                 let text = String::from_utf8_lossy(received);
                 let error = text.lines().find(|line| line.contains('-'));

@@ -1,4 +1,5 @@
-//! The state of this machine and of processes on it.
+//! Measures CPU and memory use, and probes the disk and network, to record the conditions that a
+//! benchmark ran under.
 
 use anyhow::Result;
 use procfs::process::{Process, Stat, StatFlags, all_processes};
@@ -13,7 +14,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Processes that use fewer cores are idle.
+/// Processes count as idle if they use fewer cores than this.
 const IDLE_CORES_MAX: f64 = 0.1;
 /// Duration of a probe of the disk or the network.
 const PROBE_TIME: Duration = Duration::from_millis(100);
@@ -27,7 +28,7 @@ fn open(processes: &[u32]) -> impl Iterator<Item = Process> {
     processes.iter().filter_map(|id| Process::new(id.cast_signed()).ok())
 }
 
-/// CPU time of a process and of its children that have ended.
+/// CPU time of a process and its exited children.
 fn total_seconds(stat: &Stat) -> f64 {
     seconds(stat.utime + stat.stime + (stat.cutime + stat.cstime).cast_unsigned())
 }
@@ -37,7 +38,8 @@ pub(crate) fn cpu_seconds(processes: &[u32]) -> f64 {
     open(processes).flat_map(|process| process.stat()).map(|stat| total_seconds(&stat)).sum()
 }
 
-/// Cores that processes use during the next `interval`. Exact, but omits threads that end.
+/// How many cores the processes use during the next `interval`. This is exact, except that it
+/// misses threads that exit.
 pub(crate) fn used_cores(processes: &[u32], interval: Duration) -> f64 {
     let nanoseconds = || -> HashMap<i32, u64> {
         let tasks = open(processes).flat_map(|process| process.tasks()).flatten().flatten();
@@ -64,10 +66,11 @@ pub(crate) fn resident_bytes(processes: &[u32]) -> u64 {
 /// CPU seconds since the boot.
 struct Usage {
     at: Instant,
-    /// Of other programs. Kernel threads do not count: they perform the benchmark's I/O.
+    /// Time used by other processes. Kernel threads do not count, because they perform the
+    /// benchmark's I/O.
     others: f64,
-    /// Of everything but this program and its children, other containers included. It is sampled
-    /// at timer ticks, and so is only accurate while the benchmark is idle.
+    /// Time used by everything except this process and its children, including other containers. It
+    /// is sampled at timer ticks, so it is accurate only while the benchmark is idle.
     machine: f64,
     steal: f64,
 }

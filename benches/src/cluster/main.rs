@@ -1,4 +1,4 @@
-//! Benchmarks of whole clusters: three replicas, one process each.
+//! Benchmarks of whole clusters, each made of three replicas in separate processes.
 #![forbid(unsafe_code)]
 
 mod compare;
@@ -25,7 +25,7 @@ use std::path::PathBuf;
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Log level or filter, for replicas and clients in this process.
+    /// Log level or filter for the replicas and clients that run in this process.
     #[arg(long, global = true, default_value = "warn", value_name = "FILTER")]
     log: String,
 }
@@ -34,15 +34,16 @@ struct Cli {
 enum Command {
     /// Measure throughput and latency of writes.
     Bench(BenchArgs),
-    /// Compare with Valkey, Redis and other peers.
+    /// Compare Quorate with Valkey, Redis and other systems.
     Compare(Box<CompareArgs>),
     /// Measure how long writes are unavailable when the leader changes.
     Failover(FailoverArgs),
     /// Compare linearizable reads at the leader with and without leases.
     Leases(LeaseArgs),
-    /// Offer up to ten times the capacity, also with slow disks. Needs `cc`.
+    /// Measure goodput and latency at up to ten times the cluster's capacity, with normal and slow
+    /// disks. Requires `cc`.
     Overload(OverloadArgs),
-    /// Run one replica: this program is also that of its replicas.
+    /// Run one replica. The benchmarks use this to start replicas from the same binary.
     #[command(hide = true)]
     Serve(ServeArgs),
     /// Run a child process of `compare`.
@@ -50,32 +51,32 @@ enum Command {
     Helper(Helper),
 }
 
-/// Options of all benchmarks.
+/// Options shared by all benchmarks.
 #[derive(Clone, Debug, Args)]
 struct ClusterArgs {
-    /// Heartbeat and election timers.
+    /// Which heartbeat and election timeouts to use.
     #[arg(long, value_enum, default_value_t)]
     timers: Timers,
-    /// First port; see `quorate cluster --help`.
+    /// First port to use. See `quorate cluster --help`.
     #[arg(long, default_value_t = 17_000, value_name = "PORT")]
     base_port: u16,
-    /// Directory for the data, on the disk under test [default: the temporary directory].
+    /// Data directory. Put it on the disk that you want to test [default: the temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Run the servers from this `quorate` program [default: the built-in one].
+    /// Run the servers from this `quorate` binary [default: the server built into this benchmark].
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
-    /// Set a configuration key of the servers, as in `unstable.spin=20us`. Can be repeated.
+    /// Set a configuration key on the servers, such as `unstable.spin=20us`. Can be repeated.
     #[arg(long = "set", value_name = "TABLE.KEY=VALUE")]
     settings: Vec<String>,
 }
 
 #[derive(Clone, Debug, Args)]
 struct BenchArgs {
-    /// Durabilities to measure, comma separated.
+    /// Comma-separated durability settings to measure.
     #[arg(long, default_value = "memory,emulated,file", value_delimiter = ',')]
     durability: Vec<String>,
-    /// Numbers of commands in flight to measure, comma separated.
+    /// Comma-separated numbers of in-flight commands to measure.
     #[arg(long, default_value = "1,16,256,4096", value_delimiter = ',')]
     in_flight: Vec<usize>,
     /// Size of a value in bytes.
@@ -96,7 +97,7 @@ struct FailoverArgs {
     /// Transfer leadership instead of killing the leader.
     #[arg(long)]
     transfer: bool,
-    /// Durability of the cluster.
+    /// The cluster's durability setting.
     #[arg(long, default_value = "file", value_name = "MEDIUM")]
     durability: String,
     #[command(flatten)]
@@ -114,7 +115,7 @@ struct LeaseArgs {
 
 #[derive(Clone, Debug, Args)]
 struct OverloadArgs {
-    /// Seconds for each multiple of the capacity.
+    /// Seconds to spend at each load level.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
     /// Measure only the rows whose title contains this text.
@@ -127,7 +128,7 @@ struct OverloadArgs {
     cluster: ClusterArgs,
 }
 
-/// Faster than the system's for the pages of the store.
+/// mimalloc allocates the store's pages faster than the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

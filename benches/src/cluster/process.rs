@@ -1,11 +1,11 @@
-//! Addresses and readiness of the processes of a benchmark.
+//! Helpers for picking addresses for benchmark processes and waiting until they are ready.
 
 use anyhow::{Context, Result, bail};
 pub(crate) use quorate_support::server::Process;
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
-/// Timeout for the start of a server, with a large state.
+/// How long a server may take to start, even with a large state.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn ids(processes: &[Process]) -> Vec<u32> {
@@ -16,15 +16,15 @@ pub(crate) fn loopback(port: u16) -> String {
     format!("{}:{port}", Ipv4Addr::LOCALHOST)
 }
 
-/// Returns `address` if it is unused, so that no benchmark writes to a foreign server.
+/// Returns `address` if it is unused, so that a benchmark never writes to somebody else's server.
 pub(crate) fn unused(address: String) -> Result<String> {
     TcpListener::bind(&address).with_context(|| {
-        format!("cannot listen on {address}: choose other ports with --base-port")
+        format!("cannot listen on {address}; choose other ports with --base-port")
     })?;
     Ok(address)
 }
 
-/// Repeats `attempt` until it has a result.
+/// Retries `attempt` until it returns a result.
 pub(crate) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> Result<T> {
     let start = Instant::now();
     while start.elapsed() < START_TIMEOUT {
@@ -33,5 +33,5 @@ pub(crate) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) ->
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    bail!("timeout after {START_TIMEOUT:?} while waiting for {what}")
+    bail!("timed out after {START_TIMEOUT:?} waiting for {what}")
 }

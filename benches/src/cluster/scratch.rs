@@ -1,4 +1,4 @@
-//! A cluster with its data in a temporary directory.
+//! Starts a throwaway cluster that keeps its data in a temporary directory.
 
 use crate::ClusterArgs;
 use crate::load::Server;
@@ -102,7 +102,8 @@ fn leader(manifest: &Manifest) -> Option<String> {
     admin::leader(&admin::poll(&manifest.client_addresses())).map(|(address, _)| address.into())
 }
 
-/// The configuration of a replica. It omits all defaults, which depend on `--program`.
+/// Builds a replica's configuration. Defaults are left out, because they depend on the binary given
+/// with `--program`.
 fn config(args: &ClusterArgs, manifest: &Manifest, node: u16, data: &Path) -> Result<Table> {
     let member = |node: u16| {
         let (peer, client) = (manifest.peer_address(node), manifest.client_address(node));

@@ -1,4 +1,5 @@
-//! Throughput and latency of writes, by durability and number of commands in flight.
+//! Measures write throughput and latency for each durability setting and number of commands in
+//! flight.
 
 use crate::BenchArgs;
 use crate::load::{Keys, Load, Operation};
@@ -15,7 +16,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     println!(
         "3 replicas as 3 processes, TCP loopback, SET of {} B values over {KEYS} keys, clients in \
          1 more process, {} cores, {} s each\n\
-         in flight = connections x pipeline depth; latency is that of a whole pipeline",
+         in flight = connections x pipeline depth; latency is per pipeline",
         args.value_bytes,
         std::thread::available_parallelism().map_or(1, usize::from),
         args.seconds,

@@ -1,4 +1,5 @@
-//! The state of the machine during a measurement.
+//! Records what else was happening on the machine during a measurement, which decides whether the
+//! result is valid.
 
 use serde::Serialize;
 use std::fmt;
@@ -12,7 +13,7 @@ pub struct Conditions {
     pub load_average: f64,
     /// Cores that other processes used.
     pub other_work_cores: f64,
-    /// Cores that the host of a virtual machine took.
+    /// Steal time, in cores: CPU time that the hypervisor took from this virtual machine.
     pub steal_cores: f64,
     /// Median time to write and sync one page.
     pub fdatasync_us: f64,

@@ -1,13 +1,13 @@
-//! One measured figure, and its comparison with the peer.
+//! A figure is one benchmark result: Quorate's measurement and how it compares with the peer's.
 
 use crate::Conditions;
 use serde::Serialize;
 use std::fmt;
 
-/// Sides that differ by less than this factor count as even: turns vary by as much.
+/// Sides that differ by less than this factor count as even, because rounds vary by that much.
 const EVEN_FACTOR_MAX: f64 = 1.1;
 
-/// The median; not a number if there are no values.
+/// Returns the median, or NaN if there are no values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
@@ -17,7 +17,7 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// A number with at least three significant digits from 0.1 on.
+/// Formats a number, with at least three significant digits if it is 0.1 or more.
 #[must_use]
 pub fn rounded(value: f64) -> String {
     let decimals = [100.0, 10.0, 1.0].iter().filter(|limit| value < **limit).count();
@@ -52,8 +52,12 @@ impl Unit {
         format!("{} {symbol}", rounded(value / scale))
     }
 
-    fn is_rate(self) -> bool {
-        matches!(self, Self::CommandsPerSecond | Self::BytesPerSecond)
+    /// How many times better `ours` is than `peer`. A higher ratio is better for every unit.
+    fn ratio(self, ours: f64, peer: f64) -> f64 {
+        match self {
+            Self::CommandsPerSecond | Self::BytesPerSecond => ours / peer,
+            _ => peer / ours,
+        }
     }
 }
 
@@ -81,7 +85,7 @@ impl Work {
 /// A measurement of one side.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Sample {
-    /// In the unit of the work.
+    /// The measured value, in the work's unit.
     pub value: f64,
     /// CPU time per command of all servers of this side.
     pub cpu_us: Option<f64>,
@@ -108,53 +112,48 @@ impl Sample {
     }
 }
 
-/// Measurements of both sides, one directly after the other.
+/// One measurement of each side, taken back to back.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Turn {
+pub struct Round {
     /// Quorate's sample.
     pub ours: Sample,
     /// The peer's sample.
     pub peer: Option<Sample>,
 }
 
-/// The medians of all turns of one work. Displays as two lines of a table.
+/// The medians over all rounds of one benchmark. Displays as two lines of a table.
 #[derive(Clone, Debug, Serialize)]
 pub struct Figure {
     #[serde(flatten)]
     work: Work,
     ours: Sample,
     peer: Option<Sample>,
-    /// The median of the ratios, in which a drift of the machine cancels out.
+    /// The median of the rounds' ratios, so that changes in the machine's speed cancel out. A ratio
+    /// above 1 means that Quorate is better.
     ratio: Option<f64>,
     is_valid: bool,
     pub(crate) conditions: Conditions,
-    turns: Vec<Turn>,
+    rounds: Vec<Round>,
 }
 
 impl Figure {
     /// The titles of [`Self::cells`].
-    pub(crate) const TITLES: [&str; 8] = [
-        "work",
-        "against",
-        "Quorate",
-        "peer",
-        "ratio",
-        "range over turns",
-        "CPU per command",
-        "CPU of the leader",
-    ];
+    pub(crate) const TITLES: [&str; 8] =
+        ["work", "against", "Quorate", "peer", "ratio", "range", "CPU per command", "leader CPU"];
 
-    /// Evaluates the turns.
+    /// Computes the figure from its rounds.
     #[must_use]
-    pub fn new(work: Work, turns: Vec<Turn>, conditions: Conditions) -> Self {
-        let ours = Sample::median(&turns.iter().map(|turn| turn.ours).collect::<Vec<_>>());
-        let peer: Option<Vec<Sample>> = turns.iter().map(|turn| turn.peer).collect();
+    pub fn new(work: Work, rounds: Vec<Round>, conditions: Conditions) -> Self {
+        let ours = Sample::median(&rounds.iter().map(|round| round.ours).collect::<Vec<_>>());
+        let peer: Option<Vec<Sample>> = rounds.iter().map(|round| round.peer).collect();
         let peer = peer.as_deref().map(Sample::median);
-        let ratios = turns.iter().map(|turn| Some(turn.ours.value / turn.peer?.value));
+        let ratios =
+            rounds.iter().map(|round| Some(work.unit.ratio(round.ours.value, round.peer?.value)));
         let ratio = ratios.collect::<Option<Vec<f64>>>().map(median);
 
-        let is_valid = conditions.are_valid() && ratio.unwrap_or(ours.value).is_finite();
-        Self { work, ours, peer, ratio, is_valid, conditions, turns }
+        let has_result = ratio.map_or(ours.value.is_finite(), f64::is_normal);
+        let is_valid = conditions.are_valid() && has_result;
+        Self { work, ours, peer, ratio, is_valid, conditions, rounds }
     }
 
     /// Whether the conditions allow a conclusion, and both sides made progress.
@@ -169,7 +168,7 @@ impl Figure {
         line("row", Self::TITLES)
     }
 
-    /// The texts of a table's row. What was not measured is empty.
+    /// The cells of this figure's table row. A cell is empty if it was not measured.
     pub(crate) fn cells(&self) -> [String; 8] {
         let value = |sample: Sample| self.work.unit.format(sample.value);
         let microseconds = |value| Unit::Microseconds.format(value);
@@ -182,35 +181,36 @@ impl Figure {
             self.work.against.into(),
             value(self.ours),
             self.peer.map(value).unwrap_or_default(),
-            self.ratio.map(|ratio| self.ratio_text(ratio)).unwrap_or_default(),
+            self.ratio.map(ratio_text).unwrap_or_default(),
             self.range(),
             both_sides(|sample| sample.cpu_us),
             both_sides(|sample| sample.leader_cpu_us),
         ]
     }
 
-    /// The lowest and the highest ratio of a turn, or without a peer, value. One turn has no range.
+    /// The lowest and highest ratio among the rounds, or the lowest and highest value if there is
+    /// no peer. A single round has no range.
     fn range(&self) -> String {
-        let ratio = |turn: &Turn| turn.ours.value / turn.peer.map_or(1.0, |peer| peer.value);
-        let mut values: Vec<f64> = self.turns.iter().map(ratio).collect();
+        let ratio = |Round { ours, peer }: &Round| {
+            peer.map_or(ours.value, |peer| self.work.unit.ratio(ours.value, peer.value))
+        };
+        let mut values: Vec<f64> = self.rounds.iter().map(ratio).collect();
         values.sort_by(f64::total_cmp);
         let [low, .., high] = values[..] else { return String::new() };
         let unit = if self.peer.is_some() { Unit::Factor } else { self.work.unit };
         format!("{} to {}", unit.format(low), unit.format(high))
     }
+}
 
-    /// The ratio with its meaning for Quorate, which depends on the unit.
-    fn ratio_text(&self, ratio: f64) -> String {
-        let advantage = if self.work.unit.is_rate() { ratio } else { ratio.recip() };
-        let outcome = if advantage > EVEN_FACTOR_MAX {
-            "better"
-        } else if advantage < EVEN_FACTOR_MAX.recip() {
-            "worse"
-        } else {
-            "even"
-        };
-        format!("{} × ({outcome})", rounded(ratio))
-    }
+fn ratio_text(ratio: f64) -> String {
+    let outcome = if ratio > EVEN_FACTOR_MAX {
+        "better"
+    } else if ratio < EVEN_FACTOR_MAX.recip() {
+        "worse"
+    } else {
+        "even"
+    };
+    format!("{} × ({outcome})", rounded(ratio))
 }
 
 fn line(row: &str, [work, against, ours, peer, ratio, range, cpu, leader]: [&str; 8]) -> String {
@@ -233,10 +233,10 @@ impl fmt::Display for Figure {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn figure(unit: Unit, turns: &[[f64; 2]], conditions: Conditions) -> Figure {
-        let turn = |&[ours, peer]: &[f64; 2]| Turn { ours: ours.into(), peer: Some(peer.into()) };
+    pub(crate) fn figure(unit: Unit, rounds: &[[f64; 2]], conditions: Conditions) -> Figure {
+        let round = |&[ours, peer]: &[f64; 2]| Round { ours: ours.into(), peer: Some(peer.into()) };
         let work = Work::new(1, "SET", "Redis", unit);
-        Figure::new(work, turns.iter().map(turn).collect(), conditions)
+        Figure::new(work, rounds.iter().map(round).collect(), conditions)
     }
 
     pub(crate) fn quiet() -> Conditions {
@@ -244,13 +244,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn higher_rates_and_lower_times_are_better() {
+    fn a_higher_ratio_is_better_for_every_unit() {
         for (unit, ours, text) in [
             (Unit::CommandsPerSecond, 2.0, "2.00 × (better)"),
             (Unit::CommandsPerSecond, 0.5, "0.500 × (worse)"),
-            (Unit::Seconds, 2.0, "2.00 × (worse)"),
-            (Unit::Seconds, 0.5, "0.500 × (better)"),
-            (Unit::Seconds, 0.95, "0.950 × (even)"),
+            (Unit::Seconds, 2.0, "0.500 × (worse)"),
+            (Unit::Seconds, 0.5, "2.00 × (better)"),
+            (Unit::Seconds, 0.95, "1.05 × (even)"),
         ] {
             assert_eq!(figure(unit, &[[ours, 1.0]], quiet()).cells()[4], text);
         }
@@ -275,9 +275,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn ratio_compares_samples_of_the_same_turn() {
+    fn ratio_compares_samples_of_the_same_round() {
         let figure = figure(Unit::Seconds, &[[2.0, 1.0], [8.0, 4.0], [3.0, 9.0]], quiet());
-        assert_eq!(figure.ratio, Some(2.0));
-        assert_eq!(figure.range(), "0.333 × to 2.00 ×");
+        assert_eq!(figure.ratio, Some(0.5));
+        assert_eq!(figure.range(), "0.500 × to 3.00 ×");
     }
 }

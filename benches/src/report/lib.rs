@@ -1,6 +1,6 @@
-//! Results of `quorate-benches compare`: tables and plots.
+//! Turns the results of `quorate-benches compare` into tables and plots.
 //!
-//! A separate crate, so that its tests build without the dependencies of the benchmarks.
+//! This is a separate crate so that its tests build without the benchmarks' dependencies.
 #![forbid(unsafe_code)]
 
 mod conditions;
@@ -10,7 +10,7 @@ mod pareto;
 mod plot;
 
 pub use conditions::Conditions;
-pub use figure::{Figure, Sample, Turn, Unit, Work, median, rounded};
+pub use figure::{Figure, Round, Sample, Unit, Work, median, rounded};
 pub use page::Page;
 pub use pareto::{Point, pareto_front};
 pub use plot::svg_start;

@@ -1,6 +1,6 @@
-//! The documentation page. Its prose is written by hand. The results of each section are between
-//! the lines `<!-- compare: NAME -->` and `<!-- end -->`, so that a run replaces only what it has
-//! measured.
+//! Updates the benchmarks page in the documentation. The page's prose is written by hand. Each
+//! section's results sit between the lines `<!-- compare: NAME -->` and `<!-- end -->`, so a run
+//! replaces only what it has measured.
 
 use crate::{Figure, median, plot};
 
@@ -78,16 +78,16 @@ mod tests {
         let new = "<!-- compare: b -->\n\n\
                    | work | against | Quorate | peer | ratio |\n\
                    | --- | --- | --- | --- | --- |\n\
-                   | SET | Redis | 6.00 s | 3.00 s | 2.00 × (worse) |\n\n\
+                   | SET | Redis | 6.00 s | 3.00 s | 0.500 × (worse) |\n\n\
                    Measured at commit 1234567; fdatasync 0 µs.\n\n\
                    <!-- end -->\n";
         assert_eq!(page.0, format!("{kept}{new}{kept}"));
-        assert!(page.plot().contains("2.00 × (worse)"));
+        assert!(page.plot().contains("0.500 × (worse)"));
     }
 
     #[test]
     fn published_plot_shows_the_published_page() {
-        let page = Page(include_str!("../../../docs/benchmarks.md").into());
+        let page = Page(include_str!("../../../docs/reference/benchmarks.md").into());
         assert_eq!(page.plot(), include_str!("../../../docs/images/benchmarks.svg"));
     }
 }

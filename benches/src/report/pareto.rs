@@ -1,4 +1,5 @@
-//! The Pareto front of throughput, tail latency and CPU time.
+//! Finds the configurations with the best trade-offs (the Pareto front) between throughput, tail
+//! latency and CPU time.
 
 use crate::Conditions;
 use serde::Serialize;

@@ -1,6 +1,7 @@
-//! A bar for each ratio: the factor between Quorate and the peer, on a logarithmic axis.
+//! Draws a bar chart of the ratios between Quorate and its peers, on a logarithmic axis.
 //!
-//! The input is the page, because only the page has the results of earlier runs.
+//! The chart is built by parsing the benchmarks page, because only the page holds the results of
+//! earlier runs.
 
 const WIDTH: usize = 920;
 const HEADER_HEIGHT: usize = 48;
@@ -39,7 +40,7 @@ pub(crate) fn svg(page: &str) -> String {
         "<text x='{PARITY_X}' y='18' text-anchor='middle'>\
          ← the peer is better · Quorate is better →</text>\n"
     );
-    for (decades, label) in [(-1.0, "10 ×"), (0.0, "1 ×"), (1.0, "10 ×")] {
+    for (decades, label) in [(-1.0, "0.1 ×"), (0.0, "1 ×"), (1.0, "10 ×")] {
         let x = PARITY_X + DECADE_WIDTH * decades;
         svg += &format!(
             "<text x='{x}' y='40' text-anchor='middle'>{label}</text>\n\

@@ -1,4 +1,4 @@
-//! The encoding of configurations in the log and in checkpoints.
+//! How configurations are encoded in the log and in checkpoints.
 
 use super::{Address, Configuration, Configurations, Member};
 use crate::protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
@@ -57,7 +57,7 @@ impl Configuration {
         bytes.is_empty().then_some(configuration)
     }
 
-    /// The configuration as a value of the log.
+    /// Encodes the configuration as a log value.
     #[must_use]
     #[doc(hidden)]
     pub fn to_value(&self) -> Value {

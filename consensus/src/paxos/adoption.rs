@@ -1,4 +1,5 @@
-//! Adoption: a candidate with a quorum of promises fetches every value that may have been chosen.
+//! Adoption, the last step of an election. Once a candidate has a quorum of promises, it fetches
+//! every value that may already have been chosen, so that it can propose it again.
 
 use super::catch_up::CatchUp;
 use super::read_index::Reads;
@@ -26,7 +27,7 @@ struct Fetch {
 }
 
 impl Adopting {
-    /// The next consecutive missing values above `commit_slot` that one replica holds.
+    /// The next run of consecutive missing values above `commit_slot` that a single replica holds.
     fn next_fetch(&self, commit_slot: Slot) -> Option<Fetch> {
         let known = self.known_slots(commit_slot);
         let missing = self.plan.iter().enumerate().skip(known).find_map(|(index, adoption)| {
@@ -44,7 +45,7 @@ impl Adopting {
         Some(Fetch { holder, first, last: Slot(first.0 + count - 1) })
     }
 
-    /// Number of slots at the front of the plan that became known chosen since.
+    /// How many slots at the front of the plan we have learned to be chosen since making it.
     pub(super) fn known_slots(&self, commit_slot: Slot) -> usize {
         (commit_slot.0 - self.chosen_through.0) as usize
     }
@@ -61,8 +62,8 @@ impl Adopting {
     }
 }
 
-/// For each slot above `chosen_through`: the highest reported ballot and a replica that reports it.
-/// Slots without a report have ballot zero.
+/// For each slot above `chosen_through`, returns the highest reported ballot and a replica that
+/// reported it. Slots that nobody reported get ballot zero.
 fn newest_reports(
     promises: &[ReceivedPromise],
     chosen_through: Slot,
@@ -78,7 +79,8 @@ fn newest_reports(
                 if best.len() <= index {
                     best.resize(index + 1, (Ballot::ZERO, own));
                 }
-                // Equal ballots mean equal values. The local copy needs no fetching.
+                // Equal ballots imply equal values, so prefer the local copy, which needs no
+                // fetching.
                 let is_better =
                     run.ballot > best[index].0 || (run.ballot == best[index].0 && node == own);
                 if is_better {
@@ -90,7 +92,7 @@ fn newest_reports(
     best
 }
 
-/// A candidate between its quorum of promises and its leadership.
+/// A candidate that has a quorum of promises, but is not the leader yet.
 pub(super) struct Adopter<'a> {
     pub(super) state: &'a mut State,
     pub(super) timers: &'a mut Timers,
@@ -99,13 +101,14 @@ pub(super) struct Adopter<'a> {
 }
 
 impl Adopter<'_> {
-    /// A quorum promised: determines the value to propose for each open slot, the one accepted
-    /// under the highest ballot (rule P3).
+    /// Called once a quorum has promised. For each open slot, picks the value that was accepted
+    /// under the highest ballot as the one to propose (rule P3).
     ///
-    /// This is sufficient: a value chosen for a slot under a lower ballot *b* was accepted by a
-    /// quorum, which shares an acceptor with ours. This acceptor accepted it before it promised to
-    /// us, and reports it. By the same argument every ballot between *b* and ours proposed the same
-    /// value, so the highest reported ballot carries it.
+    /// This is enough to preserve every chosen value. If a value was chosen for a slot under a
+    /// lower ballot *b*, it was accepted by a quorum, and that quorum shares an acceptor with ours.
+    /// This acceptor accepted the value before it promised to us, so it reports the value. By the
+    /// same argument, every ballot between *b* and ours proposed the same value, so the highest
+    /// reported ballot carries it.
     pub(super) fn begin_adoption(&mut self) {
         let (ballot, from, promises, found, previous) =
             match core::mem::replace(&mut self.state.role, Role::Follower) {
@@ -133,7 +136,7 @@ impl Adopter<'_> {
         let (chosen_through, chosen_source) = promises
             .iter()
             .map(|promise| (promise.commit_slot, promise.member.node))
-            // The commit slot may have moved since the own promise.
+            // The commit slot may have moved since we made our own promise.
             .chain([(self.state.commit_slot, own)])
             .max_by_key(|&(slot, node)| (slot, node == own))
             .unwrap_or((self.state.commit_slot, own));
@@ -166,7 +169,8 @@ impl Adopter<'_> {
         self.continue_adoption();
     }
 
-    /// Catches up, or requests the next missing values, or leads if none is missing.
+    /// Takes the next step: catches up, requests the next missing values, or starts leading if
+    /// nothing is missing.
     pub(super) fn continue_adoption(&mut self) {
         let Role::Adopting(adopting) = &self.state.role else { return };
         if self.state.commit_slot < adopting.chosen_through {
@@ -184,12 +188,12 @@ impl Adopter<'_> {
         }
     }
 
-    /// All values are held: leads, unless more promises are needed.
+    /// Called once we hold all values. Starts leading, unless more promises are needed.
     ///
-    /// This is the last moment at which a candidate can still wait or give up. The adopted values
-    /// may contain a configuration whose members have not been asked yet, or one in which this
-    /// replica does not vote. After these checks the plan is final, and the contracts compare it
-    /// with the promises once more.
+    /// This is the candidate's last chance to wait or give up. The adopted values may contain a
+    /// configuration whose members have not been asked yet, or one in which this replica is not a
+    /// voter. After these checks the plan is final, and the contracts compare it with the promises
+    /// once more.
     fn finish_adoption(&mut self) {
         if self.ask_found_members() {
             return;
@@ -240,7 +244,7 @@ impl Adopter<'_> {
         }
     }
 
-    /// Whether no promise reports a higher ballot than that of the adopted value.
+    /// Checks that no promise reports a higher ballot than the adopted value's.
     fn has_newest_values(&self, adopting: &Adopting) -> bool {
         let known = adopting.known_slots(self.state.commit_slot);
         adopting.plan.iter().enumerate().skip(known).all(|(index, adoption)| {
@@ -255,8 +259,8 @@ impl Adopter<'_> {
         })
     }
 
-    /// The configurations that decide open slots if the plan of `adopting` is proposed. None if one
-    /// of them cannot be decoded, or needs a newer protocol version.
+    /// The configurations that would decide the open slots if `adopting`'s plan were proposed.
+    /// Returns `None` if one of them cannot be decoded, or needs a newer protocol version.
     fn configurations_after(&self, adopting: &Adopting) -> Option<Configurations> {
         let mut known = self.state.configurations.as_of(self.state.commit_slot);
         let slots = (adopting.chosen_through.next().0..).map(Slot);
@@ -273,8 +277,8 @@ impl Adopter<'_> {
         Some(known)
     }
 
-    /// Requests promises from the members of configurations among the adopted values (rule C3).
-    /// Returns whether the adoption has to wait for them.
+    /// Requests promises from the members of any configurations found among the adopted values
+    /// (rule C3). Returns whether the adoption has to wait for them.
     fn ask_found_members(&mut self) -> bool {
         let Role::Adopting(adopting) = &self.state.role else { return false };
         let Some(known) = self.configurations_after(adopting) else {
@@ -311,7 +315,8 @@ impl Adopter<'_> {
         true
     }
 
-    /// The link to `peer` came up. Requests its promise if a found configuration lists it.
+    /// Called when the link to `peer` comes up. Requests its promise if an adopted configuration
+    /// lists it.
     pub(super) fn ask_found_member(&mut self, peer: NodeId) {
         let Role::Adopting(adopting) = &self.state.role else { return };
         let has_promised = adopting.promises.iter().any(|promise| promise.member.node == peer);
@@ -324,9 +329,9 @@ impl Adopter<'_> {
         }
     }
 
-    /// Whether this replica votes on an open slot, given what it adopts. A replica that was removed
-    /// while it was offline learns of its removal here, and leaves the election to the members
-    /// (rule C8).
+    /// Whether this replica is a voter for an open slot, given the values that it adopts. This is
+    /// where a replica that was removed while offline learns of its removal, and leaves the
+    /// election to the members (rule C8).
     fn would_lead_as_voter(&self) -> bool {
         let Role::Adopting(adopting) = &self.state.role else { return false };
         let Member { node, incarnation } = self.state.me();
@@ -336,7 +341,7 @@ impl Adopter<'_> {
         })
     }
 
-    /// A candidate requests values that it must adopt.
+    /// Answers a candidate's request for values that it must adopt.
     pub(super) fn on_fetch(&mut self, from: NodeId, ballot: Ballot, first: Slot, last: Slot) {
         if ballot != self.state.acceptor.promised() || first < self.state.acceptor.window.first() {
             return;
@@ -359,15 +364,15 @@ impl Adopter<'_> {
         for Entry { slot, ballot: accepted, value } in entries {
             let Some(index) = slot.0.checked_sub(adopting.chosen_through.0 + 1) else { continue };
             let Some(adoption) = adopting.plan.get_mut(index as usize) else { continue };
-            // The ballot may be higher than reported: since its promise the holder can only have
-            // learned the chosen value.
+            // The ballot may be higher than the holder reported. That is fine, because since making
+            // its promise the holder can only have learned the chosen value.
             if matches!(adoption, Adoption::Missing { ballot, .. } if accepted >= *ballot) {
                 *adoption = Adoption::Held { ballot: accepted, value };
                 adopted = true;
             }
         }
-        // Without progress the next request waits for the timer, since it would get the same
-        // answer.
+        // If we made no progress, asking again right away would get the same answer, so wait for
+        // the timer.
         if adopted {
             adopting.received_at = Some(self.state.now);
             self.timers.restart_election_timer(self.state);

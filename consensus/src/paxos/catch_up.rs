@@ -1,24 +1,26 @@
-//! Catch-up: a replica that lags fetches chosen values from the log of any peer.
+//! Catch-up lets a lagging replica fetch chosen values from any peer's log.
 //!
-//! A replica lags after an outage, after a restart, or while it has no link to the leader.
+//! A replica falls behind during an outage or a restart, or while it has no link to the leader.
 //!
-//! The leader replicates from memory only. A follower that is further behind receives
-//! `Message::Behind`, and requests chosen entries from any peer that has them, other followers
-//! first. One request is outstanding at a time: slots differ in size, so only a reply shows where
-//! the next one begins. Its size follows the measured rate instead, so that the link idles for one
-//! round trip in [`REQUEST_TIME`]. Normal replication continues when the follower has reached the
-//! entries in the leader's memory. A new leader that lacks chosen slots uses the same path. If no
-//! log reaches back far enough, the replica fetches a checkpoint.
+//! The leader only replicates from memory. A follower that is too far behind for that receives
+//! `Message::Behind`, and requests the chosen entries from any peer that has them, preferring other
+//! followers. Normal replication resumes once the follower has reached the entries in the leader's
+//! memory. A new leader that is missing chosen slots uses the same path. If no log reaches back far
+//! enough, the replica fetches a checkpoint instead.
 //!
-//! # Why catch-up is pulled
+//! Only one request is outstanding at a time, because slots differ in size and only the reply tells
+//! us where the next request should begin. To keep the link busy, we size each request by the
+//! measured rate, so that the link is idle for only one round trip per [`REQUEST_TIME`].
 //!
-//! A leader that read its log for one follower would slow down the whole cluster. Chosen values are
-//! equal everywhere, so any log can serve them, and a slow replica costs the leader nothing. The
-//! receiver also controls its own flow and memory. The leader reads its log only if the other
-//! sources are missing or slow (`source_rates.rs`).
+//! # Why the follower pulls
 //!
-//! A read of the log waits until everything that the core emitted before it is durable. Otherwise
-//! it could return an older, different value for a slot.
+//! If the leader read its log for one follower, it would slow down the whole cluster. Chosen values
+//! are the same everywhere, so any log can serve them, and a slow replica costs the leader nothing.
+//! Pulling also lets the receiver control its own flow and memory use. The leader only reads its
+//! log if the other sources are unavailable or slow (`source_rates.rs`).
+//!
+//! A log read waits until everything that the core emitted before it is durable. Otherwise it could
+//! return an older, different value for a slot.
 
 use super::LogRead;
 use super::peers::Peer;
@@ -30,27 +32,27 @@ use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, Message, Nanos, NodeId, PersistNumber, Settings, Slot, requires};
 use alloc::vec::Vec;
 
-/// Time that a request should take. Other messages of its source wait behind the reply.
+/// How long a request should take. The source's other messages are queued behind the reply.
 const REQUEST_TIME: Nanos = Nanos::from_millis(500);
 /// Size of the first request: two seconds at 1 Mbit/s.
 const FIRST_REQUEST_BYTES: usize = 256 << 10;
 /// Size of the smallest request.
 const REQUEST_BYTES_MIN: usize = 64 << 10;
 
-/// The request whose reply is awaited.
+/// The outstanding request.
 #[derive(Clone, Copy, Debug)]
 struct Request {
     source: NodeId,
-    /// The first slot, which the reply repeats.
+    /// The first requested slot. The reply echoes it.
     first: Slot,
-    /// The time at which the request is given up.
+    /// When the request times out.
     deadline: Nanos,
-    /// False for the pause after a reply without progress, in which `source` was asked nothing.
+    /// `false` if this is only a pause after a reply that made no progress, and nothing was sent to
+    /// `source`.
     is_sent: bool,
 }
 
-/// Catch-up state. At most one request is outstanding, so that the size of the answer limits the
-/// rate.
+/// Catch-up state. At most one request is outstanding, so the size of a reply limits the rate.
 #[derive(Clone, Debug)]
 pub(super) struct CatchUp {
     /// The first slot that this replica's own log can deliver.
@@ -58,11 +60,11 @@ pub(super) struct CatchUp {
     /// The highest commit slot of any peer.
     target: Slot,
     requested: Option<Request>,
-    /// The deadline of the last request that was given up. Until then its reply may only be slow.
+    /// The deadline of the last request that we abandoned. Until then, its reply may just be slow.
     abandoned_until: Nanos,
     /// The source to use when the state machine and the log have freed memory.
     paused: Option<NodeId>,
-    /// When the commit slot last advanced, or this replica last had nothing to catch up.
+    /// When the commit slot last advanced, or when this replica was last fully caught up.
     progressed_at: Nanos,
     /// The size of a request.
     window: FlowWindow,
@@ -91,7 +93,7 @@ impl CatchUp {
         }
     }
 
-    /// A peer reports the slots up to `commit` as chosen.
+    /// Records that a peer reports the slots up to `commit` as chosen.
     pub(super) fn raise_target(&mut self, now: Nanos, own_commit: Slot, commit: Slot) {
         if self.target <= own_commit {
             self.rates.stop();
@@ -110,23 +112,23 @@ impl CatchUp {
         commit_slot < self.target
     }
 
-    /// Whether a reply of `peer` that begins at `first` answers the outstanding request.
+    /// Whether a reply from `peer` that begins at `first` answers the outstanding request.
     ///
-    /// A request that was repeated may be answered twice. If the second reply also caused a
-    /// request, two would be outstanding from then on, and one more after each timeout.
+    /// A retried request may be answered twice. If the second reply also triggered a new request,
+    /// two would be outstanding from then on, and each timeout would add another.
     pub(super) fn awaits(&self, peer: NodeId, first: Slot) -> bool {
         self.requested.is_some_and(|request| request.source == peer && request.first == first)
     }
 
-    /// `peer` is unreachable: requests the next values from another source at once.
+    /// Called when `peer` is unreachable, so that we switch to another source immediately.
     pub(super) fn give_up(&mut self, peer: NodeId, now: Nanos) {
         if let Some(request) = self.requested.as_mut().filter(|it| it.source == peer) {
             request.deadline = now;
         }
     }
 
-    /// A part of a message of `peer` arrived. If that may be the reply, the link is slow, and to
-    /// ask again would only make it slower.
+    /// Called when part of a message from `peer` has arrived. If it could be our reply, the link is
+    /// just slow, and retrying would only make it slower.
     pub(super) fn on_receiving(&mut self, peer: NodeId, now: Nanos) {
         if let Some(request) = self.requested.as_mut().filter(|it| it.source == peer) {
             request.deadline = now + self.timeout.get();
@@ -140,14 +142,15 @@ impl CatchUp {
         self.rates.on_values(bytes);
     }
 
-    /// The log no longer delivers slots below `first`.
+    /// Records that the log no longer has the slots below `first`.
     pub(super) fn trim_log(&mut self, first: Slot) {
         self.log_first = self.log_first.max(first);
     }
 }
 
 impl CatchUp {
-    /// The leader's memory no longer holds the slots that this replica lacks: starts at once.
+    /// Starts catching up immediately, because the slots that we are missing are no longer in the
+    /// leader's memory.
     pub(super) fn on_behind(
         &mut self,
         state: &mut State,
@@ -178,8 +181,8 @@ impl CatchUp {
         }
     }
 
-    /// Whether the commit slot is behind and did not advance for half an election timeout. Until
-    /// then the leader's records are expected to help.
+    /// Whether the commit slot is behind and has not advanced for half an election timeout. Until
+    /// then, we expect the leader's records to close the gap.
     fn is_catch_up_stalled(&self, state: &State) -> bool {
         let patience = Nanos(state.settings.election_timeout_min.0 / 2);
         self.is_behind(state.commit_slot) && state.now.since(self.progressed_at) >= patience
@@ -200,7 +203,8 @@ impl CatchUp {
                     self.window.on_timeout();
                 }
                 self.requested = None;
-                // It may be asked again, but a snapshot no longer has to wait for it (rule K6).
+                // We may ask this peer again, but we no longer hold off a snapshot for its sake
+                // (rule K6).
                 if is_sent {
                     state.note_lacking(failed, state.commit_slot.next());
                 }
@@ -221,12 +225,12 @@ impl CatchUp {
         }
     }
 
-    /// Whether to ask another peer before the deadline, since neither the reply nor anything else
-    /// has arrived from `source` for an election timeout. A timeout that has grown is for slow
-    /// sources only.
+    /// Whether to switch to another peer before the deadline, because nothing at all has arrived
+    /// from `source` for an election timeout. A backed-off timeout is meant for slow sources, not
+    /// for silent ones.
     ///
-    /// A congested link falls silent too, again and again, and still delivers every reply. So this
-    /// never asks the same source again, and happens only once per timeout.
+    /// A congested link also goes silent again and again, yet still delivers every reply. For that
+    /// reason we never resend to the same source here, and we switch at most once per timeout.
     fn should_replace(&self, state: &State, source: NodeId) -> bool {
         let within = state.settings.election_timeout_min;
         state.now >= self.abandoned_until
@@ -235,8 +239,8 @@ impl CatchUp {
             && self.catch_up_source(state, Some(source)).is_some()
     }
 
-    /// A reachable peer whose log has the next slot. Prefers followers to the leader, which has
-    /// other work, and any peer to `failed`, which did not answer.
+    /// Picks a reachable peer whose log has the next slot. Prefers followers over the leader, which
+    /// has other work to do, and any peer over `failed`, which did not answer.
     fn catch_up_source(&self, state: &State, failed: Option<NodeId>) -> Option<NodeId> {
         state.preferred_source(state.log_sources(), failed)
     }
@@ -248,8 +252,9 @@ impl CatchUp {
     }
 
     fn request_values(&mut self, state: &mut State, source: NodeId) {
-        // Memory is limited, and the state machine or the log lags: `resume_catch_up` continues.
-        // One reply may be on its way to the disk while the next one arrives.
+        // Pause while the state machine or the log is lagging, to bound memory use;
+        // `resume_catch_up` continues later. One reply may be on its way to the disk while the next
+        // one arrives.
         if is_memory_full(state) || state.acceptor.durable_through() < self.persists_before {
             self.requested = None;
             self.paused = Some(source);
@@ -265,7 +270,7 @@ impl CatchUp {
         state.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
     }
 
-    /// The state machine or the log advanced: continues a paused catch-up.
+    /// Resumes a paused catch-up after the state machine or the log has made progress.
     pub(super) fn resume_catch_up(&mut self, state: &mut State) {
         let Some(source) = self.paused.take() else { return };
         if self.is_behind(state.commit_slot) && self.requested.is_none() {
@@ -291,8 +296,9 @@ impl CatchUp {
         let log_first = self.log_first;
         let is_all_durable = state.acceptor.durable_through() >= state.acceptor.emitted();
         if first < log_first || state.eligibility.log_failed && !is_all_durable {
-            // The log was trimmed, or a checkpoint superseded these slots, which then need not
-            // contain the chosen values. Or the log failed, and the read would wait forever.
+            // We cannot serve these slots. They were trimmed, or a checkpoint superseded them and
+            // they may not hold the chosen values, or the log has failed and the read would wait
+            // forever.
             self.reply_to_catch_up(state, from, first, Vec::new());
             return;
         }
@@ -332,9 +338,11 @@ impl CatchUp {
         state.outbox.send(to, Message::CatchUpReply { first, commit_slot, log_first, entries });
     }
 
-    /// The outstanding request was answered by `from`. The reply has `advanced` the commit slot or
-    /// not. Its sender `is_useful` also without that, if its log is not trimmed beyond the next
-    /// slot: it may have that slot soon, but asking again at once would get the same reply.
+    /// Decides what to do after `from` has answered the outstanding request.
+    ///
+    /// `advanced` says whether the reply moved the commit slot. Even if it did not, the sender
+    /// `is_useful` as long as its log is not trimmed beyond the next slot. It may have that slot
+    /// soon, but asking again right away would get the same reply.
     pub(super) fn continue_catch_up(
         &mut self,
         state: &mut State,
@@ -354,8 +362,9 @@ impl CatchUp {
                 let source = self.rates.choose(source, lag, state.now, candidates);
                 self.request_values(state, source);
             }
-            // Without progress nothing is sent for a heartbeat, to avoid a busy loop. The pause is
-            // kept as a request that runs out, so the timer then asks another peer if there is one.
+            // Without progress, wait for a heartbeat interval to avoid a busy loop. We model the
+            // pause as a request that times out, so that the timer then asks another peer if there
+            // is one.
             source => {
                 let source = source.or_else(|| self.source_if_able(state, from));
                 let first = state.commit_slot.next();
@@ -368,8 +377,9 @@ impl CatchUp {
 }
 
 impl State {
-    /// The best of `candidates`. After a failure all others are tried in turn, the leader included,
-    /// so that two followers with failed disks do not alternate forever.
+    /// Picks the best of `candidates`. After a failure we go through all the others in order,
+    /// including the leader, so that we don't alternate forever between two followers with failed
+    /// disks.
     pub(super) fn preferred_source<'a>(
         &self,
         candidates: impl Iterator<Item = &'a Peer>,
@@ -400,8 +410,8 @@ impl State {
         self.peers_ahead().filter(|peer| peer.log_first <= self.commit_slot.next())
     }
 
-    /// `peer` did not deliver `slot`. It remains a source, but no longer a reason to avoid a
-    /// snapshot (rule K6).
+    /// Records that `peer` did not deliver `slot`. It remains a source, but is no longer a reason
+    /// to avoid a snapshot (rule K6).
     pub(super) fn note_lacking(&mut self, peer: NodeId, slot: Slot) {
         if let Some(peer) = self.peers.get_mut(peer) {
             peer.lacks = slot;
@@ -473,7 +483,7 @@ mod tests {
 
     #[test]
     fn sources_that_fall_silent_again_and_again_are_not_asked_each_time() {
-        // In the first case the two peers are heard in turns, in the second neither is heard.
+        // In the first case we hear from the two peers alternately, and in the second from neither.
         for (is_heard, expected) in [(true, 2), (false, 1)] {
             let mut state = State::of_three();
             let mut catch_up = CatchUp::new(Slot(1), &state.settings);

@@ -1,5 +1,5 @@
-//! Checkpoints, as the protocol sees them: the slots that a checkpoint covers are known to be
-//! chosen, although their values may no longer be in any log.
+//! How checkpoints affect the protocol. The slots that a checkpoint covers are known to be chosen,
+//! even though their values may no longer be in any log.
 
 use super::catch_up::CatchUp;
 use super::learner::Learner;
@@ -68,8 +68,8 @@ impl CatchUp {
         if state.eligibility.log_failed {
             return None;
         }
-        // The slots are known to be chosen, and only the state machine lacks them. That also
-        // happens to a leader, and the only voter of a cluster cannot leave its role to another.
+        // The slots are known to be chosen, and only the state machine is missing them. This can
+        // happen to a leader too, and if it is the only voter, it cannot hand over to anyone else.
         let next = state.applied_slot.next();
         if next < self.log_first && next < state.acceptor.window.first() {
             return Some(self.log_first.previous());
@@ -78,8 +78,9 @@ impl CatchUp {
             return None;
         }
 
-        // A peer may have the slot and fail to deliver it, for example because its disk hangs. It
-        // remains a source, but is no reason to ignore the snapshot of a peer that trimmed its log.
+        // A peer may have the slot but fail to deliver it, for example because its disk is stalled.
+        // It remains a source, but must not keep us from fetching a snapshot from a peer that has
+        // trimmed its log.
         let first = state.commit_slot.next();
         let is_trimmed = state.peers_ahead().any(|peer| peer.log_first > first);
         let mut others = state.peers_ahead().filter(|peer| peer.log_first <= first);
@@ -88,8 +89,8 @@ impl CatchUp {
 }
 
 impl State {
-    /// The ballot to send with a snapshot: no slot up to the commit slot of this replica was first
-    /// chosen under a higher one (rule L7).
+    /// The ballot to send with a snapshot. No slot up to this replica's commit slot was first
+    /// chosen under a higher ballot (rule L7).
     #[must_use]
     pub fn snapshot_ballot(&self) -> Ballot {
         let ballot = self.acceptor.promised();
@@ -97,14 +98,15 @@ impl State {
         ballot
     }
 
-    /// The persist that must be durable before a checkpoint of the applied slot is (rule K9).
+    /// The persist that must be durable before a checkpoint of the applied slot may become durable
+    /// (rule K9).
     #[must_use]
     pub fn checkpoint_barrier(&self) -> PersistNumber {
         trace!(self.settings.trace, "snapshot {} {}", self.commit_slot, self.acceptor.promised());
         self.acceptor.emitted()
     }
 
-    /// Whether a row of `peer` is less than `within` old, or it is connected and quiescent.
+    /// Whether `peer` has sent a row in the last `within`, or is connected and quiescent.
     #[must_use]
     pub fn is_peer_reachable(&self, peer: NodeId, within: Nanos) -> bool {
         self.peers.get(peer).is_some_and(|peer| peer.is_reachable(self.now, within))

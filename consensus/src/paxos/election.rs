@@ -1,12 +1,16 @@
 //! Elections: timers, pre-votes and phase 1.
 //!
-//! Three rules together yield a leader whenever some replica is connected to a quorum (the
-//! quorum-loss, constrained and chained cases of Omni-Paxos, EuroSys'23, section 2):
-//! * *check-quorum*: a leader that loses contact with a quorum steps down, and its rows show it;
-//! * *pre-vote*: a candidate requests promises only after a quorum has agreed in advance. A voter
-//!   that is in contact with a leader refuses, so that a returning replica deposes no leader;
-//! * *adoption*: a candidate needs no complete log, since it fetches missing values
-//!   (`adoption.rs`).
+//! Three mechanisms together ensure that a leader is elected whenever some replica is connected to
+//! a quorum. They cover the quorum-loss, constrained and chained cases from Omni-Paxos (EuroSys'23,
+//! section 2).
+//!
+//! * **Check-quorum:** a leader that loses contact with a quorum steps down, and says so in its
+//!   rows.
+//! * **Pre-vote:** a candidate only requests promises after a quorum has agreed in advance. Voters
+//!   refuse while they are in contact with a leader, so a replica that comes back online cannot
+//!   depose it.
+//! * **Adoption:** a candidate does not need a complete log, because it fetches the values that it
+//!   is missing (`adoption.rs`).
 
 use super::adoption::Adopter;
 use super::catch_up::CatchUp;
@@ -21,11 +25,11 @@ use crate::trace::{Word, trace};
 use crate::{Ballot, Member, Message, Nanos, NodeId, Run, Slot, requires};
 use alloc::vec::Vec;
 
-/// A state machine that has applied more than this many slots less than another is late: as a
-/// leader, its replica could not serve for a while. This limit does not affect safety.
+/// A replica counts as late if its state machine is more than this many slots behind another's. If
+/// it became leader, it would be unavailable for a while. This limit does not affect safety.
 pub const LATE_SLOTS: u64 = 4096;
 
-/// Pre-votes and phase 1, as a candidate and as an acceptor.
+/// Handles pre-votes and phase 1, on both the candidate's and the acceptor's side.
 pub(super) struct Election<'a> {
     pub(super) state: &'a mut State,
     pub(super) timers: &'a mut Timers,
@@ -45,7 +49,8 @@ impl Election<'_> {
             self.state.outbox.notify(Notice::Leaderless);
         }
         self.state.role = Role::Follower;
-        // A ballot of its own would wait for the same disk, and end the election that it is in.
+        // A ballot of our own would have to wait for the same disk, and would disrupt the election
+        // that we are already taking part in.
         if !self.state.may_campaign() || self.timers.election.is_promising() {
             return;
         }
@@ -65,12 +70,14 @@ impl Election<'_> {
         self.begin_pre_vote();
     }
 
-    /// Both channels to the leader broke, so it may have failed (rule E5). The pre-votes of the
-    /// other replicas protect a leader that they are still in contact with.
+    /// Called when both channels to the leader have broken, which suggests that it has failed (rule
+    /// E5). If the other replicas are still in contact with it, they protect it by refusing our
+    /// pre-vote.
     ///
-    /// The followers of a crashed leader lose their links one after the other. The first one asks
-    /// the others too early, and would wait for an election timeout if none of them can lead. Each
-    /// of them therefore answers the last request again.
+    /// When a leader crashes, its followers lose their links one after another. The first follower
+    /// asks the others too early, and if none of them can lead, it would have to wait for an
+    /// election timeout. To avoid that, each follower answers the last pre-vote request again when
+    /// it loses its own link.
     pub(super) fn on_leader_disconnected(&mut self) {
         self.state.leader.last_contact = None;
         self.timers.election.expire_within(self.state.now, self.state.settings.campaign_delay_max);
@@ -99,8 +106,8 @@ impl Election<'_> {
 
     fn begin_pre_vote(&mut self) {
         let ballot = self.next_ballot();
-        // Each attempt uses another ballot: a delayed answer to an earlier attempt may predate a
-        // leader that works now.
+        // Use a new ballot for each attempt, because a delayed answer to an earlier attempt may
+        // predate a leader that is working now.
         self.timers.election.round_seen = ballot.round;
         let granted = alloc::vec![(self.state.me(), self.state.acceptor.promised())];
         self.state.role = Role::PreCandidate(PreCandidate { ballot, granted });
@@ -114,7 +121,7 @@ impl Election<'_> {
 
     pub(super) fn on_pre_vote(&mut self, from: NodeId, ballot: Ballot, commit_slot: Slot) {
         let promised = self.state.acceptor.promised();
-        // If this replica could lead itself, its own election follows soon.
+        // If this replica could lead instead, it will start its own election soon.
         let is_late = self.state.is_late(from, commit_slot)
             && self.state.eligibility.may_lead
             && self.state.is_quorum_connected()
@@ -149,9 +156,10 @@ impl Election<'_> {
 
     /// Whether this replica has a quorum of promises, and is receiving the values to adopt.
     ///
-    /// If that takes longer than an election timeout, its voters ask for pre-votes. Another ballot
-    /// would discard the fetched values, and its candidate could meet the same end, forever. A
-    /// catch-up needs no such protection, since what it has learned stays in the log.
+    /// If fetching takes longer than an election timeout, its voters start asking for pre-votes. A
+    /// new ballot would discard the values fetched so far, and the next candidate could be
+    /// interrupted in the same way, forever. Catch-up needs no such protection, because whatever it
+    /// has learned stays in the log.
     fn is_fetching(&self) -> bool {
         let Role::Adopting(adopting) = &self.state.role else { return false };
         let timeout = self.state.settings.election_timeout_min;
@@ -179,8 +187,8 @@ impl Election<'_> {
         self.count_pre_votes();
     }
 
-    /// `from` has made a new promise. Drops the pre-vote that it granted before: a leader may have
-    /// been elected since, and old pre-votes must not depose it.
+    /// Drops `from`'s pre-vote because it has made a new promise since. A leader may have been
+    /// elected in the meantime, and stale pre-votes must not depose it.
     pub(super) fn revoke_pre_vote(&mut self, from: NodeId, promised: Ballot) {
         if let Role::PreCandidate(candidate) = &mut self.state.role {
             candidate.granted.retain(|(member, then)| member.node != from || promised <= *then);
@@ -205,7 +213,7 @@ impl Election<'_> {
             ballot.node == self.state.settings.node && ballot > self.state.acceptor.promised(),
             "a candidate campaigns under its own ballot, above its promise"
         );
-        // It may have learned of its removal while it waited for pre-votes or a fence (rule C12).
+        // We may have learned of our removal while waiting for pre-votes or a fence (rule C12).
         if !self.state.may_campaign() {
             if let Role::PreCandidate(_) = self.state.role {
                 self.state.role = Role::Follower;
@@ -239,7 +247,8 @@ impl Election<'_> {
     /// Counts a candidate's own promise, once it is durable.
     pub(super) fn on_own_promise_durable(&mut self) {
         let is_synced = self.state.acceptor.durable_through() >= self.state.acceptor.emitted();
-        // Under a leader the election is over, and its records may keep the log busy for good.
+        // Once there is a leader the election is over, and the leader's records may keep the log
+        // busy indefinitely.
         if is_synced || self.state.leader.ballot.is_some() {
             let is_candidate = matches!(self.state.role, Role::Candidate(_));
             self.timers.election.on_promise_durable(self.state, is_candidate);
@@ -263,8 +272,9 @@ impl Election<'_> {
         self.on_promise(ReceivedPromise { member, commit_slot, runs }, ballot, from);
     }
 
-    /// Phase 1b at the acceptor. An acceptor with intact state replies even if its configuration
-    /// does not list the candidate: one of the two may know a later configuration.
+    /// Phase 1b, on the acceptor's side. An acceptor with intact state replies even if its
+    /// configuration does not list the candidate, because either of them may know of a later
+    /// configuration.
     pub(super) fn on_prepare(
         &mut self,
         from: NodeId,
@@ -282,9 +292,9 @@ impl Election<'_> {
             return;
         }
 
-        // A lease withholds the reply (rule R7), unless the leader of `released` gave it up (R13).
-        // That holds also if a snapshot has implied this promise already (rule L7), since it is the
-        // reply that would let the candidate lead.
+        // Don't reply while a lease binds us (rule R7), unless the leader of `released` has given
+        // it up (R13). This applies even if a snapshot has already implied this promise (rule L7),
+        // because it is the reply that would let the candidate lead.
         if self.reads.lease.binds(self.state.now, ballot, released) {
             return;
         }
@@ -328,8 +338,8 @@ impl Election<'_> {
         );
     }
 
-    /// Phase 1b at the candidate. Promises of members that only a fetched configuration lists
-    /// arrive during the adoption (rule C3).
+    /// Phase 1b, on the candidate's side. Promises can also arrive during adoption, from members
+    /// that only a fetched configuration lists (rule C3).
     pub(super) fn on_promise(&mut self, promise: ReceivedPromise, ballot: Ballot, from: Slot) {
         let node = promise.member.node;
         let (own_ballot, own_from, promises) = match &mut self.state.role {
@@ -345,7 +355,8 @@ impl Election<'_> {
         }
         promises.push(promise);
 
-        // The configuration of the first open slot is certain. Later ones are among the values.
+        // The configuration for the first open slot is certain. Any later ones are among the values
+        // to adopt.
         let own = self.state.settings.node;
         let has_own = promises.iter().any(|promise| promise.member.node == own);
         let has_promised = |member| self.state.has_promised(member);
@@ -361,8 +372,9 @@ impl Election<'_> {
         nodes
     }
 
-    /// The leader of `ballot` asks this replica to take over. `newest` was its last slot then: a
-    /// later one shows that it has given up the transfer, and the request is stale (rule E9).
+    /// Handles a request from the leader of `ballot` to take over. `newest` was its last slot at
+    /// the time. If we have a later one, the leader has abandoned the transfer and the request is
+    /// stale (rule E9).
     pub(super) fn on_lead(&mut self, from: NodeId, ballot: Ballot, newest: Slot) {
         let is_follower = self.state.leader.ballot == Some(ballot)
             && ballot.node == from
@@ -418,7 +430,7 @@ impl State {
         self.is_quorum_alive(self.settings.election_timeout_min)
     }
 
-    /// As [`Paxos::is_quorum_connected`], with rows that are less than `within` old.
+    /// Like [`Paxos::is_quorum_connected`], but only counts rows that are less than `within` old.
     pub(super) fn is_quorum_alive(&self, within: Nanos) -> bool {
         let open = self.commit_slot.next();
         let is_alive = |member| self.is_voter_alive(member, within);

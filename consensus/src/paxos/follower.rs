@@ -1,4 +1,5 @@
-//! The follower's side of phase 2: accepts records, and learns which slots are chosen.
+//! The follower's side of phase 2. It accepts the leader's records and learns which slots are
+//! chosen.
 
 use super::catch_up::CatchUp;
 use super::membership::Members;
@@ -10,11 +11,12 @@ use crate::fence::{Fence, HeldEvent};
 use crate::trace::trace;
 use crate::{Accept, Ballot, Message, NodeId, Row, Slot, ensures, old};
 
-/// A record that does not continue the accepted slots: the channel lost data, or the peer is
-/// faulty. The caller resets the channel, and the leader then continues from our row.
+/// A record did not follow on from the accepted slots, so either the channel lost data or the peer
+/// is faulty. The caller must reset the channel. The leader then resumes from the position in our
+/// row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gap {
-    /// The slot that was due.
+    /// The slot that we expected next.
     pub expected: Slot,
     /// The first slot of the record.
     pub found: Slot,
@@ -22,7 +24,11 @@ pub struct Gap {
 
 impl core::fmt::Display for Gap {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "expected slot {}, received slot {}", self.expected, self.found)
+        write!(
+            f,
+            "the leader's records skipped some slots: expected slot {}, but received slot {}",
+            self.expected, self.found
+        )
     }
 }
 
@@ -38,15 +44,16 @@ pub(super) struct Follower<'a> {
 impl Follower<'_> {
     /// See [`Paxos::on_accept`](super::Paxos::on_accept).
     ///
-    /// The ballot is settled before any value is looked at: a lower one is refused, and a higher
-    /// one is promised. Values are then accepted only without a gap, since a vote covers all slots
-    /// up to its own. The commit slot of the record comes last, because it may refer to the values
-    /// that the same record has just brought.
+    /// We check the ballot before looking at any value: a lower one is refused, and a higher one is
+    /// promised. We then accept the values only if they leave no gap, because a vote covers all
+    /// slots up to its own. The record's commit slot is handled last, since it may refer to values
+    /// in this very record.
     pub(super) fn on_accept(&mut self, from: NodeId, accept: &mut Accept) -> Result<(), Gap> {
         self.timers.leave_quiescence(self.state);
         let ballot = accept.ballot;
         let promised = self.state.acceptor.promised();
-        // A replica whose log failed does not vote, so it sends no Nack to a deposed leader either.
+        // A replica whose log has failed does not vote, so it does not send a Nack to a deposed
+        // leader either.
         let is_valid = ballot.node == from && self.timers.rounds.admits(ballot.round);
         if !is_valid || accept.values.is_empty() || self.state.eligibility.log_failed {
             accept.values.clear();
@@ -64,7 +71,8 @@ impl Follower<'_> {
             self.state.acceptor.promise(ballot, cleared);
         }
 
-        // A record that is read behind a fence may be old: it is no sign of a working leader.
+        // A record that we read while fencing may be old, so it does not show that the leader is
+        // alive.
         if !self.fence.is_waiting() {
             self.transitions().follow(ballot);
             if let Some(peer) = self.state.peers.get_mut(from) {
@@ -103,11 +111,11 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// A row of a leader arrived: its heartbeat.
+    /// Handles a row from a leader, which doubles as its heartbeat.
     ///
-    /// Rows of a ballot below the own promise are ignored. Otherwise this replica follows the
-    /// sender, answers its ping, and learns its commit slot. A row has no values, so it leads to a
-    /// promise only in the one case in which no record will.
+    /// Rows with a ballot below our promise are ignored. Otherwise we follow the sender, answer its
+    /// ping and learn its commit slot. A row carries no values, so it only makes us promise the
+    /// ballot in the one case where no record will do so.
     pub(super) fn on_leader_row(&mut self, from: NodeId, row: Row) {
         let ballot = row.promised;
         let own_ballot = self.state.role.leader().map_or(Ballot::ZERO, |leader| leader.ballot);
@@ -116,8 +124,9 @@ impl Follower<'_> {
         }
         self.transitions().follow(ballot);
 
-        // If other followers sent us everything that this leader proposed, no record arrives that
-        // implies a promise. Without one our answers to its pings would not count.
+        // If other followers have already sent us everything that this leader proposed, no record
+        // will arrive to imply a promise. Without that promise, our answers to its pings would not
+        // count.
         let knows_all =
             row.accepted_ballot == ballot && row.accepted_slot <= self.state.commit_slot;
         if knows_all
@@ -137,7 +146,7 @@ impl Follower<'_> {
         }
     }
 
-    /// Answers a new read-index ping of the leader in our next row.
+    /// Answers the leader's new read-index ping in our next row.
     fn answer_ping(&mut self, from: NodeId, ballot: Ballot, row: &Row) {
         let is_new = self.state.peers.get(from).is_some_and(|peer| row.ping > peer.ping_seen);
         if !is_new || ballot != self.state.acceptor.promised() {
@@ -155,8 +164,8 @@ impl Follower<'_> {
         }
     }
 
-    /// The leader of `ballot` reports the slots up to `commit` as chosen. Our values are the chosen
-    /// ones only as far as we accepted them under the same ballot.
+    /// Learns that the leader of `ballot` reports the slots up to `commit` as chosen. We only know
+    /// that our values are the chosen ones as far as we accepted them under that same ballot.
     fn learn_commit(&mut self, ballot: Ballot, commit: Slot) {
         if ballot != self.state.acceptor.accepted_ballot() {
             return;
@@ -189,7 +198,7 @@ impl Follower<'_> {
 }
 
 impl State {
-    /// Our vote changed: the owner of its ballot counts it.
+    /// Schedules a row for the leader that counts our vote, because the vote has changed.
     pub(super) fn mark_row_due_to_leader(&mut self) {
         self.peers.mark_row_due(self.acceptor.accepted_ballot().node);
     }

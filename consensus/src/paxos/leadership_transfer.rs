@@ -1,9 +1,9 @@
-//! Leadership transfer without an interruption: on request, or because the leader makes no
-//! progress.
+//! Hands leadership to another replica without downtime, either on request or because the leader
+//! has stalled.
 //!
-//! The leader continues until its successor has almost caught up, pauses proposals for the last few
-//! slots, gives up its lease, and asks the successor to campaign at once (rule E9). Every leader
-//! monitors its own progress, and transfers leadership when it stalls (rule E8).
+//! The leader keeps working until its successor has almost caught up. It then pauses proposals for
+//! the last few slots, gives up its lease, and asks the successor to campaign immediately (rule
+//! E9). Every leader also monitors its own progress, and starts a transfer if it stalls (rule E8).
 
 use super::outbox::Notice;
 use super::read_index::Reads;
@@ -13,17 +13,18 @@ use super::transitions::Transitions;
 use crate::role::{Role, Transfer};
 use crate::{Member, Message, Nanos, NodeId, RowFlags};
 
-/// Proposals pause when the successor lacks at most this many slots.
+/// Proposals pause once the successor is at most this many slots behind.
 const CLOSE_SLOTS: u64 = 64;
 
 /// Why leadership was not transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TransferError {
-    /// This replica does not lead, or has not committed its first entry yet.
+    /// This replica is not the leader, or has not committed its first entry yet.
     NotLeader,
-    /// The requested successor leads already.
+    /// The requested successor is already the leader.
     AlreadyLeader,
-    /// The requested successor does not vote, is not connected, may not lead, or is late.
+    /// The requested successor is not a voter, is not connected, is not allowed to lead, or is too
+    /// far behind.
     NotEligible(NodeId),
     /// No other replica could lead.
     NoCandidate,
@@ -34,15 +35,25 @@ pub enum TransferError {
 impl core::fmt::Display for TransferError {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self {
-            Self::NotLeader => f.write_str("this replica does not lead: ask the leader"),
-            Self::AlreadyLeader => f.write_str("this replica leads already"),
-            Self::NotEligible(node) => {
-                write!(f, "replica {node} does not vote, is not connected, may not lead, or ")?;
-                f.write_str("still applies old entries")
+            Self::NotLeader => {
+                f.write_str("this replica is not the leader; send the request to the leader")
             }
-            Self::NoCandidate => f.write_str("no other replica can lead at present"),
+            Self::AlreadyLeader => f.write_str("this replica is already the leader"),
+            Self::NotEligible(node) => write!(
+                f,
+                "replica {node} cannot become the leader right now: it must be a connected voter \
+                 that has caught up and is allowed to lead. Check its status, or choose another \
+                 replica"
+            ),
+            Self::NoCandidate => f.write_str(
+                "no other replica can take over as leader right now; check that another voter is \
+                 connected, has caught up and is allowed to lead",
+            ),
             Self::InProgress(node) => {
-                write!(f, "a leadership transfer to replica {node} is in progress")
+                write!(
+                    f,
+                    "a leadership transfer to replica {node} is in progress; wait for it to finish"
+                )
             }
         }
     }
@@ -56,7 +67,8 @@ pub(super) struct LeadershipTransfer<'a> {
 }
 
 impl LeadershipTransfer<'_> {
-    /// Starts a transfer. With `resigns` the leader steps down even if no successor takes over.
+    /// Starts a transfer. If `resigns` is set, the leader steps down even if no successor takes
+    /// over.
     pub(super) fn begin_transfer(
         &mut self,
         to: Option<NodeId>,
@@ -107,14 +119,14 @@ impl LeadershipTransfer<'_> {
             return;
         }
         transfer.requested = true;
-        // This ballot has no lease from now on, even if the transfer fails: the successor announces
-        // to all acceptors that it was given up.
+        // This ballot never has a lease again, even if the transfer fails, because the successor
+        // tells all acceptors that we gave it up.
         self.reads.lease.release_lease(self.state);
         self.state.peers.mark_rows_due();
         self.state.outbox.send(to, Message::Lead { ballot, newest });
     }
 
-    /// The successor did not take over in time.
+    /// Aborts a transfer because the successor did not take over in time.
     fn abort_transfer(&mut self) {
         let Some(transfer) = self.state.role.leader_mut().and_then(|leader| leader.transfer.take())
         else {
@@ -153,16 +165,16 @@ impl LeadershipTransfer<'_> {
         }
     }
 
-    /// With each heartbeat: a leader that makes no progress, or is not the preferred one, transfers
-    /// leadership.
+    /// Runs on every heartbeat. Starts a transfer if this leader has stalled, or if another replica
+    /// is preferred.
     pub(super) fn check_progress(&mut self) {
         let Some(leader) = self.state.role.leader() else { return };
         let now = self.state.now;
         let leads_for = now.since(leader.since);
 
-        // A leader can stall at its disk, at its quorum, or in its state machine. The first two
-        // count only while a successor is further: if all disks are slow, another leader would be
-        // no faster, and would have to write the window again.
+        // A leader can be stalled by its disk, its quorum or its state machine. The first two only
+        // count while a successor is further ahead. If all disks are slow, another leader would be
+        // no faster, and would have to write the whole window again.
         let successors = leader.progress.iter().filter(|peer| self.state.could_lead(peer.node));
         let voted = successors.map(|peer| peer.matched).max().unwrap_or_default();
         let monitor = &mut self.timers.stall_monitor;
@@ -174,7 +186,8 @@ impl LeadershipTransfer<'_> {
         let commit = monitor.commit.stalled_for(self.state.commit_slot, voted, now);
         let applied = self.state.applied_slot;
         let behind = monitor.applied.stalled_for(applied, self.state.commit_slot, now);
-        // The time of a long query must not count against the leader in the moment after it.
+        // Time spent in a long query must not count against the leader right after the query
+        // finishes.
         let due = if monitor.executing.is_some() { applied } else { self.state.commit_slot };
         let unattended = monitor.unattended.stalled_for(applied, due, now);
         let execution = match monitor.executing {
@@ -214,8 +227,8 @@ impl LeadershipTransfer<'_> {
         }
     }
 
-    /// A leader that removed itself leads until the change is finalized, and then transfers
-    /// leadership (rule C8).
+    /// A leader that has removed itself keeps leading until the change is finalized, and then
+    /// transfers leadership (rule C8).
     pub(super) fn step_down_if_removed(&mut self) {
         let Member { node, incarnation } = self.state.me();
         if !self.state.configurations.latest().votes(node, incarnation)
@@ -233,7 +246,8 @@ impl LeadershipTransfer<'_> {
 }
 
 impl State {
-    /// Whether `node` votes, is in contact, may lead, and could serve soon.
+    /// Whether `node` is a voter that is in contact, is allowed to lead, and could start serving
+    /// soon.
     fn could_lead(&self, node: NodeId) -> bool {
         let voter = self.configurations.latest().voters.iter().find(|member| member.node == node);
         voter.and_then(|member| self.peers.voter(*member)).is_some_and(|peer| {
@@ -261,7 +275,7 @@ impl State {
             || self.best_successor().is_some_and(|(priority, _)| priority > self.settings.priority)
     }
 
-    /// The possible successor that has applied most, if that is more than this replica has.
+    /// The possible successor that has applied the most, if it is ahead of this replica.
     fn successor_ahead(&self) -> Option<NodeId> {
         let ahead = self.peers.iter().filter(|peer| peer.row.applied_slot > self.applied_slot);
         let ahead = ahead.filter(|peer| self.could_lead(peer.node));

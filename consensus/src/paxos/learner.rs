@@ -1,5 +1,5 @@
-//! Learning of chosen values that do not arrive in a record of the leader, but by catch-up from a
-//! peer or as part of a checkpoint.
+//! Learns chosen values that arrive through catch-up or a checkpoint, rather than in the leader's
+//! records.
 
 use super::adoption::Adopter;
 use super::catch_up::CatchUp;
@@ -15,11 +15,11 @@ use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, NodeId, Slot};
 use alloc::vec::Vec;
 
-/// Size of the window above which values that all peers have committed leave it. Their memory is
-/// then reused while it is still in the processor's cache.
+/// Once the window exceeds this size, we evict values that all peers have committed. Their memory
+/// is then reused while it is still in the CPU cache.
 const SETTLED_BYTES_MAX: usize = 1 << 20;
 
-/// Learns chosen values that no leader has sent in its records.
+/// Learns chosen values that did not come in a leader's records.
 pub(super) struct Learner<'a> {
     pub(super) state: &'a mut State,
     pub(super) timers: &'a mut Timers,
@@ -29,12 +29,12 @@ pub(super) struct Learner<'a> {
 }
 
 impl Learner<'_> {
-    /// A peer has sent chosen entries from its log, which begins at `log_first`.
+    /// Handles chosen entries from a peer whose log begins at `log_first`.
     ///
-    /// Their highest ballot is promised before they are learned (rule L7). The rest is about whom
-    /// to ask next: a peer that was asked for the next slot and brought nothing is noted as lacking
-    /// it. A candidate that fetches chosen values before it leads restarts its election timer as
-    /// long as they arrive.
+    /// We promise their highest ballot before we learn them (rule L7). The rest of this function
+    /// decides whom to ask next. If we asked the peer for the next slot and got nothing, we note
+    /// that it does not have that slot. A candidate that is fetching chosen values restarts its
+    /// election timer for as long as they keep arriving.
     pub(super) fn on_catch_up_reply(
         &mut self,
         from: NodeId,
@@ -80,12 +80,14 @@ impl Learner<'_> {
         }
     }
 
-    /// Promises the ballot of values that this replica is about to learn (rule L7). Returns false
-    /// if the promise waits for the fence; the request for the values is then repeated.
+    /// Promises the ballot of the values that this replica is about to learn (rule L7). Returns
+    /// `false` if the promise has to wait for the fence, in which case the values are requested
+    /// again.
     ///
-    /// Otherwise a replica could know of a membership change and campaign below the ballot that
-    /// chose it. The new members need not have promised that ballot, so it could win, and the
-    /// entries that the higher ballot left open would later replace what it commits.
+    /// Without this promise, a replica could know about a membership change and yet campaign below
+    /// the ballot that chose it. The new members may never have promised that ballot, so the
+    /// replica could win. Entries that the higher ballot left open would then later replace what it
+    /// commits.
     pub(super) fn promise_learned_ballot(&mut self, ballot: Ballot) -> bool {
         if ballot <= self.state.acceptor.promised() {
             return true;
@@ -125,7 +127,8 @@ impl Learner<'_> {
         }
     }
 
-    /// The commit slot has advanced over values that no leader sent in its records.
+    /// Called when the commit slot has advanced over values that did not come in a leader's
+    /// records.
     pub(super) fn on_values_learned(&mut self) {
         self.state.acceptor.chosen_through(self.state.commit_slot);
         self.state.acceptor.mark();
@@ -134,7 +137,8 @@ impl Learner<'_> {
         self.state.peers.mark_rows_due();
     }
 
-    /// The applied slot moved: frees memory, and continues what waited for it.
+    /// Called when the applied slot has moved. Frees memory, and resumes whatever was waiting for
+    /// it.
     pub(super) fn after_apply(&mut self) {
         let evict_all = self.state.settings.buggify.has(Point::EagerEviction);
         let bytes_max = if evict_all { 0 } else { self.state.settings.cache_bytes_max };

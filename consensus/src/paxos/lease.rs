@@ -1,7 +1,9 @@
-//! Leader leases: a leader answers reads locally while a quorum has promised not to elect another.
+//! Leader leases. A leader can answer reads locally for as long as a quorum has promised not to
+//! elect anyone else.
 //!
-//! Only the rules in this file (R7 to R12) depend on clocks. They assume that the *rate* of a clock
-//! is accurate within [`Settings::clock_drift_ppm`]. Times of different clocks are never compared.
+//! The rules in this file (R7 to R12) are the only ones that depend on clocks. They assume that
+//! each clock's *rate* is accurate to within [`Settings::clock_drift_ppm`]. Readings from different
+//! clocks are never compared.
 
 use super::state::State;
 use crate::role::Role;
@@ -9,9 +11,10 @@ use crate::trace::{Trace, trace};
 use crate::{Ballot, Nanos, NodeId, Row, ensures};
 use alloc::collections::VecDeque;
 
-/// Pings whose send times are kept. An answer to an older ping extends no lease.
+/// How many pings we remember the send time for. An answer to an older ping does not extend the
+/// lease.
 const PINGS_MAX: usize = 256;
-/// Duration for which a leader requests no lease after a clock anomaly.
+/// How long a leader stops requesting leases after a clock anomaly.
 const SUSPENSION: Nanos = Nanos::from_millis(10_000);
 
 /// The lease that this replica granted as an acceptor, and the lease that it holds as a leader.
@@ -19,7 +22,7 @@ const SUSPENSION: Nanos = Nanos::from_millis(10_000);
 pub(super) struct Lease {
     /// Acceptor: the newest grant.
     grant: Option<Grant>,
-    /// Acceptor: end of the leases that it may have granted before a restart.
+    /// Acceptor: when any leases that it granted before a restart will have expired.
     restart_until: Nanos,
     /// Leader: the newest ping, of this or an earlier leadership.
     pub(super) newest_ping: u64,
@@ -29,23 +32,24 @@ pub(super) struct Lease {
     until: Nanos,
     /// Leader: the newest ballot whose lease it gave up.
     released: Ballot,
-    /// Candidate: its ballot, and the ballot of the leader that asked it to campaign.
+    /// Candidate: its own ballot, and the ballot of the leader that asked it to campaign.
     campaign: (Ballot, Ballot),
     /// Leader: no lease is requested or used before this time.
     suspended_until: Nanos,
 }
 
-/// An acceptor promises no ballot but `ballot` while its grant lasts.
+/// While a grant lasts, the acceptor promises no ballot other than `ballot`.
 #[derive(Clone, Copy, Debug)]
 struct Grant {
     ballot: Ballot,
     length: Nanos,
-    /// None until the clock is read again: the current reading may precede the leader's ping.
+    /// `None` until the next clock reading, because the current reading may predate the leader's
+    /// ping.
     until: Option<Nanos>,
 }
 
 impl Lease {
-    /// The clock was read. A grant starts at the first reading after its ping arrived.
+    /// Called on each clock reading. A grant starts at the first reading after its ping arrived.
     pub(super) fn on_time(&mut self, now: Nanos, trace: &Trace) {
         if let Some(grant) = self.grant.as_mut().filter(|grant| grant.until.is_none()) {
             grant.until = Some(now + grant.length);
@@ -69,7 +73,7 @@ impl Lease {
         granted || now < self.restart_until
     }
 
-    /// The end of all grants, as far as it is known.
+    /// When all grants will have expired, as far as we know.
     pub(super) fn binds_until(&self) -> Nanos {
         let granted = self.grant.and_then(|grant| grant.until).unwrap_or_default();
         granted.max(self.restart_until)
@@ -85,13 +89,13 @@ impl Lease {
         );
     }
 
-    /// The owner of `released` asked this replica to campaign under `ballot`. Zero if no leader
-    /// did.
+    /// Records that the owner of `released` asked this replica to campaign under `ballot`.
+    /// `released` is zero if no leader asked.
     pub(super) fn set_released(&mut self, ballot: Ballot, released: Ballot) {
         self.campaign = (ballot, released);
     }
 
-    /// The ballot whose leases are given up in a Prepare of `ballot`.
+    /// The ballot whose leases a Prepare for `ballot` announces as given up.
     pub(super) fn released_for(&self, ballot: Ballot) -> Ballot {
         let (campaign, released) = self.campaign;
         if campaign == ballot { released } else { Ballot::ZERO }
@@ -113,7 +117,7 @@ impl Lease {
         self.until = self.until.max(until);
     }
 
-    /// Grants to an earlier leadership do not count.
+    /// Forgets the lease, because grants to an earlier leadership do not count.
     pub(super) fn reset(&mut self) {
         self.sent.clear();
         self.until = Nanos(0);
@@ -126,9 +130,9 @@ impl Lease {
 }
 
 impl Lease {
-    /// Answers a ping of the followed leader that requests a lease. Returns the granted length in
-    /// microseconds: the requested one, or 0 if it exceeds the wait of this replica after a
-    /// restart.
+    /// Answers a ping in which our leader requests a lease. Returns the granted duration in
+    /// microseconds. That is the requested duration, or 0 if it is longer than this replica would
+    /// wait after a restart.
     pub(super) fn grant_lease(
         &mut self,
         state: &State,
@@ -136,7 +140,8 @@ impl Lease {
         requested_micros: u32,
     ) -> u32 {
         let length = Nanos(u64::from(requested_micros) * 1_000);
-        // Only a promise on the disk makes a restarted replica wait (rule R10).
+        // A restarted replica only waits for old leases if it finds a promise on its disk (rule
+        // R10).
         let is_remembered = state.is_promise_durable();
         if requested_micros == 0
             || length > state.settings.lease
@@ -170,8 +175,8 @@ impl Lease {
         leader.ping
     }
 
-    /// A row of `from` answers a ping. The lease starts when the ping was sent, which is before the
-    /// follower received it.
+    /// Handles a row in which `from` answers a ping. We count the lease from when the ping was
+    /// sent, which is before the follower received it.
     pub(super) fn on_lease_granted(&mut self, state: &mut State, from: NodeId, row: &Row) {
         let requested = self.requested_lease(state);
         if requested == 0 || row.lease_granted < requested {
@@ -190,7 +195,7 @@ impl Lease {
         self.renew_lease(state);
     }
 
-    /// Extends the lease from the latest time since which a quorum has granted it.
+    /// Extends the lease, counting from the latest time for which a quorum has granted it.
     fn renew_lease(&mut self, state: &State) {
         let Role::Leader(leader) = &state.role else { return };
         let open = state.commit_slot.next();
@@ -209,8 +214,8 @@ impl Lease {
         }
     }
 
-    /// Another configuration decides from now on. Grants of the previous members do not bind its
-    /// members (rule C10).
+    /// Recomputes the lease when a new configuration takes over, because grants from the previous
+    /// members do not bind the new ones (rule C10).
     pub(super) fn restart_lease(&mut self, state: &State) {
         self.until = Nanos(0);
         self.renew_lease(state);
@@ -222,9 +227,9 @@ impl Lease {
         );
     }
 
-    /// The length of a lease by the leader's clock. It ends before the grants of the followers,
-    /// even if their clocks are as fast and the leader's clock is as slow as the assumed drift
-    /// allows.
+    /// The lease duration by the leader's clock. It is shortened so that it expires before the
+    /// followers' grants, even if their clocks run as fast, and the leader's as slow, as the
+    /// assumed drift allows.
     fn lease_length(&self, state: &State) -> Nanos {
         let lease = state.settings.lease.0;
         let drift = u64::from(state.settings.clock_drift_ppm.min(999_999));
@@ -250,14 +255,14 @@ impl Lease {
         in_force.then_some(if alone { Nanos::MAX } else { self.until })
     }
 
-    /// A leader requests its lease again with each heartbeat.
+    /// Renews the leader's lease request. Runs on every heartbeat.
     pub(super) fn request_lease(&mut self, state: &mut State) {
         if self.requested_lease(state) > 0 {
             self.next_ping(state);
         }
     }
 
-    /// The leader gives up its lease, and requests none under this ballot.
+    /// Gives up the leader's lease. It will not request another one under this ballot.
     pub(super) fn release_lease(&mut self, state: &State) {
         if let Some(leader) = state.role.leader() {
             trace!(state.settings.trace, "give_up_lease {}", leader.ballot);
@@ -276,7 +281,7 @@ impl Lease {
         state.settings.lease > Nanos(0) && state.now < self.suspended_until
     }
 
-    /// Compares the heartbeats of `from` with the local clock.
+    /// Compares the rate of `from`'s heartbeats with the local clock.
     pub(super) fn check_heartbeat_rate(
         &mut self,
         state: &mut State,

@@ -1,6 +1,7 @@
-//! Membership as the log determines it: configurations in force, peers to connect to, and removal.
+//! Derives the membership from the log: which configurations are in force, which peers to connect
+//! to, and who has been removed.
 //!
-//! Rules C1 to C11. `reconfiguration.rs` proposes changes.
+//! This implements rules C1 to C11. Changes are requested in `reconfiguration.rs`.
 
 use super::outbox::Notice;
 use super::read_index::Reads;
@@ -11,20 +12,21 @@ use crate::{
 };
 use alloc::vec::Vec;
 
-/// Number of election timeouts for which a removed peer is still sent records, so that it learns of
-/// its removal. That it has learned is no reason to drop it sooner: the commands that it forwarded
-/// just before come later in the log, and their callers would wait in vain for the replies.
+/// For how many election timeouts we keep sending records to a removed peer, so that it learns of
+/// its removal. We don't drop it as soon as it knows, because commands that it forwarded just
+/// before come later in the log, and their callers would never get a reply.
 const REMOVAL_TIMEOUTS: u64 = 10;
 
-/// Follows the configurations as the commit slot moves.
+/// Tracks the configurations as the commit slot moves.
 pub(super) struct Members<'a> {
     pub(super) state: &'a mut State,
     pub(super) reads: &'a mut Reads,
 }
 
 impl Members<'_> {
-    /// A checkpoint of `slot`, which is known chosen, contains the configurations in force there.
-    /// They restore the history unless configurations above `slot` may be missing, too.
+    /// Restores the membership history from a checkpoint at `slot`, which is known to be chosen and
+    /// contains the configurations in force there. This only works if no configurations above
+    /// `slot` may be missing as well.
     pub(super) fn restore_history(&mut self, slot: Slot, configurations: &Configurations) {
         if self.state.membership.history_lost_below.is_none_or(|first| slot.next() < first) {
             return;
@@ -56,7 +58,7 @@ impl Members<'_> {
         self.on_commit_moved();
     }
 
-    /// The commit slot moved: the configurations up to it are certain.
+    /// Called when the commit slot has moved, which makes the configurations up to it certain.
     pub(super) fn on_commit_moved(&mut self) {
         let current = self.state.configurations.at(self.state.commit_slot.next());
         let id = current.id;
@@ -72,7 +74,8 @@ impl Members<'_> {
 }
 
 impl State {
-    /// `slot` now holds `value`. A configuration is in force from the next slot on (rule C1).
+    /// Records that `slot` now holds `value`. If that is a configuration, it is in force from the
+    /// next slot on (rule C1).
     #[inline]
     pub(super) fn note_value(&mut self, slot: Slot, value: &Value) {
         let is_configuration = value.kind == ValueKind::Configuration;
@@ -100,8 +103,8 @@ impl State {
         );
     }
 
-    /// A later release wrote this configuration. This replica cannot determine quorums, and stops
-    /// voting.
+    /// Handles a configuration written by a newer release. This replica can no longer work out
+    /// quorums, so it stops voting.
     fn on_unsupported_configuration(&mut self, slot: Slot) {
         self.eligibility.state_intact = false;
         self.eligibility.repair = None;
@@ -118,8 +121,9 @@ impl State {
         let mut wanted: Vec<NodeId> =
             members.map(|member| member.node).filter(|node| *node != own).collect();
 
-        // A replica that was offline while others were replaced may know no current member, and one
-        // with a new disk has only the initial members. It also tries its configured contacts.
+        // A replica that was offline while others were replaced may not know any current member,
+        // and a replica with a new disk only knows the initial members. In these cases we also try
+        // the configured contacts.
         if !self.membership.met_leader || !self.configurations.latest().names(own) {
             wanted.extend(self.settings.contacts.iter().filter(|node| **node != own));
         }
@@ -151,8 +155,8 @@ impl State {
         }
     }
 
-    /// This replica follows `leader`. If its configuration lists the leader, the configured
-    /// contacts are no longer needed.
+    /// Called when this replica starts following `leader`. If our configuration lists that leader,
+    /// we no longer need the configured contacts.
     pub(super) fn on_leader_known(&mut self, leader: NodeId) {
         if !self.membership.met_leader && self.configurations.latest().names(leader) {
             self.membership.met_leader = true;
@@ -183,7 +187,7 @@ impl State {
         self.peers.get(node).is_some_and(|peer| peer.linked)
     }
 
-    /// Grows when [`State::peer_nodes`] or a known address changes.
+    /// A counter that increases whenever [`State::peer_nodes`] or a known address changes.
     #[must_use]
     pub fn members_version(&self) -> u64 {
         self.peers.version
@@ -213,9 +217,10 @@ impl State {
         current.id > 1 && current.finalized && !is_member
     }
 
-    /// Whether this replica has learned of its removal, and a candidate with `commit_slot` does not
-    /// (rule C8). The candidate does not need its vote, and should learn of the removal. A
-    /// candidate that is not behind may know a later configuration that lists this replica again.
+    /// Whether this replica knows that it was removed, while a candidate with `commit_slot` does
+    /// not know yet (rule C8). Such a candidate does not need our vote, and should learn of the
+    /// removal instead. A candidate that is not behind us may know a later configuration that lists
+    /// this replica again.
     pub(super) fn is_obsolete_for(&self, commit_slot: Slot) -> bool {
         let known = self.configurations.as_of(self.commit_slot);
         self.is_removed() && commit_slot < known.latest_slot()

@@ -1,14 +1,15 @@
-//! [`Paxos`]: the protocol state machine of one replica.
+//! [`Paxos`], the protocol state machine for one replica.
 //!
-//! `Paxos` only coordinates. This file has the events that concern several parts, in the order in
-//! which the parts must see them; `interface.rs` passes on all others. Below it are three layers:
+//! `Paxos` itself only coordinates its components. This file handles the events that involve
+//! several components, and calls them in the right order. `interface.rs` forwards all other events.
+//! There are three layers underneath:
 //!
-//! 1. [`State`]: what every part reads, such as the role, the commit slot and the peers.
-//! 2. Parts with data of their own, which take the state as an argument: `Reads` with its `Lease`,
+//! 1. [`State`] holds what every component reads, such as the role, the commit slot and the peers.
+//! 2. Some components own their data and take the state as an argument: `Reads` with its `Lease`,
 //!    `CatchUp` and `Timers`.
-//! 3. Parts that borrow several of these for one event, such as `Election` and `Replication`. The
-//!    fields of such a part list all that it can touch. It can call only the parts that it can
-//!    construct, so the calls form no circle:
+//! 3. The rest, such as `Election` and `Replication`, borrow several of the above for the duration
+//!    of one event. Their fields list everything that they can touch. They can only call components
+//!    that they can construct, so the call graph has no cycles:
 //!
 //! ```text
 //! Repairer           -> Learner
@@ -75,23 +76,24 @@ pub use state::{Repair, Restored, State, chosen_by_finalization};
 use catch_up::CatchUp;
 use peers::Peer;
 use read_index::Reads;
-use timers::{ElectionTimer, OwnRow, Quiescence, RoundCeiling, StallMonitor, Timers};
+use timers::{ElectionTimer, OwnRow, Quiescence, RoundLimit, StallMonitor, Timers};
 
 /// One replica of multi-Paxos.
 ///
-/// Events enter through the `on_…` methods, each with the current time. Effects leave through the
-/// `poll_…` methods, until these return nothing. The caller follows two rules, and a third one
-/// ([`Paxos::fence_due`]) if it grants rings for one epoch of a channel:
+/// Feed events in through the `on_…` methods, passing the current time. Then call the `poll_…`
+/// methods until they return nothing, to collect the effects. The caller must follow two rules,
+/// plus a third ([`Paxos::fence_due`]) if it grants rings for a single epoch of a channel:
 ///
-/// * *Drain rule*: after each event, call [`Paxos::poll_persist`] and [`Paxos::poll_message`] until
-///   they return nothing, before the thread blocks.
-/// * *Durability rule*: make persists durable in the order in which they are polled, and report
-///   them with [`Paxos::on_persisted`] only then. Messages that depend on a persist are held back
-///   until it is reported. If the log is in this process's memory, a persist is durable as soon
-///   as it is emitted. All polled effects may be sent at once. A log record carries
-///   [`State::log_commit_slot`], and no higher commit slot.
+/// * **Drain rule:** after each event, and before the thread blocks, call [`Paxos::poll_persist`]
+///   and [`Paxos::poll_message`] until they return nothing.
+/// * **Durability rule:** make persists durable in the order in which they are polled, and only
+///   then report them with [`Paxos::on_persisted`]. If the log lives in this process's memory, a
+///   persist is durable as soon as it is emitted. The core holds back messages that depend on a
+///   persist until you report it, so you may send everything that you poll right away. A log record
+///   must carry [`State::log_commit_slot`], never a higher commit slot.
 ///
-/// Queries that change nothing, such as [`State::commit_slot`], are those of [`State`].
+/// Read-only queries such as [`State::commit_slot`] are defined on [`State`], which this type
+/// dereferences to.
 #[derive(Clone, Debug)]
 pub struct Paxos {
     state: State,
@@ -101,7 +103,7 @@ pub struct Paxos {
     fence: Fence,
 }
 
-/// For reading only: every change is an event of [`Paxos`].
+/// Read-only access. All changes go through [`Paxos`] events.
 impl core::ops::Deref for Paxos {
     type Target = State;
 
@@ -111,14 +113,14 @@ impl core::ops::Deref for Paxos {
 }
 
 impl Paxos {
-    /// A follower with the state that a log restored.
+    /// Creates a follower from the state that was restored from its log.
     #[must_use]
     pub fn new(settings: Settings, restored: Restored, now: Nanos) -> Self {
         let Restored { promised, log_first, .. } = restored;
         let mut paxos = Self {
             timers: Timers {
                 election: ElectionTimer::new(settings.seed, promised.round),
-                rounds: RoundCeiling::above(promised.round),
+                rounds: RoundLimit::above(promised.round),
                 own_row: OwnRow {
                     heartbeat: 0,
                     next_heartbeat: now,
@@ -143,7 +145,7 @@ impl Paxos {
         paxos
     }
 
-    /// A peer's row arrived: its vote, heartbeat, commit slot and read-index ping.
+    /// Handles a peer's row, which carries its vote, heartbeat, commit slot and read-index ping.
     pub fn on_row(&mut self, now: Nanos, from: NodeId, row: Row) {
         self.advance_clock(now);
         if !self.timers.rounds.admits(row.promised.round) {
@@ -178,12 +180,12 @@ impl Paxos {
         self.idleness().update_quiescence(from, before, row);
     }
 
-    /// A part of a long record or message of `peer` arrived, on the control channel or not. On a
-    /// slow link its rows wait behind that, so this counts as contact (rule E12). It grants no
-    /// lease and confirms no read.
+    /// Reports that part of a long record or message from `peer` has arrived. `is_message` is set
+    /// for the control channel. On a slow link the peer's rows are queued behind that data, so this
+    /// counts as contact (rule E12). It does not grant a lease or confirm a read.
     pub fn on_receiving(&mut self, now: Nanos, peer: NodeId, is_message: bool) {
         self.advance_clock(now);
-        // The sender needs the heartbeats of this replica before the rest has arrived.
+        // The sender needs our heartbeats before the rest arrives.
         self.timers.leave_quiescence(&mut self.state);
         let now = self.state.now;
         let Some(sender) = self.state.peers.get_mut(peer).filter(|peer| peer.linked) else {
@@ -225,10 +227,11 @@ impl Paxos {
         }
     }
 
-    /// The ring of `peer` is fenced and was read to the end. Continues the event that waited.
+    /// Reports that `peer`'s ring has been fenced and read to the end, and resumes the event that
+    /// was waiting for that.
     ///
     /// # Errors
-    /// As [`Paxos::on_accept`], with the peer whose channel must be reset.
+    /// Same as [`Paxos::on_accept`], together with the peer whose channel must be reset.
     pub fn on_fenced(&mut self, now: Nanos, peer: NodeId) -> Result<(), (NodeId, Gap)> {
         self.advance_clock(now);
         self.on_ring_closed(peer);
@@ -298,8 +301,9 @@ impl Paxos {
         self.idleness().count_idle_heartbeat();
     }
 
-    /// Records the current time without handling timers. Call it before methods that take no time,
-    /// such as [`Paxos::propose`]: after a quiescent period the last known time is old.
+    /// Records the current time without running timers. Call it before methods that take no time
+    /// argument, such as [`Paxos::propose`], because the last known time is stale after a quiescent
+    /// period.
     #[inline]
     pub fn update_time(&mut self, now: Nanos) {
         self.advance_clock(now);
@@ -317,7 +321,7 @@ impl Paxos {
         }
     }
 
-    /// The latest time for the next call of [`Paxos::on_time`].
+    /// The deadline for the next call to [`Paxos::on_time`].
     #[inline]
     #[must_use]
     pub fn poll_timeout(&self) -> Nanos {
@@ -331,7 +335,7 @@ impl Paxos {
         timeout
     }
 
-    /// The persists up to `number` are durable.
+    /// Reports that the persists up to `number` are durable.
     pub fn on_persisted(&mut self, number: PersistNumber) {
         if number <= self.state.acceptor.durable_through() {
             return;
@@ -354,7 +358,7 @@ impl Paxos {
         self.catch_up.resume_catch_up(&mut self.state);
     }
 
-    /// The log failed permanently. This replica stops voting and leading.
+    /// Reports that the log has failed permanently. This replica stops voting and leading.
     pub fn on_log_failure(&mut self) {
         if self.state.eligibility.log_failed {
             return;
@@ -369,7 +373,7 @@ impl Paxos {
         self.state.peers.mark_rows_due();
     }
 
-    /// A message arrived on the control channel.
+    /// Handles a message that arrived on the control channel.
     pub fn on_message(&mut self, now: Nanos, from: NodeId, message: Message) {
         self.advance_clock(now);
         if self.state.peers.get(from).is_none() || !self.timers.rounds.admits(message.round()) {
@@ -422,7 +426,7 @@ impl Paxos {
             }
             Message::CopyRequest { slot } => self.repairer().on_copy_request(from, slot),
             Message::Copies { entries } => self.repairer().on_copies(entries),
-            // The replica around the core handles these.
+            // The surrounding replica handles these.
             Message::Forward { .. }
             | Message::Fresh { .. }
             | Message::Init { .. }
@@ -438,10 +442,12 @@ impl Paxos {
         }
     }
 
-    /// A replica that is no peer has tried to connect. Without a vote, or without its membership
-    /// history, this one may know none of the current members, and takes it as a further contact.
-    /// Returns whether it is a peer now.
-    pub fn on_stranger(&mut self, now: Nanos, peer: NodeId) -> bool {
+    /// Reports that a replica that is not a peer has tried to connect, and returns whether it is a
+    /// peer now.
+    ///
+    /// If this replica has no vote or has lost its membership history, it may not know any of the
+    /// current members. In that case it adds the other replica as an extra contact.
+    pub fn on_unknown_peer(&mut self, now: Nanos, peer: NodeId) -> bool {
         self.advance_clock(now);
         let is_lost = !self.votes() || !self.is_membership_history_complete();
         if is_lost && !self.state.settings.contacts.contains(&peer) {
@@ -451,7 +457,7 @@ impl Paxos {
         self.state.peers.get(peer).is_some()
     }
 
-    /// The data channel to `peer` came up in a new epoch.
+    /// Reports that the data channel to `peer` came up in a new epoch.
     pub fn on_link_up(&mut self, now: Nanos, peer: NodeId) {
         self.advance_clock(now);
         if self.state.peers.get(peer).is_none() {
@@ -472,7 +478,7 @@ impl Paxos {
         self.adopter().ask_found_member(peer);
     }
 
-    /// The data channel to `peer` failed. Data in flight may be lost.
+    /// Reports that the data channel to `peer` has failed. Data in flight may be lost.
     pub fn on_link_down(&mut self, now: Nanos, peer: NodeId) {
         self.advance_clock(now);
         self.timers.leave_quiescence(&mut self.state);
@@ -489,9 +495,9 @@ impl Paxos {
         }
     }
 
-    /// Both channels to `peer` are down, as after the end of its process (rule E5). One channel
-    /// alone is no such evidence: a transport resets it to change its carrier, while the other one
-    /// stays up.
+    /// Reports that both channels to `peer` are down, which suggests that its process has exited
+    /// (rule E5). Losing a single channel does not suggest that, because a channel is also reset
+    /// when it switches transports, while the other one stays up.
     pub fn on_disconnected(&mut self, now: Nanos, peer: NodeId) {
         self.advance_clock(now);
         if !self.state.is_leader() && self.state.leader.node() == Some(peer) {
@@ -511,7 +517,7 @@ impl Paxos {
         self.state.acceptor.poll_persist(self.state.commit_slot)
     }
 
-    /// The next read of the log for a peer. Answer it with [`Paxos::on_log_read`].
+    /// The next log read that a peer has requested. Answer it with [`Paxos::on_log_read`].
     pub fn poll_log_read(&mut self) -> Option<LogRead> {
         self.state.outbox.poll_log_read()
     }
@@ -521,10 +527,10 @@ impl Paxos {
         self.state.outbox.poll_notice()
     }
 
-    /// The state machine has applied every slot up to `slot`.
+    /// Reports that the state machine has applied every slot up to `slot`.
     ///
     /// # Panics
-    /// If `slot` is not known chosen, or is below an earlier one.
+    /// If `slot` is not known to be chosen, or is below a slot that was reported earlier.
     pub fn on_applied(&mut self, slot: Slot) {
         requires!(
             always,
@@ -536,7 +542,8 @@ impl Paxos {
         self.learner().after_apply();
     }
 
-    /// The state machine has failed: frees the memory of chosen values, which it will never apply.
+    /// Frees the chosen values in memory. Call this when the state machine has failed, and will
+    /// never apply them.
     pub fn release_chosen_values(&mut self) {
         let slots_max = self.state.settings.window_slots_max as usize;
         let bytes_max = self.state.settings.cache_bytes_max;

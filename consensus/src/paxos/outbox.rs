@@ -1,38 +1,39 @@
-//! Effects that wait for the caller: messages, log reads and notices.
+//! Effects that are waiting for the caller to poll them: messages, log reads and notices.
 
 use crate::{Ballot, Entry, Message, NodeId, PersistNumber, Slot};
 use alloc::collections::VecDeque;
 
-/// Queued log reads for peers. Further requests are dropped, and the peers repeat them.
+/// The maximum number of queued log reads for peers. Further requests are dropped, and the peers
+/// retry them.
 const LOG_READS_MAX: usize = 16;
-/// Queued notices. The oldest are dropped first.
+/// The maximum number of queued notices. The oldest are dropped first.
 const NOTICES_MAX: usize = 256;
 
 /// An event for the operator or the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Notice {
-    /// This replica leads under this ballot.
+    /// This replica became the leader, under the given ballot.
     Leading(Ballot),
-    /// This replica no longer leads, for this reason.
+    /// This replica stopped being the leader, for the given reason.
     SteppedDown(Ballot, &'static str),
-    /// This replica follows the owner of this ballot.
+    /// This replica is following the leader of the given ballot.
     Following(Ballot),
-    /// This leader transfers leadership to that replica.
+    /// This replica is transferring leadership to the given replica.
     Transferring(NodeId),
-    /// The leadership transfer to that replica timed out. This replica still leads.
+    /// The leadership transfer to the given replica timed out. This replica is still the leader.
     TransferFailed(NodeId),
     /// No leader is known.
     Leaderless,
     /// This replica started an election under this ballot.
     Campaigning(Ballot),
-    /// This configuration is in force at the commit slot of this replica.
+    /// A configuration is now in force at this replica's commit slot.
     Configured {
         /// The ID of the configuration.
         id: u64,
         /// Whether the change is complete, so that removed members can be shut down.
         finalized: bool,
     },
-    /// The log of this replica is repaired, and it votes again.
+    /// This replica's log has been repaired, and it is voting again.
     LogRepaired,
     /// The configuration in this slot needs a newer release. This replica no longer votes.
     UnsupportedConfiguration(Slot),
@@ -41,13 +42,13 @@ pub enum Notice {
 /// A read of this replica's log that a peer requested in order to catch up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogRead {
-    /// The peer that catches up.
+    /// The peer that is catching up.
     pub to: NodeId,
     /// The first slot.
     pub first: Slot,
     /// The last slot to send: the commit slot at the time of the request.
     pub last: Slot,
-    /// Maximum payload bytes of the answer, which holds at least one entry.
+    /// The maximum payload size of the reply, in bytes. The reply still holds at least one entry.
     pub bytes_max: u32,
 }
 
@@ -66,8 +67,9 @@ pub(super) struct Outbox {
     messages: VecDeque<(NodeId, Message)>,
     /// Messages that wait until a persist is durable, in the order of these numbers.
     held: VecDeque<(PersistNumber, NodeId, Message)>,
-    /// Log reads. Each waits until all earlier persists are durable. Up to the commit slot the log
-    /// then contains the chosen values, and not older records that are being replaced.
+    /// Log reads. Each one waits until all earlier persists are durable. Only then is the log sure
+    /// to contain the chosen values up to the commit slot, rather than older records that are being
+    /// replaced.
     log_reads: VecDeque<(PersistNumber, LogRead)>,
     notices: VecDeque<Notice>,
 }
@@ -86,7 +88,8 @@ impl Outbox {
         }
     }
 
-    /// Persists up to `number` are durable: releases the messages that waited for them.
+    /// Releases the messages that were waiting for the persists up to `number`, which are now
+    /// durable.
     pub(super) fn release(&mut self, number: PersistNumber) {
         self.durable = self.durable.max(number);
         while let Some((_, to, message)) = self.held.pop_front_if(|(after, ..)| *after <= number) {
@@ -115,14 +118,15 @@ impl Outbox {
         self.held.clear();
     }
 
-    /// No further persist becomes durable: drops everything that waits for one.
+    /// Drops everything that is waiting for a persist, because none will become durable any more.
     pub(super) fn on_log_failure(&mut self) {
         self.drop_held();
         let durable = self.durable;
         self.log_reads.retain(|(after, _)| *after <= durable);
     }
 
-    /// Queues a log read behind the persist `after`. Drops it if too many wait.
+    /// Queues a log read to run once the persist `after` is durable. Drops it if too many are
+    /// waiting.
     pub(super) fn read_log(&mut self, after: PersistNumber, read: LogRead) {
         if self.log_reads.len() < LOG_READS_MAX {
             self.log_reads.push_back((after, read));
@@ -153,7 +157,7 @@ impl Outbox {
         !self.notices.is_empty()
     }
 
-    /// Whether no message and no log read waits.
+    /// Whether there are no queued messages or log reads.
     pub(super) fn is_idle(&self) -> bool {
         self.messages.is_empty() && self.held.is_empty() && self.log_reads.is_empty()
     }

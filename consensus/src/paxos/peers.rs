@@ -9,7 +9,7 @@ pub(super) struct Peer {
     pub(super) node: NodeId,
     /// Its newest row.
     pub(super) row: Row,
-    /// The highest durable vote in any row of the disk that `row` names (rule A11).
+    /// The highest durable vote in any row from the peer's current storage incarnation (rule A11).
     pub(super) highest_vote: (Incarnation, Ballot, Slot),
     /// When `row` arrived.
     pub(super) last_contact: Option<Nanos>,
@@ -22,11 +22,12 @@ pub(super) struct Peer {
     pub(super) row_due: bool,
     /// Whether our commit slot grew after the last record or row for the peer.
     pub(super) commit_due: bool,
-    /// The slot with the newest commands that it forwarded. It waits for their commit.
+    /// The slot that holds the newest commands forwarded by this peer. The peer is waiting for it
+    /// to commit.
     pub(super) awaited_slot: Slot,
     /// Whether the peer has not received our newest heartbeat.
     pub(super) heartbeat_due: bool,
-    /// Its heartbeats since our last row for it.
+    /// How many heartbeats it has sent since our last row to it.
     pub(super) unanswered_heartbeats: u8,
     /// Its newest read-index ping. Our row answers it.
     pub(super) ping_seen: u64,
@@ -67,8 +68,9 @@ impl Peer {
         }
     }
 
-    /// The data channel came up in a new epoch. Nothing of the previous epoch counts: the peer may
-    /// have been restarted, and may count its pings from the beginning.
+    /// Resets the peer when its data channel comes up in a new epoch. Nothing from the previous
+    /// epoch counts, because the peer may have restarted and be numbering its pings from the
+    /// beginning.
     pub(super) fn on_link_up(&mut self) {
         self.linked = true;
         self.ping_seen = 0;
@@ -86,15 +88,16 @@ impl Peer {
         self.written = Default::default();
     }
 
-    /// A new heartbeat of the peer arrived. Every second one gets a row, unless it had one anyway
-    /// (rule E14). Its election timeout is at least three of its heartbeats, so it stays in contact
-    /// with a replica whose timers are slower than its own.
+    /// Handles a new heartbeat from the peer. We answer every second one with a row, unless we have
+    /// sent one anyway (rule E14). The peer's election timeout is at least three of its heartbeat
+    /// intervals, so it stays in contact with us even if our timers are slower than its own.
     pub(super) fn on_heartbeat(&mut self) {
         self.unanswered_heartbeats = self.unanswered_heartbeats.saturating_add(1);
         self.row_due |= self.unanswered_heartbeats >= 2;
     }
 
-    /// Keeps the vote in a new row. After a restart rows show less than the log contains.
+    /// Remembers the vote in a new row. We keep the highest, because after a restart a peer's rows
+    /// show less than its log contains.
     pub(super) fn note_vote(&mut self) {
         let vote = (self.row.incarnation, self.row.accepted_ballot, self.row.accepted_slot);
         if self.has_valid_votes() && (vote.0 != self.highest_vote.0 || vote > self.highest_vote) {
@@ -102,23 +105,24 @@ impl Peer {
         }
     }
 
-    /// Whether it learns of our commit slot after a delay, unless a record or a row is sent before.
+    /// Whether the peer is due a delayed commit notice, unless a record or row tells it first.
     pub(super) fn awaits_commit_notice(&self) -> bool {
         self.commit_due && !self.row_due
     }
 
-    /// Whether its votes count: it lost no state, and its log works.
+    /// Whether its votes count, which requires that it has lost no state and that its log works.
     pub(super) fn has_valid_votes(&self) -> bool {
         self.row.flags.0 & (RowFlags::STATE_LOST | RowFlags::LOG_FAILED) == 0
     }
 
-    /// Whether a row of it arrived less than `within` before `now`.
+    /// Whether a row from it arrived less than `within` before `now`.
     pub(super) fn is_alive(&self, now: Nanos, within: Nanos) -> bool {
         self.last_contact.is_some_and(|at| now.since(at) < within)
     }
 
-    /// Whether a request may be answered: the peer is alive, or silent on purpose (rule E11). The
-    /// request wakes it. This is no evidence that it runs, so no quorum counts it.
+    /// Whether the peer might answer a request, because it is either alive or deliberately silent
+    /// (rule E11), in which case the request wakes it. This does not prove that it is running, so
+    /// it must not count toward a quorum.
     pub(super) fn is_reachable(&self, now: Nanos, within: Nanos) -> bool {
         let is_quiescent = self.row_is_current && self.row.flags.has(RowFlags::QUIESCENT);
         self.is_alive(now, within) || self.linked && is_quiescent
@@ -129,7 +133,7 @@ impl Peer {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peers {
     list: Vec<Peer>,
-    /// Grows when the set of peers or a known address changes.
+    /// Increases whenever the set of peers or a known address changes.
     pub(super) version: u64,
 }
 
@@ -142,7 +146,8 @@ impl Peers {
         self.list.iter_mut().find(|peer| peer.node == node)
     }
 
-    /// The peer that is `member`, if its votes count. A node with another disk is another member.
+    /// Returns the peer for `member`, if its votes count. The same node with a different disk is a
+    /// different member.
     pub(super) fn voter(&self, member: Member) -> Option<&Peer> {
         let peer = self.get(member.node)?;
         let same_disk = peer.row.incarnation == member.incarnation;
@@ -178,8 +183,8 @@ impl Peers {
         }
     }
 
-    /// Our commit slot grew from `before` to `commit_slot`. A row informs the peers that wait for
-    /// it; the others are due.
+    /// Called when our commit slot has advanced from `before` to `commit_slot`. Peers that are
+    /// waiting for the commit get a row right away. The others are marked for a later notice.
     pub(super) fn mark_commit_due(&mut self, before: Slot, commit_slot: Slot) {
         for peer in &mut self.list {
             peer.commit_due = true;
@@ -187,7 +192,7 @@ impl Peers {
         }
     }
 
-    /// The delay after a commit has passed.
+    /// Called when the commit notice delay has expired.
     pub(super) fn mark_commit_notices_due(&mut self) {
         for peer in &mut self.list {
             peer.row_due |= peer.commit_due;
@@ -211,7 +216,7 @@ impl Peers {
 /// Period over which the heartbeats of a peer are counted.
 const RATE_PERIOD: Nanos = Nanos::from_millis(10_000);
 
-/// A heartbeat of a peer, with the local time of its arrival.
+/// A peer's heartbeat, with the local time at which it arrived.
 #[derive(Clone, Copy, Debug, Default)]
 struct Heartbeat {
     number: u64,
@@ -226,10 +231,10 @@ impl Heartbeat {
     }
 }
 
-/// Heartbeats of a peer, counted by the local clock.
+/// Measures the rate of a peer's heartbeats against the local clock.
 ///
-/// Delayed heartbeats arrive in a burst. They are therefore counted from the most punctual one of
-/// the previous period, and not from the first one of a burst.
+/// Delayed heartbeats arrive in a burst, which would look like a high rate. We therefore count from
+/// the most punctual heartbeat of the previous period, rather than from the start of a burst.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HeartbeatRate {
     /// The most punctual heartbeat of the previous period. Number 0 before the first one.
@@ -245,9 +250,9 @@ impl HeartbeatRate {
         Self { first: heartbeat, next: heartbeat, since: heartbeat.at }
     }
 
-    /// Records a heartbeat. Returns whether the peer sends more of them than the assumed drift
-    /// allows. Then its clock is too fast, or the local one too slow, and its grants may end before
-    /// the lease that they support.
+    /// Records a heartbeat, and returns whether the peer is sending them faster than the assumed
+    /// drift allows. If so, its clock is too fast or ours is too slow, and its grants may expire
+    /// before the lease that relies on them.
     pub(super) fn is_too_high(&mut self, now: Nanos, number: u64, settings: &Settings) -> bool {
         let heartbeat = Heartbeat { number, at: now };
         if self.first.number == 0 || number < self.next.number {

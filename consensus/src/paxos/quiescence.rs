@@ -1,18 +1,19 @@
-//! Quiescence: an idle replica whose peers are up to date stops its timers.
+//! Quiescence lets an idle replica stop its timers once its peers are up to date.
 //!
-//! A process may host many state machines, most of them idle. A quiescent replica sends no
-//! heartbeat and no row. In return a failed leader is detected only by the next request, or by a
-//! broken link to its process. Safety does not depend on any of this.
+//! A process may host many state machines, most of which are idle. A quiescent replica sends no
+//! heartbeats and no rows. The trade-off is that a failed leader is only detected on the next
+//! request, or when the link to its process breaks. Safety does not depend on any of this.
 //!
 //! * A leader becomes quiescent when all its proposals are chosen and applied, every connected peer
-//!   reports the same, and nothing changed for some heartbeats. Its last row announces it.
+//!   reports the same, and nothing has changed for a few heartbeats. It announces this in its last
+//!   row.
 //! * A follower becomes quiescent when the leader's row announces it and both have the same state.
-//! * Every request and every event ends it, except rows without news: they may have crossed the
-//!   leader's last row. An active follower of a quiescent leader requests a probe in its rows. A
-//!   follower that is active only because its leader is requests none, since the two would
-//!   otherwise keep each other awake.
-//! * A replica that lags requests values or a snapshot from quiescent peers, too. Without a link to
-//!   the leader, a learner has no other way to wake them.
+//! * Any request or event wakes a replica up. The exception is a row with nothing new in it, which
+//!   may have crossed the leader's last row in flight.
+//! * An active follower of a quiescent leader requests a probe in its rows. A follower that is only
+//!   active because its leader is does not, or the two would keep each other awake.
+//! * A lagging replica requests values or a snapshot even from quiescent peers. A learner with no
+//!   link to the leader has no other way to wake them.
 //! * All timers restart on wake-up.
 
 use super::catch_up::CatchUp;
@@ -24,8 +25,8 @@ use crate::role::Role;
 use crate::{Nanos, NodeId, Row, RowFlags};
 
 impl Timers {
-    /// Whether the rows of this follower request a probe from its quiescent leader. Without one the
-    /// leader would seem to have failed.
+    /// Whether this follower's rows should request a probe from its quiescent leader. Without one,
+    /// the leader would appear to have failed.
     pub(super) fn needs_probe(&self, state: &State) -> bool {
         !self.quiescence.active && !state.is_leader() && state.is_leader_quiescent()
     }
@@ -38,7 +39,7 @@ impl Timers {
         self.quiescence.active = false;
         self.quiescence.skip_heartbeat = true;
         self.own_row.next_heartbeat = state.now;
-        // Only a peer with a link was silent on purpose.
+        // Only a connected peer was silent on purpose.
         for peer in state.peers.iter_mut().filter(|peer| peer.linked) {
             peer.last_contact = peer.last_contact.map(|_| state.now);
             peer.heartbeat_rate = HeartbeatRate::default();
@@ -61,7 +62,7 @@ pub(super) struct Idleness<'a> {
 }
 
 impl Idleness<'_> {
-    /// With each heartbeat: a leader that has been idle for long enough becomes quiescent.
+    /// Runs on every heartbeat. Makes a leader quiescent once it has been idle for long enough.
     pub(super) fn count_idle_heartbeat(&mut self) {
         let skipped = core::mem::take(&mut self.timers.quiescence.skip_heartbeat);
         if skipped || self.state.settings.quiesce_after_heartbeats == 0 || !self.state.is_leader() {
@@ -92,8 +93,8 @@ impl Idleness<'_> {
 
     /// Whether the promised ballot has slots that are not known to be chosen.
     ///
-    /// The log may also end with slots of an earlier ballot that its leader did not adopt. They
-    /// stay there until proposals replace them, and no timer could change that.
+    /// The log may also end with slots from an earlier ballot that the current leader did not
+    /// adopt. They stay there until proposals replace them, and no timer could change that.
     fn has_open_slots(&self) -> bool {
         let acceptor = &self.state.acceptor;
         acceptor.accepted_ballot() >= acceptor.promised()
@@ -110,13 +111,13 @@ impl Idleness<'_> {
                 .leader()
                 .is_none_or(|leader| leader.barrier <= self.state.commit_slot)
             && self.state.configurations.latest().finalized
-            // A timer drops a removed peer.
+            // Dropping a removed peer needs a timer.
             && self.state.peers.iter().all(|peer| peer.removal_deadline.is_none())
             && self.state.acceptor.vote().1 >= self.state.commit_slot
             && self.state.outbox.is_idle()
             && !self.reads.is_pending()
             && !self.catch_up.is_behind(self.state.commit_slot)
-            // A timer completes a repair, also when the last entry has arrived.
+            // Completing a repair needs a timer, even after the last entry has arrived.
             && !self.state.is_repairing()
             && !self.state.eligibility.log_failed
             && (self.state.eligibility.may_lead || !self.state.is_leader())
@@ -124,15 +125,15 @@ impl Idleness<'_> {
     }
 
     fn are_peers_up_to_date(&self) -> bool {
-        // The promise counts, not the ballot of the vote. A follower that learned the last slots by
-        // catching up votes under this ballot only with the next proposal.
+        // Compare the promise, not the vote's ballot. A follower that learned the last slots by
+        // catching up will not vote under this ballot until the next proposal.
         let is_up_to_date = |row: &Row| {
             row.promised == self.state.acceptor.promised()
                 && row.accepted_slot >= self.state.commit_slot
                 && row.commit_slot >= self.state.commit_slot
                 && row.applied_slot >= self.state.commit_slot
         };
-        // A disconnected peer is ignored: its link wakes this replica when it returns.
+        // We ignore disconnected peers, because we are woken up when their link comes back.
         self.state.is_quorum_connected()
             && self
                 .state
@@ -141,13 +142,13 @@ impl Idleness<'_> {
                 .all(|peer| !peer.linked || peer.row_is_current && is_up_to_date(&peer.row))
     }
 
-    /// A row arrived and replaced `before`. Leaves the quiescent state if the row contains news.
-    /// Enters it if the leader is quiescent and this replica is idle.
+    /// Called when a row has replaced `before`. Wakes up if the row contains anything new. Becomes
+    /// quiescent if the leader is quiescent and this replica is idle.
     ///
-    /// A quiescent replica has no timers, so a row must end that state whenever a timer may be
-    /// needed. For a leader, that is any change of a follower. For a follower, it is an active
-    /// leader, a rival, or a commit that it has missed. A follower that cannot become quiescent
-    /// with its leader shows that in a row of its own.
+    /// A quiescent replica has no timers, so a row must wake it whenever a timer might be needed. A
+    /// leader wakes on any change in a follower. A follower wakes if it sees an active leader, a
+    /// rival, or a commit that it has missed. A follower that cannot become quiescent along with
+    /// its leader says so in its own row.
     pub(super) fn update_quiescence(&mut self, from: NodeId, before: Row, row: Row) {
         let is_leading = row.flags.has(RowFlags::LEADING);
         if self.state.is_leader() {
@@ -178,8 +179,7 @@ impl Idleness<'_> {
         {
             self.enter_quiescence();
         } else {
-            // This follower is active. The leader has to learn it soon, and must remain active,
-            // too.
+            // This follower is active. Tell the leader soon, because it has to stay active too.
             self.state.peers.mark_row_due(from);
         }
     }

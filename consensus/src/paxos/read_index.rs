@@ -1,9 +1,9 @@
-//! Linearizable reads by read-index (Raft thesis, section 6.4; etcd's `ReadOnlySafe`).
+//! Linearizable reads using a read index (Raft thesis, section 6.4; etcd's `ReadOnlySafe`).
 //!
 //! The leader records its commit slot and sends a ping in its rows. If a quorum answers without
 //! having promised a higher ballot, no later leader can have had a value chosen before the read
-//! arrived, so the recorded slot includes every acknowledged write. Reads that arrive while a ping
-//! is outstanding wait for the next ping, and share it.
+//! arrived. The recorded slot therefore includes every acknowledged write. Reads that arrive while
+//! a ping is outstanding wait for the next ping, and all share it.
 
 use super::lease::Lease;
 use super::state::State;
@@ -13,7 +13,7 @@ use crate::{Message, Nanos, NodeId, Slot, requires};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-/// Local reads with tickets up to `through` may run when `slot` is applied.
+/// Says that local reads with tickets up to `through` may run once `slot` has been applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadReady {
     /// The highest released ticket.
@@ -40,7 +40,7 @@ struct Confirming {
     batch: Batch,
 }
 
-/// The request of a follower to its leader.
+/// A follower's request to its leader.
 #[derive(Clone, Debug)]
 struct Forwarded {
     id: u64,
@@ -49,7 +49,7 @@ struct Forwarded {
     deadline: Nanos,
 }
 
-/// Reads in all stages.
+/// All pending reads, whatever stage they are in.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reads {
     /// The newest local ticket.
@@ -70,23 +70,23 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// Request IDs start at a random number. A delayed answer to a request from before a restart
-    /// then matches no new request.
+    /// Request IDs start at a random number, so that a delayed answer to a request from before a
+    /// restart does not match a new request.
     pub(super) fn new(seed: u64) -> Self {
         Self { requests: seed >> 1, ..Self::default() }
     }
 
-    /// Whether any read waits.
+    /// Whether any read is waiting.
     pub(super) fn is_pending(&self) -> bool {
         self.has_unconfirmed() || self.confirming.is_some() || self.forwarded.is_some()
     }
 
-    /// Whether reads wait that no ping covers yet.
+    /// Whether any waiting reads are not covered by a ping yet.
     fn has_unconfirmed(&self) -> bool {
         !self.waiting.is_empty() || !self.aged.is_empty()
     }
 
-    /// The clock was read after all waiting reads arrived.
+    /// Records that the clock has been read since all waiting reads arrived.
     pub(super) fn age(&mut self) {
         if !self.waiting.is_empty() {
             let waiting = core::mem::take(&mut self.waiting);
@@ -94,8 +94,8 @@ impl Reads {
         }
     }
 
-    /// The link to `peer` changed. Its requests are dropped, since the peer may have been restarted
-    /// and may reuse their IDs.
+    /// Drops `peer`'s requests when its link changes, because it may have restarted and may reuse
+    /// their IDs.
     pub(super) fn forget_peer(&mut self, peer: NodeId) {
         self.waiting.peers.retain(|(node, _)| *node != peer);
         self.aged.peers.retain(|(node, _)| *node != peer);
@@ -107,7 +107,7 @@ impl Reads {
         }
     }
 
-    /// The forwarded reads wait again.
+    /// Moves the forwarded reads back to the waiting stage.
     fn take_back_forwarded(&mut self) {
         if let Some(Forwarded { batch, .. }) = self.forwarded.take() {
             let later = core::mem::replace(&mut self.waiting, batch);
@@ -130,7 +130,8 @@ impl Batch {
 
     fn add_peer(&mut self, node: NodeId, id: u64) {
         match self.peers.iter_mut().find(|(peer, _)| *peer == node) {
-            // Messages arrive in order, and a restarted peer begins with another ID.
+            // Messages arrive in order, and a restarted peer starts from a different ID, so the
+            // latest ID always wins.
             Some((_, held)) => *held = id,
             None => self.peers.push((node, id)),
         }
@@ -202,7 +203,7 @@ impl Reads {
         }
         let newest = state.role.leader().map_or(slot, Leader::newest_slot);
         for (node, id) in batch.peers {
-            // It reads after it has applied `slot`.
+            // The peer will run its reads once it has applied `slot`.
             if let Some(peer) = state.peers.get_mut(node) {
                 peer.row_due |= peer.commit_due;
             }
@@ -210,11 +211,11 @@ impl Reads {
         }
     }
 
-    /// A follower requests the slot of its reads, and of those of peers without contact to the
-    /// leader.
+    /// Asks the leader for a read index, for our own reads and for those from peers that cannot
+    /// reach the leader.
     fn forward_reads(&mut self, state: &mut State) {
         if state.other_leader().is_none() {
-            // Only to a leader, so that no request runs in a circle.
+            // Only forward to a leader, so that requests cannot go around in a loop.
             for (node, id) in core::mem::take(&mut self.waiting.peers) {
                 self.reject_read(state, node, id);
             }
@@ -233,7 +234,7 @@ impl Reads {
         state.outbox.send(target, Message::ReadIndex { id });
     }
 
-    /// Releases the reads of the leader's ping if a quorum has answered it.
+    /// Releases the reads covered by the leader's ping, if a quorum has answered it.
     #[inline]
     pub(super) fn confirm_reads(&mut self, state: &mut State) {
         if self.confirming.is_some() || self.has_unconfirmed() {
@@ -275,7 +276,7 @@ impl Reads {
         }
     }
 
-    /// Replies that this replica neither leads nor has contact to a leader.
+    /// Replies that this replica is not the leader and is not in contact with one.
     fn reject_read(&mut self, state: &mut State, from: NodeId, id: u64) {
         state.outbox.send(from, Message::ReadIndexReply { id, slot: None, newest: Slot::ZERO });
     }
@@ -291,7 +292,7 @@ impl Reads {
             return;
         };
         let Some(slot) = slot else {
-            // The sender has no contact to a leader. The timer repeats the request.
+            // The sender is not in contact with a leader. The timer will retry the request.
             forwarded.id = 0;
             forwarded.deadline = state.now + Nanos::MILLISECOND;
             return;
@@ -322,8 +323,8 @@ impl Reads {
         self.start_reads(state);
     }
 
-    /// This replica no longer leads: its local reads wait for the next leader, and peers are
-    /// notified.
+    /// Called when this replica stops leading. Its local reads wait for the next leader, and peers
+    /// with pending reads are notified.
     pub(super) fn drop_leader_reads(&mut self, state: &mut State) {
         let confirming = self.confirming.take().map(|confirming| confirming.batch);
         let aged = core::mem::take(&mut self.aged);

@@ -1,6 +1,7 @@
-//! Membership changes: the request and its checks. Rules C4 to C9 and V1 to V3.
+//! Requests for membership changes, and the checks that they must pass (rules C4 to C9 and V1 to
+//! V3).
 //!
-//! The leader proposes and finalizes a change in `replication.rs`.
+//! The leader's code to propose and finalize a change is in `replication.rs`.
 
 use super::state::State;
 use crate::configuration::ConfigurationError;
@@ -9,7 +10,7 @@ use crate::{Address, Configuration, Incarnation, Member, NodeId, RowFlags, Slot}
 use alloc::vec::Vec;
 use core::fmt;
 
-/// Maximum lag of a new voter behind the commit slot.
+/// How far a new voter may lag behind the commit slot.
 const CAUGHT_UP_SLOTS: u64 = 1024;
 
 /// A requested membership, by node IDs.
@@ -21,30 +22,31 @@ pub struct Change {
     pub learners: Vec<NodeId>,
     /// New or changed addresses.
     pub addresses: Vec<Address>,
-    /// Voters that lost their disks, and are to vote with their current disks.
+    /// Voters that have lost their disks, and should vote again with their new ones.
     pub readmit: Vec<NodeId>,
 }
 
-/// What is to become of one member. It may take several [`Change`]s to get there.
+/// The desired outcome for one member. It may take several [`Change`]s to get there.
 ///
-/// An empty `peer` or `client` of an address keeps the one that the configuration has.
+/// If an address has an empty `peer` or `client`, the value from the current configuration is kept.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MemberChange {
-    /// The replica receives the log without voting, unless it is a voter already.
+    /// Adds the replica as a learner, which receives the log without voting. A replica that is
+    /// already a voter stays one.
     Learner(Address),
-    /// The replica votes. A new one first catches up as a learner.
+    /// Makes the replica a voter. A new replica first catches up as a learner.
     Voter(Address),
-    /// As `Voter`, and `old` leaves in the change in which `new` becomes a voter. With equal IDs, a
-    /// voter that has lost its disk votes again with the new one.
+    /// Like `Voter`, but also removes `old` in the same change that makes `new` a voter. If both
+    /// have the same ID, this lets a voter that has lost its disk vote again with its new disk.
     Replace {
         /// The member that leaves.
         old: NodeId,
         /// The new voter.
         new: Address,
     },
-    /// The member is reached at other addresses.
+    /// Changes the member's addresses.
     Move(Address),
-    /// The member leaves.
+    /// Removes the member.
     Remove(NodeId),
 }
 
@@ -61,7 +63,7 @@ impl MemberChange {
         }
     }
 
-    /// The member that leaves, or whose disk does.
+    /// The member that is removed, or whose old disk is.
     #[must_use]
     pub const fn leaving(&self) -> Option<NodeId> {
         match self {
@@ -75,7 +77,7 @@ impl MemberChange {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ReconfigurationError {
-    /// This replica does not lead.
+    /// This replica is not the leader.
     NotLeader,
     /// The leader has not committed its first entry yet. Try again.
     LeaderNotReady,
@@ -88,7 +90,7 @@ pub enum ReconfigurationError {
     Unchanged,
     /// The requested configuration is invalid.
     Invalid(ConfigurationError),
-    /// A new voter is not connected, its disk hangs, or its log or its state machine has failed.
+    /// A new voter is not connected, its disk is stalled, or its log or state machine has failed.
     NotReady {
         /// The new voter.
         node: NodeId,
@@ -109,7 +111,7 @@ pub enum ReconfigurationError {
         /// The active version.
         active: u16,
     },
-    /// Too few new voters are available. The cluster would lose its quorum.
+    /// Too few of the new voters are available, so the cluster would lose its quorum.
     QuorumUnavailable {
         /// Available new voters.
         ready: usize,
@@ -135,41 +137,57 @@ impl ReconfigurationError {
 impl fmt::Display for ReconfigurationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotLeader => f.write_str("this replica does not lead: ask the leader"),
-            Self::LeaderNotReady => f.write_str("the leader was just elected: try again"),
-            Self::InProgress { id } => {
-                write!(f, "the change to configuration {id} is in progress: wait until it is done")
+            Self::NotLeader => {
+                f.write_str("this replica is not the leader; send the request to the leader")
             }
-            Self::Unchanged => f.write_str("membership unchanged"),
+            Self::LeaderNotReady => f.write_str(
+                "the leader was just elected and is not ready yet; try again in a moment",
+            ),
+            Self::InProgress { id } => {
+                write!(
+                    f,
+                    "another membership change (to configuration {id}) is in progress; try again \
+                     when it has finished"
+                )
+            }
+            Self::Unchanged => {
+                f.write_str("membership unchanged: the cluster already has the requested members")
+            }
             Self::Invalid(error) => write!(f, "{error}"),
             Self::NotReady { node } => write!(
                 f,
-                "replica {node} cannot vote: it is not connected, its disk hangs, or its log or its \
-                 state machine has failed"
+                "replica {node} cannot vote yet: it is not connected, its disk is stalled, or its \
+                 log or its state machine has failed. Check that replica, then try again"
             ),
             Self::NotCaughtUp { node, behind } => {
-                write!(f, "replica {node} is {behind} slots behind: wait until it has caught up")
+                write!(
+                    f,
+                    "replica {node} is {behind} slots behind the leader; try again when it has \
+                     caught up"
+                )
             }
             Self::ProtocolTooOld { node, supported, active } => write!(
                 f,
-                "replica {node} supports the protocol up to version {supported}, and version \
-                 {active} is active: start it with a newer release"
+                "replica {node} only supports protocol versions up to {supported}, but the \
+                 cluster uses version {active}; upgrade that replica to a newer release first"
             ),
             Self::QuorumUnavailable { ready, needed } => write!(
                 f,
-                "only {ready} of the new voters are available and caught up, {needed} are needed"
+                "this change would leave the cluster without a quorum: only {ready} of the new \
+                 voters are available and caught up, but {needed} are needed. Start the missing \
+                 replicas or let them catch up, then try again"
             ),
         }
     }
 }
 
-/// Decides whether a requested membership can take over. It changes nothing.
+/// Checks whether a requested membership is ready to take over, without changing anything.
 pub(super) struct Readiness<'a> {
     pub(super) state: &'a State,
 }
 
 impl Readiness<'_> {
-    /// The configuration that `change` makes of `latest`.
+    /// The configuration that results from applying `change` to `latest`.
     pub(super) fn configuration_after(
         &self,
         latest: &Configuration,
@@ -193,7 +211,8 @@ impl Readiness<'_> {
         };
         next.voters = members(&change.voters);
 
-        // Learners do not count in quorums, so a new disk of a learner is no change.
+        // Learners do not count toward quorums, so it makes no difference if a learner gets a new
+        // disk.
         for learner in &mut next.learners {
             learner.incarnation = Incarnation(0);
         }
@@ -210,8 +229,9 @@ impl Readiness<'_> {
         next
     }
 
-    /// The storage incarnation with which `node` becomes a member: for a current voter that of
-    /// `latest`, unless it is readmitted, otherwise that of its current disk.
+    /// The storage incarnation that `node` will have as a member. A current voter keeps the one in
+    /// `latest`, unless it is being readmitted. Otherwise we use the incarnation of its current
+    /// disk.
     fn incarnation_after(
         &self,
         latest: &Configuration,
@@ -273,7 +293,8 @@ impl Readiness<'_> {
         {
             return Err(ReconfigurationError::NotReady { node });
         }
-        // In a short log, a replica is few slots behind even without a working state machine.
+        // If the log is short, even a replica without a working state machine is only a few slots
+        // behind.
         let needed = self.state.configurations.latest_slot().max(Slot(1));
         let has_state =
             self.state.is_me(member) || row.is_some_and(|row| row.applied_slot >= needed);
@@ -293,7 +314,8 @@ impl Readiness<'_> {
     }
 
     fn slots_behind(&self, leader: &Leader, node: NodeId) -> u64 {
-        // Slots that were learned by catch-up are no votes, and an idle cluster asks for none.
+        // Also use the peer's commit slot. Slots learned by catch-up do not count as votes, and an
+        // idle cluster asks for no new votes.
         let learned = self.state.peers.get(node).map_or(Slot::ZERO, |peer| peer.row.commit_slot);
         self.state.commit_slot.0.saturating_sub(leader.matched(node).max(learned).0)
     }
@@ -308,7 +330,7 @@ impl Readiness<'_> {
 }
 
 impl State {
-    /// The active protocol version at the commit slot of this replica.
+    /// The protocol version that is active at this replica's commit slot.
     #[must_use]
     pub fn protocol(&self) -> u16 {
         self.configurations.at(self.commit_slot.next()).protocol

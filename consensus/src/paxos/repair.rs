@@ -1,21 +1,23 @@
-//! Repair of a damaged log: how a replica regains its vote (rule A10).
+//! Repairs a corrupt log, so that the replica can vote again (rule A10).
 //!
-//! A replica whose log lost acknowledged records starts below the first of them, and follows
-//! without a vote (rule A8). It then rebuilds its window in slot order. Intact entries come from
-//! its own log. A lost one comes from a peer: as a chosen value by catch-up, or as the copy of an
-//! entry whose ballot is not below that of the lost one. None of this needs a leader, so replicas
-//! that are all damaged repair each other (Alagappan and others, "Protocol-Aware Recovery for
-//! Consensus-Based Storage", FAST 2018). A leader is needed only if the end of the log is lost, or
-//! if no peer has a copy. The leader then provides an upper bound on what the replica can have
-//! voted for.
+//! A replica whose log has lost acknowledged records starts below the first lost one, and follows
+//! the leader without voting (rule A8). It then rebuilds its window in slot order. Intact entries
+//! come from its own log. A lost entry comes from a peer, either as a chosen value through
+//! catch-up, or as a copy of an entry whose ballot is at least as high as the lost entry's.
 //!
-//! The argument is in `docs/decisions/0019-a-repaired-log-votes-again.md`.
+//! None of this needs a leader, so replicas can repair each other even if all their logs are
+//! corrupt (Alagappan and others, "Protocol-Aware Recovery for Consensus-Based Storage", FAST
+//! 2018). A leader is only needed if the end of the log is lost, or if no peer has a copy. In that
+//! case the leader provides an upper bound on what the replica can have voted for.
 //!
-//! A passive follower whose card was reset has lost the end of its log in the same sense (rule B9),
-//! and takes the same way back. Its own entries are all there, so its votes still count, and a
-//! leader can cure all of its followers at once. It answers no candidate but the one whose writes
-//! it has lost, which has them all. Without that exception, a leader that steps down while the
-//! cards of a majority are reset could never be followed by another.
+//! The safety argument is in `docs/internals/decisions/0019-corrupt-log-repair.md`.
+//!
+//! When a passive follower's NIC is reset, the follower has in effect lost the end of its log too
+//! (rule B9), and it recovers the same way. All of its own entries are still there, so its votes
+//! still count, and a leader can repair all of its followers at once. Until then, the follower
+//! answers no candidate except the one whose writes it lost, which has them all. Without this
+//! exception, no new leader could ever be elected if the old one stepped down while a majority's
+//! NICs were being reset.
 
 use super::catch_up::CatchUp;
 use super::learner::Learner;
@@ -28,7 +30,7 @@ use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, Message, NodeId, Slot, ValueKind};
 use alloc::vec::Vec;
 
-/// Rebuilds the window of a damaged log.
+/// Rebuilds the window from a corrupt log.
 pub(super) struct Repairer<'a> {
     pub(super) state: &'a mut State,
     pub(super) timers: &'a mut Timers,
@@ -58,13 +60,15 @@ impl Repairer<'_> {
         trace!(self.state.settings.trace, "writes_lost");
         if self.state.eligibility.state_intact {
             let promised = self.state.acceptor.promised();
-            // After a second reset the candidate must cover both losses. The earlier ballot asks
-            // for that if the writer is the same. Of two writers, neither is sure to have it all.
+            // After a second reset, the candidate must cover both losses. If the writer is the
+            // same, keeping the earlier ballot requires exactly that. If there were two writers,
+            // neither is sure to have everything.
             let doubted = match &self.state.eligibility.repair {
                 Some(earlier) => earlier.doubted.filter(|ballot| ballot.node == promised.node),
                 None => Some(promised),
             };
-            // An answer to an earlier question may predate these writes, so the repair starts anew.
+            // A leader's answer to an earlier query may predate these writes, so the repair starts
+            // over.
             self.begin(Repair { last: None, commit_slot: Slot::ZERO, lost: Vec::new() }, doubted);
             self.timers.leave_quiescence(self.state);
         }
@@ -123,7 +127,8 @@ impl Repairer<'_> {
         self.ask_leader_for_newest_slot();
     }
 
-    /// The window has reached slots that the log had marked as chosen.
+    /// Advances the commit slot once the window has reached slots that the log had marked as
+    /// chosen.
     fn recall_commit_slot(&mut self) {
         let Some(repair) = &self.state.eligibility.repair else { return };
         let known = repair.log.commit_slot.min(self.state.acceptor.window.last());
@@ -144,7 +149,8 @@ impl Repairer<'_> {
         self.state.peers.mark_rows_due();
     }
 
-    /// Each leader is asked: the slots that an earlier one proposed may never be chosen.
+    /// We ask every new leader, because the slots that an earlier leader proposed may never be
+    /// chosen.
     fn ask_leader_for_newest_slot(&mut self) {
         let leader = self.state.leader.ballot;
         let Some(repair) = &self.state.eligibility.repair else { return };
@@ -162,7 +168,8 @@ impl Repairer<'_> {
         }
     }
 
-    /// A peer has lost the entry of `slot`. If that is known chosen here, the peer catches up.
+    /// Answers a peer that has lost its entry for `slot`. If we know that the slot is chosen, the
+    /// peer gets it through catch-up instead.
     pub(super) fn on_copy_request(&mut self, from: NodeId, slot: Slot) {
         if slot <= self.state.commit_slot {
             return;
@@ -184,13 +191,13 @@ impl Repairer<'_> {
         }
     }
 
-    /// Whether a peer's `entry` may stand for the next one that the log has lost.
+    /// Whether a peer's `entry` may replace the next entry that our log has lost.
     fn replaces_lost_entry(&self, entry: &Entry) -> bool {
         let Some(repair) = &self.state.eligibility.repair else { return false };
-        // A finalizing entry is evidence about the entries below it (rule C7) only in a log that
-        // accepted it in order. A copy must be at least as new as the lost entry, or a promise
-        // would report less than this replica has voted for. It must not be above the own promise,
-        // since no acceptor holds an entry under a ballot that it has not promised.
+        // A finalizing entry only proves something about the entries below it (rule C7) in a log
+        // that accepted it in order. A copy must be at least as new as the lost entry, or a promise
+        // would report less than this replica has voted for. It must not be above our own promise,
+        // because no acceptor holds an entry under a ballot that it has not promised.
         entry.slot == repair.hole
             && entry.slot == self.state.acceptor.window.last().next()
             && (repair.lost_ballot(entry.slot)..=self.state.acceptor.promised())
@@ -217,19 +224,20 @@ impl State {
         self.eligibility.repair.is_some()
     }
 
-    /// Whether a leader may have counted writes as votes that this replica lacks (rule B9).
+    /// Whether a leader may have counted writes as our votes that we never received (rule B9).
     #[must_use]
     pub fn has_writes_in_doubt(&self) -> bool {
         self.is_repairing() && self.eligibility.state_intact
     }
 
-    /// Whether a promise of this replica would report all of its votes (rules A8 and B9).
+    /// Whether a promise from this replica would report all of its votes (rules A8 and B9).
     pub(super) fn knows_all_votes(&self) -> bool {
         self.has_valid_votes() && !self.is_repairing()
     }
 
-    /// The ballot from which on a promise to `candidate` may lack votes, or [`Ballot::ZERO`] if it
-    /// lacks none. `None` if this replica must not answer that candidate (rules A8 and B9).
+    /// Returns the lowest ballot for which our promise to `candidate` may be missing votes, or
+    /// [`Ballot::ZERO`] if none are missing. Returns `None` if we must not answer that candidate at
+    /// all (rules A8 and B9).
     pub(super) fn doubt_towards(&self, candidate: NodeId) -> Option<Ballot> {
         let doubted = match &self.eligibility.repair {
             Some(repair) => repair.doubted.filter(|ballot| ballot.node == candidate)?,
@@ -238,14 +246,17 @@ impl State {
         self.has_valid_votes().then_some(doubted)
     }
 
-    /// Whether the own promise of this candidate reports all that a promise with this doubt lacks.
-    /// A leader ships an entry before it is durable, so only its process is sure to have it.
-    /// Followers cannot see a restart, and keep promising to a leader that must then ignore them.
+    /// Whether this candidate's own promise reports every vote that may be missing from a promise
+    /// with this `doubted` ballot.
+    ///
+    /// A leader ships an entry before it is durable, so only the process that proposed it is sure
+    /// to have it. Followers cannot tell that the leader has restarted, so they keep sending it
+    /// such promises, and it must ignore them.
     pub(super) fn has_all_proposals_since(&self, doubted: Ballot) -> bool {
         doubted == Ballot::ZERO || self.eligibility.first_ballot.is_some_and(|it| it <= doubted)
     }
 
-    /// The slot from which a repair needs the entries of this replica's own log. Answer with
+    /// The slot from which the repair needs entries from this replica's own log. Answer with
     /// [`Paxos::on_salvaged`](super::Paxos::on_salvaged) before any other event.
     #[must_use]
     pub fn next_to_salvage(&self) -> Option<Slot> {
@@ -257,15 +268,16 @@ impl State {
         (next != repair.hole && !is_full && !self.eligibility.log_failed).then_some(next)
     }
 
-    /// The leader released the reads up to the ticket `through`, and has proposed the slots up to
-    /// `newest`.
+    /// Called when the leader has released the reads up to ticket `through`, and told us that it
+    /// has proposed the slots up to `newest`.
     pub(super) fn on_newest_slot_known(&mut self, through: u64, newest: Slot) {
         if let Some(repair) = &mut self.eligibility.repair
             && repair.ticket.is_some_and(|ticket| through >= ticket)
         {
             repair.ticket = None;
-            // Each answer was given after the loss, so each alone bounds the lost votes. The lowest
-            // one ends the repair first, also while a busy leader keeps proposing.
+            // Every answer was given after the loss, so any one of them bounds the lost votes. We
+            // keep the lowest, which lets the repair finish soonest, even while a busy leader keeps
+            // proposing.
             repair.proposed = Some(repair.proposed.map_or(newest, |slot| slot.min(newest)));
         }
     }

@@ -1,4 +1,5 @@
-//! The leader's side of phase 2: proposes values, sends them to the followers and counts votes.
+//! The leader's side of phase 2. It proposes values, sends them to the followers and counts their
+//! votes.
 
 use super::leadership_transfer::LeadershipTransfer;
 use super::membership::Members;
@@ -20,7 +21,7 @@ use alloc::vec::Vec;
 
 /// Upper bound for the header of a value in a record.
 const VALUE_OVERHEAD_BYTES: usize = 32;
-/// Values in one record.
+/// The maximum number of values in one record.
 const SHIPMENT_SLOTS_MAX: u64 = 1024;
 
 /// A record to send to one follower.
@@ -49,17 +50,17 @@ impl Shipment<'_> {
 pub struct Lag {
     /// The follower.
     pub node: NodeId,
-    /// Proposed slots without a durable vote of the follower.
+    /// The number of proposed slots for which the follower has no durable vote yet.
     pub slots: u64,
-    /// Slots among them that were already sent to the follower.
+    /// How many of those slots have already been sent to the follower.
     pub in_flight: u64,
     /// Whether completed writes to the follower count as its votes (rule B1).
     pub passive: bool,
 }
 
 impl Progress {
-    /// Applies a row of the follower, which votes if `counts`. Returns whether the row answers a
-    /// ping of this leadership.
+    /// Applies a row from the follower. `counts` says whether its votes count. Returns whether the
+    /// row answers a ping from this leadership.
     fn update(&mut self, row: &Row, counts: bool, ballot: Ballot, ping: u64) -> bool {
         if self.incarnation != row.incarnation {
             self.reset_votes(row.incarnation);
@@ -74,8 +75,8 @@ impl Progress {
         answers
     }
 
-    /// Continues sending behind the position in `row`. Returns whether the follower needs slots
-    /// below `first_available`, which it has to read from a log.
+    /// Resumes sending after the position in `row`. Returns whether the follower needs slots below
+    /// `first_available`, which it has to fetch from a log.
     fn advance_next(&mut self, row: &Row, ballot: Ballot, first_available: Slot) -> bool {
         let position = if row.accepted_ballot == ballot {
             row.accepted_slot.max(row.commit_slot)
@@ -96,11 +97,12 @@ pub(super) struct Replication<'a> {
 }
 
 impl Replication<'_> {
-    /// Ends phase 1 and takes over as leader (rule P6).
+    /// Finishes phase 1 and takes over as leader (rule P6).
     ///
-    /// The caller has fetched every value that an earlier ballot may have chosen. They are proposed
-    /// again under this ballot, with no-ops in the holes. One more no-op follows as the *barrier*:
-    /// once it commits, the commit slot covers every earlier leader's writes, and reads may start.
+    /// The caller has fetched every value that an earlier ballot may have chosen. We propose those
+    /// values again under our ballot, and fill the holes with no-ops. One more no-op follows,
+    /// called the barrier. Once it commits, the commit slot covers every earlier leader's writes,
+    /// and reads may start.
     pub(super) fn begin_leading(&mut self, adopting: Adopting) {
         let Adopting { ballot, chosen_through, mut plan, .. } = adopting;
         requires!(
@@ -116,7 +118,7 @@ impl Replication<'_> {
             "a leader has all chosen values that were reported"
         );
 
-        // Slots of the plan that became known chosen need no proposal.
+        // Skip the slots in the plan that we have since learned to be chosen.
         let known = (self.state.commit_slot.0 - chosen_through.0) as usize;
         plan.drain(..known.min(plan.len()));
         let chosen_through = self.state.commit_slot;
@@ -136,7 +138,7 @@ impl Replication<'_> {
             next_slot: chosen_through.next(),
             bytes_in_flight: 0,
             progress: progress.collect(),
-            // The pings of a leadership are above those of all earlier ones since the start.
+            // Ping numbers keep increasing across leaderships for as long as the process runs.
             ping: self.reads.lease.newest_ping,
             since: self.state.now,
             transfer: None,
@@ -160,7 +162,7 @@ impl Replication<'_> {
             checked,
             P6,
             last == barrier,
-            "a new leader proposes a no-op behind the adopted values"
+            "a new leader proposes a no-op after the adopted values"
         );
 
         self.state.membership.met_leader = true;
@@ -182,7 +184,7 @@ impl Replication<'_> {
         Some(slot)
     }
 
-    /// Proposes a value for the next slot. Only for a leader.
+    /// Proposes a value for the next slot. This replica must be the leader.
     pub(super) fn append(&mut self, value: Value) -> Slot {
         self.timers.leave_quiescence(self.state);
         let Role::Leader(leader) = &mut self.state.role else {
@@ -220,7 +222,7 @@ impl Replication<'_> {
         }
     }
 
-    /// A row of a follower arrived at the leader.
+    /// Handles a follower's row on the leader.
     pub(super) fn on_follower_row(&mut self, from: NodeId, row: Row) {
         let Some(peer) = self.state.peers.get(from) else { return };
         let counts = peer.has_valid_votes();
@@ -254,10 +256,11 @@ impl Replication<'_> {
     /// Commits every slot that a quorum of its configuration has durably accepted under the
     /// leader's ballot (rule C2).
     ///
-    /// A vote covers all slots up to its own, so the question is only how far each member has
-    /// voted. The leader's own vote is no exception: it counts once its log is durable. A vote from
-    /// another disk than the one that the configuration names counts as none. Waiting reads are
-    /// checked in every case, since the answer to a ping arrives in the same row as a vote.
+    /// A vote covers all slots up to its own, so we only need to know how far each member has
+    /// voted. The leader's own vote is treated like any other, and counts once its log is durable.
+    /// A vote does not count if it comes from a different disk than the one in the configuration.
+    /// We always check waiting reads too, because the answer to a ping arrives in the same row as a
+    /// vote.
     pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &self.state.role else { return };
         if leader.newest_slot() == self.state.commit_slot {
@@ -293,7 +296,7 @@ impl Replication<'_> {
         self.reads.confirm_reads(self.state);
     }
 
-    /// The leader learned that the slots up to `chosen` are chosen.
+    /// Called when the leader has learned that the slots up to `chosen` are chosen.
     fn commit_through(&mut self, chosen: Slot) {
         trace!(self.state.settings.trace, "count {chosen}");
         let committed = self.state.acceptor.window.values(self.state.commit_slot.next(), chosen);
@@ -338,13 +341,14 @@ impl Replication<'_> {
 }
 
 impl State {
-    /// Whether [`Paxos::propose`](super::Paxos::propose) accepts a value now. If this replica leads
-    /// and does not, its barrier is not chosen yet, its window is full or it transfers leadership:
-    /// try again after the next commit.
+    /// Whether [`Paxos::propose`](super::Paxos::propose) would accept a value now. A leader refuses
+    /// values while its barrier is not chosen yet, its window is full, or it is transferring
+    /// leadership. Try again after the next commit.
     ///
-    /// Slots survive a change of the leader one by one. If a value could follow a barrier that is
-    /// still open, a later leader could keep that value and overwrite the barrier, and nothing in
-    /// the log would show where the leadership changed (rules P6, S11).
+    /// We wait for the barrier because each slot survives a leader change independently of the
+    /// others. If a value could follow a barrier that is still open, a later leader could keep that
+    /// value but overwrite the barrier, and nothing in the log would show where the leadership
+    /// changed (rules P6, S11).
     #[must_use]
     pub fn can_propose(&self) -> bool {
         self.role.leader().is_some_and(|leader| {
@@ -357,8 +361,8 @@ impl State {
         })
     }
 
-    /// The next record for `peer`, with payloads of about `bytes_max` in total but at least one
-    /// value. None if nothing is due. Report a sent record with
+    /// Returns the next record for `peer`, or `None` if nothing is due. The record has about
+    /// `bytes_max` of payload, but always at least one value. After sending it, call
     /// [`Paxos::shipped`](super::Paxos::shipped).
     #[inline(always)]
     #[must_use]
@@ -390,8 +394,9 @@ impl State {
         Some(Shipment { ballot, first, last, commit_slot, entries })
     }
 
-    /// Whether records for `peer` may wait for its next commit notice (rule L2), and travel
-    /// together: the last quorum did without it, and none of its clients waits.
+    /// Whether records for `peer` may be held back and batched until its next commit notice (rule
+    /// L2). This is the case if the last quorum did not need its vote, and none of its clients is
+    /// waiting.
     #[must_use]
     pub fn may_delay_shipment(&self, peer: NodeId) -> bool {
         let (Some(leader), Some(state)) = (self.role.leader(), self.peers.get(peer)) else {
@@ -403,8 +408,9 @@ impl State {
             && state.awaited_slot <= self.commit_slot
     }
 
-    /// Whether this replica leads, and the votes of `peer` reach it as completed writes (rule B8).
-    /// A leader without passive followers reports no completions, whatever its peers offer.
+    /// Whether this replica is the leader and gets `peer`'s votes in the form of completed writes
+    /// (rule B8). A leader that is not configured for passive followers gets no completions,
+    /// whatever its peers offer.
     pub(super) fn counts_writes_to(&self, peer: NodeId) -> bool {
         let Some(leader) = self.role.leader() else { return false };
         leader.progress(peer).is_some_and(|progress| progress.passive && !progress.behind_reported)
@@ -417,8 +423,8 @@ impl State {
         self.acceptor.vote().1
     }
 
-    /// The newest slot that was sent to any follower, and the newest with the vote of one. Zero
-    /// unless this replica leads.
+    /// Returns the newest slot that was sent to any follower, and the newest slot that any follower
+    /// has voted for. Both are zero unless this replica is the leader.
     #[must_use]
     pub fn fastest_follower(&self) -> (Slot, Slot) {
         let followers = self.role.leader().into_iter().flat_map(|leader| &leader.progress);
@@ -427,7 +433,7 @@ impl State {
         })
     }
 
-    /// How far each follower is behind. Empty unless this replica leads.
+    /// How far each follower is behind. Empty unless this replica is the leader.
     #[must_use]
     pub fn lags(&self) -> Vec<Lag> {
         let Some(leader) = self.role.leader() else { return Vec::new() };
@@ -445,11 +451,12 @@ impl State {
     }
 }
 
-/// Passive followers: completed writes into their rings count as their votes (rules B1 to B8).
+/// Support for passive followers, whose vote is the completion of a write to their ring (rules B1
+/// to B8).
 ///
-/// The argument is in `docs/decisions/0023-what-a-write-completion-may-count-for.md`. The
-/// follower's rows allow the leader to count completed writes. [`Fence`](crate::fence::Fence)
-/// protects the promise.
+/// The safety argument is in `docs/internals/decisions/0023-passive-followers.md`. The follower's
+/// rows allow the leader to count completed writes. [`Fence`](crate::fence::Fence) protects the
+/// promise.
 impl Replication<'_> {
     /// See [`Paxos::on_write_completed`](super::Paxos::on_write_completed).
     pub(super) fn on_write_completed(&mut self, peer: NodeId, ballot: Ballot, slot: Slot) {
@@ -462,7 +469,8 @@ impl Replication<'_> {
         }
     }
 
-    /// A row of `peer`, which votes if `counts`, arrived at this leader.
+    /// Updates whether `peer` is passive, based on its new row. `counts` says whether its votes
+    /// count.
     pub(super) fn update_passive(&mut self, peer: NodeId, row: &Row, counts: bool) {
         if let Role::Leader(leader) = &mut self.state.role {
             let ballot = leader.ballot;
@@ -544,7 +552,8 @@ impl Replication<'_> {
         Ok(slot)
     }
 
-    /// The newest configuration is chosen: records in the log that the change is final (rule C7).
+    /// Once the newest configuration is chosen, records in the log that the change is final (rule
+    /// C7).
     pub(super) fn finalize_change(&mut self) {
         let latest = self.state.configurations.latest();
         let chosen = self.state.configurations.latest_slot() <= self.state.commit_slot;
@@ -563,8 +572,8 @@ impl Replication<'_> {
         self.state.acceptor.mark();
     }
 
-    /// A leader in contact with all members activates the newest protocol version that all of them
-    /// support (rule V2).
+    /// Activates the newest protocol version that all members support, provided that the leader is
+    /// in contact with all of them (rule V2).
     pub(super) fn raise_protocol(&mut self) {
         let Role::Leader(leader) = &self.state.role else { return };
         if !self.state.configurations.is_final(self.state.commit_slot)
@@ -584,7 +593,7 @@ impl Replication<'_> {
             (is_current || node == self.state.settings.node)
                 .then(|| self.readiness().protocol_supported_by(node))
         };
-        // None is the minimum: one member without contact prevents the upgrade.
+        // `None` sorts lowest, so a single unreachable member prevents the upgrade.
         let all = latest.members().map(|member| supported(member.node));
         let Some(Some(newest)) = all.min() else { return };
         let newest = newest.min(crate::PROTOCOL_NEWEST);

@@ -8,15 +8,15 @@ use crate::trace::trace;
 use crate::{NodeId, Row, RowFlags, Slot, ensures};
 
 impl Paxos {
-    /// Whether completed writes of `peer` count as votes of this replica: `peer` owns the current
-    /// promise, and can write until its channel closes (rule B1).
+    /// Whether `peer`'s completed writes count as this replica's votes. That requires `peer` to own
+    /// the current promise, and to have write access until its channel closes (rule B1).
     pub(super) fn is_passive_for(&self, peer: NodeId) -> bool {
         self.state.acceptor.promised().node == peer
             && self.fence.allows_counting(peer)
             && self.state.has_valid_votes()
     }
 
-    /// Whether the leader learns the new votes of this replica without a row (rule B8).
+    /// Whether the leader learns of this replica's new votes without needing a row (rule B8).
     #[inline]
     pub(super) fn is_vote_implied(&self) -> bool {
         let ballot = self.state.acceptor.accepted_ballot();
@@ -29,7 +29,7 @@ impl Paxos {
             && self.is_passive_for(ballot.node)
     }
 
-    /// Sets the tag that the rows of this replica carry for the application.
+    /// Sets an application-defined tag, which this replica's rows carry to its peers.
     pub fn set_app_tag(&mut self, app_tag: u32) {
         if self.timers.own_row.app_tag != app_tag {
             self.timers.own_row.app_tag = app_tag;
@@ -56,7 +56,7 @@ impl Paxos {
             commit_slot: self.state.commit_slot,
             applied_slot: self.state.applied_slot,
             heartbeat: self.timers.own_row.heartbeat,
-            // Also after this replica stepped down: the fields of a row never decrease.
+            // Keep sending this after stepping down, because a row's fields must never decrease.
             ping: self.reads.lease.newest_ping,
             pong: receiver.map_or(0, |peer| peer.ping_seen),
             lease_asked: self.reads.lease.requested_lease(&self.state),
@@ -81,7 +81,8 @@ impl Paxos {
             | flag(RowFlags::QUIESCENT, self.is_quiescent())
             | flag(RowFlags::PROBE_REQUESTED, self.timers.needs_probe(&self.state));
 
-        // Version 1 is encoded as 0, as it was before there was another version.
+        // Version 1 is encoded as 0, because that is what rows contained before there was a second
+        // version.
         let protocol = self.state.settings.protocol;
         let protocol = if protocol > crate::PROTOCOL_FIRST { protocol as u8 } else { 0 };
         RowFlags(
@@ -92,7 +93,7 @@ impl Paxos {
         )
     }
 
-    /// The row was sent to `peer`.
+    /// Reports that the row was sent to `peer`.
     pub fn row_published(&mut self, peer: NodeId) {
         if self.state.settings.trace.is_on() && self.state.acceptor.vote().0.node == peer {
             let row = self.row(peer);
@@ -117,7 +118,7 @@ impl Paxos {
 }
 
 impl Timers {
-    /// The leader's commit slot grew from `before` (rule L2).
+    /// Tells the followers that the leader's commit slot has advanced from `before` (rule L2).
     pub(super) fn announce_commit(&mut self, state: &mut State, before: Slot) {
         if !state.peers.iter().any(Peer::awaits_commit_notice) {
             self.own_row.commit_notice_at = state.now + state.settings.commit_notice_delay;
@@ -126,7 +127,7 @@ impl Timers {
         self.send_commit_notices(state);
     }
 
-    /// Makes rows due for the peers that no record has informed in time.
+    /// Schedules rows for the peers that did not learn the commit slot from a record in time.
     pub(super) fn send_commit_notices(&mut self, state: &mut State) {
         if state.now >= self.own_row.commit_notice_at {
             state.peers.mark_commit_notices_due();
@@ -135,14 +136,15 @@ impl Timers {
 }
 
 impl State {
-    /// Whether the row for `peer` should be published now. Report it with [`Paxos::row_published`].
+    /// Whether the row for `peer` should be published now. After publishing it, call
+    /// [`Paxos::row_published`].
     #[must_use]
     pub fn row_due(&self, peer: NodeId) -> bool {
         self.peers.get(peer).is_some_and(|peer| peer.row_due || peer.heartbeat_due)
     }
 
-    /// Whether the row for `peer` should be published before any records, which may take long to
-    /// write: it contains a new heartbeat, or announces a new leader.
+    /// Whether the row for `peer` is urgent, because it contains a new heartbeat or announces a new
+    /// leader. If so, publish it before any records, which may take a long time to write.
     #[must_use]
     pub fn heartbeat_due(&self, peer: NodeId) -> bool {
         let is_new_leader = self.is_leader() && !self.has_committed_barrier();

@@ -1,18 +1,18 @@
-//! Moves a catch-up away from a source that answers, but too slowly.
+//! Switches a catch-up to another source if the current one answers, but too slowly.
 //!
-//! Links between followers normally carry only heartbeats, so a slow one goes unnoticed until a
-//! catch-up uses it. A growing lag is not the only symptom: the leader may throttle its clients to
-//! what the slow link carries (rule K10). So whenever the lag does not shrink quickly, we measure
-//! the other sources and continue with the fastest.
+//! Links between followers normally carry only heartbeats, so a slow link goes unnoticed until a
+//! catch-up uses it. The lag does not even have to grow, because the leader may throttle its
+//! clients to what the slow link can carry (rule K10). Whenever the lag is not shrinking quickly,
+//! we therefore measure the other sources and continue with the fastest.
 //!
-//! This affects only progress. Chosen values are the same at every source.
+//! This only affects progress, not safety, since chosen values are the same at every source.
 
 use crate::{Nanos, NodeId};
 use alloc::collections::BTreeMap;
 
-/// How long a source is measured before it is judged: about four requests.
+/// How long we measure a source before judging it. This is about four requests.
 const PERIOD: Nanos = Nanos::from_millis(2_000);
-/// A source is kept without comparison if it would finish within this many periods.
+/// We keep a source without trying others if it would finish within this many periods.
 const PERIODS_MAX: u64 = 8;
 /// After this time a rate is measured again, since the link may have recovered.
 const RATE_LIFETIME: Nanos = Nanos::from_millis(30_000);

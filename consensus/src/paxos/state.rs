@@ -1,6 +1,6 @@
-//! [`State`]: what all parts of the protocol share.
+//! [`State`], the data that all components of the protocol share.
 //!
-//! Its queries are in `status.rs`, or in the file of the subject that they belong to.
+//! Its query methods are in `status.rs`, or in the file for the topic that they belong to.
 
 use super::outbox::Outbox;
 use super::peers::Peers;
@@ -14,7 +14,7 @@ use crate::{
 };
 use alloc::vec::Vec;
 
-/// The state of a replica as its log restores it.
+/// A replica's state, as restored from its log.
 #[derive(Clone, Debug)]
 pub struct Restored {
     /// The highest promised ballot.
@@ -23,18 +23,19 @@ pub struct Restored {
     pub commit_slot: Slot,
     /// The first slot that the log can deliver.
     pub log_first: Slot,
-    /// Accepted entries in slot order, from `commit_slot + 1` up to the first gap. No vote ever
-    /// covered entries behind a gap.
+    /// The accepted entries in slot order, from `commit_slot + 1` up to the first gap. Entries
+    /// after a gap were never covered by a vote.
     pub accepted: Vec<Entry>,
     /// The configurations in force at `commit_slot`. The core finds later ones among `accepted`.
     pub configurations: Configurations,
-    /// Whether every promise and vote of this storage incarnation is known. If not, this replica
-    /// does not vote (rule A8). A new disk has another incarnation.
+    /// Whether we still know every promise and vote made under this storage incarnation. If not,
+    /// this replica does not vote (rule A8). A new disk is a different case, because it has a new
+    /// incarnation.
     pub state_intact: bool,
 }
 
-/// The state of a replica, of its log and of its peers. [`Paxos`](super::Paxos) dereferences to
-/// it.
+/// The state of a replica, its log and its peers. [`Paxos`](super::Paxos) dereferences to this
+/// type.
 #[derive(Clone, Debug)]
 pub struct State {
     pub(super) settings: Settings,
@@ -42,7 +43,7 @@ pub struct State {
     pub(super) membership: Membership,
     pub(super) eligibility: Eligibility,
     pub(super) acceptor: Acceptor,
-    /// The highest slot up to which every slot is known chosen.
+    /// The highest slot up to which every slot is known to be chosen.
     pub(super) commit_slot: Slot,
     /// The last slot that the state machine has applied.
     pub(super) applied_slot: Slot,
@@ -55,7 +56,7 @@ pub struct State {
 }
 
 impl State {
-    /// The state of a follower whose log has restored this.
+    /// Creates a follower's state from what its log restored.
     pub(super) fn new(mut settings: Settings, restored: Restored, now: Nanos) -> Self {
         let member = Member { node: settings.node, incarnation: settings.incarnation };
         settings.trace = settings.trace.of(member);
@@ -118,7 +119,7 @@ impl State {
 
 #[cfg(test)]
 impl State {
-    /// Replica 1 of three, with an empty log, for the tests of single parts.
+    /// Replica 1 of three, with an empty log, for unit tests of individual components.
     pub(super) fn of_three() -> Self {
         use crate::{Configuration, Incarnation, NodeId};
         let member = |node| Member { node: NodeId(node), incarnation: Incarnation(7) };
@@ -140,7 +141,7 @@ impl State {
 pub(super) struct KnownLeader {
     /// None while no leader is known.
     pub(super) ballot: Option<Ballot>,
-    /// The time of the last contact. For this replica itself: when it began to lead.
+    /// When we last heard from the leader. If this replica is the leader, when it started leading.
     pub(super) last_contact: Option<Nanos>,
     /// When this replica started.
     started_at: Nanos,
@@ -165,7 +166,7 @@ impl KnownLeader {
 pub(super) struct Eligibility {
     /// Whether every promise and vote of this storage incarnation is known (rule A8).
     pub(super) state_intact: bool,
-    /// How `state_intact` can be regained after damage of the log.
+    /// The repair that will restore `state_intact` after log corruption.
     pub(super) repair: Option<RepairState>,
     /// The first ballot under which this process has campaigned (rule B9).
     pub(super) first_ballot: Option<Ballot>,
@@ -175,15 +176,15 @@ pub(super) struct Eligibility {
     pub(super) may_lead: bool,
 }
 
-/// What a damaged log reports about its contents. Its promise is intact.
+/// What a corrupt log knows about its own contents. Its promise is always intact.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Repair {
     /// The highest slot that the log ever contained. None if the end of the log is lost.
     pub last: Option<Slot>,
     /// The highest commit slot in an intact record.
     pub commit_slot: Slot,
-    /// Lost slots, each range with the highest ballot that its entries can have had. For any other
-    /// missing slot that is the promise.
+    /// The lost slots. Each range has the highest ballot that its entries can have had. For any
+    /// other missing slot, that bound is the promise.
     pub lost: Vec<Run>,
 }
 
@@ -191,19 +192,20 @@ pub struct Repair {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct RepairState {
     pub(super) log: Repair,
-    /// The promise at the start.
+    /// The promise when the repair began.
     pub(super) promised: Ballot,
-    /// If nothing is lost but the writes of one replica, the lowest of their ballots (rule B9).
+    /// If the only thing lost is one replica's writes, the lowest ballot of those writes (rule B9).
     pub(super) doubted: Option<Ballot>,
-    /// The slot that the own log last failed to deliver.
+    /// The slot that our own log most recently failed to deliver.
     pub(super) hole: Slot,
-    /// The lowest among the newest slots that leaders have reported since the start.
+    /// Each leader that we ask reports its newest slot. This is the lowest answer since the repair
+    /// began.
     pub(super) proposed: Option<Slot>,
     /// The newest leader that was asked for its newest slot.
     pub(super) asked: Option<Ballot>,
-    /// The ticket of the read that carries this question, until it is answered.
+    /// The ticket of the read that carries that query, until it is answered.
     pub(super) ticket: Option<u64>,
-    /// Nothing is missing, and the vote returns when this persist is durable.
+    /// Set once nothing is missing any more. We vote again when this persist is durable.
     pub(super) complete_with: Option<PersistNumber>,
 }
 
@@ -215,7 +217,7 @@ impl RepairState {
     }
 }
 
-/// Membership state besides the configurations.
+/// Membership state other than the configurations.
 #[derive(Clone, Debug)]
 pub(super) struct Membership {
     /// The configuration in the last [`Notice::Configured`]: its ID, and whether it was finalized.
@@ -223,8 +225,8 @@ pub(super) struct Membership {
     /// Whether this replica has led, or followed a leader that its configuration lists. Until then
     /// it also connects to [`Settings::contacts`](crate::Settings::contacts).
     pub(super) met_leader: bool,
-    /// Configurations below this slot may be missing: neither a readable checkpoint nor the log
-    /// covers them.
+    /// Configurations below this slot may be missing, because neither a readable checkpoint nor the
+    /// log covers them.
     pub(super) history_lost_below: Option<Slot>,
 }
 
@@ -235,12 +237,13 @@ impl Membership {
     }
 }
 
-/// The highest slot that `entries` prove to be chosen (rule C7).
+/// Returns the highest slot that `entries` prove to be chosen (rule C7).
 ///
-/// An acceptor that accepted a finalizing entry had accepted all earlier slots under the same
-/// ballot, or had learned that they are chosen. The slots up to the one that the entry names
-/// therefore hold the chosen values. Equal content would not identify that slot: an operator may
-/// repeat a change, and a later leader may put the copy that was not chosen below the entry.
+/// When an acceptor accepts a finalizing entry, it has already accepted all earlier slots under the
+/// same ballot, or learned that they are chosen. The slots up to the one that the entry refers to
+/// therefore hold the chosen values. The entry has to refer to that slot by number, because
+/// matching on content would be ambiguous. An operator may retry a change, and a later leader may
+/// put the copy that was not chosen below the finalizing entry.
 #[must_use]
 pub fn chosen_by_finalization<'a>(entries: impl Iterator<Item = (Slot, &'a Value)>) -> Slot {
     let configurations = entries.filter(|(_, value)| value.kind == ValueKind::Configuration);

@@ -8,19 +8,19 @@ use crate::{
 };
 
 impl State {
-    /// The ID of this replica.
+    /// This replica's ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.settings.node
     }
 
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.role.leader().is_some()
     }
 
-    /// Whether this replica leads, and its barrier is chosen (rule P6).
+    /// Whether this replica is the leader and its barrier has been chosen (rule P6).
     #[must_use]
     pub fn has_committed_barrier(&self) -> bool {
         self.role.leader().is_some_and(|leader| leader.barrier <= self.commit_slot)
@@ -38,8 +38,8 @@ impl State {
         self.leader().filter(|leader| *leader != self.settings.node)
     }
 
-    /// The replica that receives the requests of this one: the leader, or without contact to it a
-    /// peer that passes them on (rule R14).
+    /// Where this replica should send its requests. That is the leader or, if the leader is
+    /// unreachable, a peer that forwards them (rule R14).
     #[must_use]
     pub fn request_target(&self) -> Option<NodeId> {
         let timeout = self.settings.election_timeout_min;
@@ -89,8 +89,8 @@ impl State {
         self.acceptor.is_promise_durable()
     }
 
-    /// The message that shows `peer` the highest vote that this replica has received from it (rule
-    /// A11). None if there was no vote.
+    /// Builds the message that tells `peer` the highest vote that we have received from it (rule
+    /// A11). Returns `None` if it has not voted.
     #[must_use]
     pub fn vote_seen(&self, peer: NodeId) -> Option<Message> {
         let (incarnation, ballot, slot) = self.peers.get(peer)?.highest_vote;
@@ -109,7 +109,7 @@ impl State {
         self.acceptor.durable_through()
     }
 
-    /// The highest slot up to which every slot is known chosen.
+    /// The highest slot up to which every slot is known to be chosen.
     #[must_use]
     pub fn commit_slot(&self) -> Slot {
         self.commit_slot
@@ -127,7 +127,7 @@ impl State {
         self.acceptor.window.last()
     }
 
-    /// The newest row of `peer` and its age. None before the first one.
+    /// `peer`'s newest row and its age, or `None` if no row has arrived yet.
     #[must_use]
     pub fn peer_row(&self, peer: NodeId) -> Option<(Row, Nanos)> {
         let peer = self.peers.get(peer)?;
@@ -153,18 +153,18 @@ impl State {
         self.acceptor.window.bytes()
     }
 
-    /// The commit slot for the log record that is being appended: every slot up to it is in earlier
-    /// records.
+    /// The commit slot to store in the log record that is being appended. Every slot up to it is in
+    /// an earlier record.
     ///
-    /// [`State::commit_slot`] may cover records that are still queued. After a crash the log would
-    /// then report older values in their slots as chosen.
+    /// Don't use [`State::commit_slot`] for this, because it may cover records that are still
+    /// queued. After a crash, the log would then report older values in those slots as chosen.
     #[must_use]
     pub fn log_commit_slot(&self) -> Slot {
         self.acceptor.log_commit_slot()
     }
 
     /// The next chosen value to apply, if it is in memory. After a restart the first values are
-    /// not: the caller reads them from its log.
+    /// not, and the caller has to read them from its log.
     #[must_use]
     pub fn next_to_apply(&self) -> Option<(Slot, &Value)> {
         if self.applied_slot >= self.commit_slot {
@@ -198,8 +198,8 @@ impl State {
         }
     }
 
-    /// Whether this replica votes: its state is intact, and a configuration that decides open slots
-    /// lists it.
+    /// Whether this replica is a voter, meaning that its state is intact and a configuration that
+    /// decides open slots lists it.
     #[must_use]
     pub fn votes(&self) -> bool {
         let Member { node, incarnation } = self.me();
@@ -208,17 +208,17 @@ impl State {
             && deciding.any(|configuration| configuration.votes(node, incarnation))
     }
 
-    /// Whether the votes of this replica count if a configuration lists it: it has lost no state.
+    /// Whether this replica has lost no state, so that its votes count if a configuration lists it.
     pub(super) fn has_valid_votes(&self) -> bool {
         self.eligibility.state_intact
     }
 
     /// Whether this replica may start an election.
     ///
-    /// A chosen configuration must name its disk (rule C12). An earlier disk of the same replica
-    /// may have led under any ballot that this one has not promised. But that leader's log cannot
-    /// contain the entry that names this disk, so the entry is chosen under a higher ballot, which
-    /// this replica has promised (rule L7).
+    /// A chosen configuration must list its current disk (rule C12). With an earlier disk, the same
+    /// replica may have led under any ballot that it has not promised with this disk. But that
+    /// leader's log cannot contain the entry that lists the current disk, so the entry was chosen
+    /// under a higher ballot, which this replica has promised (rule L7).
     pub(super) fn may_campaign(&self) -> bool {
         let Member { node, incarnation } = self.me();
         self.configurations.at(self.commit_slot.next()).votes(node, incarnation)

@@ -1,15 +1,15 @@
-//! The timers of a replica. Quiescence stops all of them, and a wake-up restarts them together.
+//! A replica's timers. Quiescence stops them all, and waking up restarts them together.
 
 use super::state::State;
 use crate::buggify::Point;
 use crate::prng::Prng;
 use crate::{Ballot, Nanos, NodeId, PersistNumber, Settings, Slot};
 
-/// When this replica acts without an event.
+/// The deadlines at which this replica acts without an event.
 #[derive(Clone, Debug)]
 pub(super) struct Timers {
     pub(super) election: ElectionTimer,
-    pub(super) rounds: RoundCeiling,
+    pub(super) rounds: RoundLimit,
     pub(super) own_row: OwnRow,
     pub(super) stall_monitor: StallMonitor,
     pub(super) quiescence: Quiescence,
@@ -21,40 +21,41 @@ impl Timers {
     }
 }
 
-/// Limit for the growth of the election timeouts: 32 times the settings.
+/// Caps election timeout backoff at 32 times the configured values.
 const DOUBLINGS_MAX: u32 = 5;
 
-/// How far the highest round may rise per heartbeat: that of two days of failed elections.
+/// How far the highest round may rise per heartbeat. This corresponds to two days of failed
+/// elections.
 const ROUND_STEP_MAX: u64 = 1 << 20;
 
-/// Refuses rounds that are far ahead (rule E13).
+/// Refuses rounds that are far ahead of ours (rule E13).
 ///
-/// Rounds have 48 bits and never decrease, so one promise of the last round would end all
-/// elections. A fixed distance from the own round would exclude a replica that was offline while
-/// the others went further. The ceiling therefore follows a refused round, by one step per
-/// heartbeat: with the default timers, a forger needs 77 days without a pause to reach the last
-/// round.
+/// Rounds have 48 bits and never decrease, so a single promise of the last round would make further
+/// elections impossible. A fixed distance from our own round would not work either, because it
+/// would lock out a replica that was offline while the others moved on. Instead, the limit moves
+/// toward a refused round by one step per heartbeat. With the default timers, an attacker would
+/// need 77 days without a pause to reach the last round.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RoundCeiling {
-    ceiling: u64,
+pub(super) struct RoundLimit {
+    limit: u64,
     /// The highest round since the last heartbeat, refused or not.
     requested: u64,
 }
 
-impl RoundCeiling {
+impl RoundLimit {
     pub(super) fn above(round: u64) -> Self {
-        Self { ceiling: round + ROUND_STEP_MAX, requested: 0 }
+        Self { limit: round + ROUND_STEP_MAX, requested: 0 }
     }
 
-    /// Whether an event with this round may be processed. If not, it counts as lost.
+    /// Whether an event with this round may be processed. If not, we treat it as lost.
     pub(super) fn admits(&mut self, round: u64) -> bool {
         self.requested = self.requested.max(round);
-        round <= self.ceiling
+        round <= self.limit
     }
 
     pub(super) fn on_heartbeat(&mut self) {
-        let followed = core::mem::take(&mut self.requested).min(self.ceiling);
-        self.ceiling = self.ceiling.max(followed + ROUND_STEP_MAX);
+        let followed = core::mem::take(&mut self.requested).min(self.limit);
+        self.limit = self.limit.max(followed + ROUND_STEP_MAX);
     }
 }
 
@@ -62,7 +63,7 @@ impl RoundCeiling {
 #[derive(Clone, Debug)]
 pub(super) struct ElectionTimer {
     pub(super) deadline: Nanos,
-    /// Consecutive ballots under which this replica learned of no chosen slot.
+    /// The number of consecutive ballots during which this replica saw no slot chosen.
     failed_ballots: u32,
     /// The commit slot when it promised the newest ballot. None before the first promise.
     committed_before: Option<Slot>,
@@ -97,7 +98,7 @@ impl ElectionTimer {
         }
     }
 
-    /// This replica promises another ballot.
+    /// Called when this replica promises a new ballot.
     pub(super) fn on_new_ballot(&mut self, commit_slot: Slot, now: Nanos) {
         self.promised_at.get_or_insert(now);
         let has_failed = self.committed_before == Some(commit_slot);
@@ -105,13 +106,14 @@ impl ElectionTimer {
         self.committed_before = Some(commit_slot);
     }
 
-    /// Whether a promise of this replica waits for its log.
+    /// Whether one of this replica's promises is waiting to become durable.
     pub(super) fn is_promising(&self) -> bool {
         self.promised_at.is_some()
     }
 
-    /// The promise is durable. If that took a timeout, the election gets another one. A candidate
-    /// waits twice as long as it took: only now do the others begin their promises.
+    /// Called when the promise is durable. If that took a whole timeout, the election gets another
+    /// timeout. A candidate waits twice as long as its own promise took, because the others are
+    /// only now starting to write theirs.
     pub(super) fn on_promise_durable(&mut self, state: &State, is_candidate: bool) {
         let Some(promised_at) = self.promised_at.take() else { return };
         let Settings { election_timeout_min, election_timeout_max, .. } = state.settings;
@@ -123,8 +125,9 @@ impl ElectionTimer {
         }
     }
 
-    /// `timeout`, doubled for each failed election since the last chosen slot: replicas that are
-    /// too slow for the configured timeouts must not replace each other forever.
+    /// Returns `timeout`, doubled for each failed election since the last chosen slot. Without this
+    /// backoff, replicas that are too slow for the configured timeouts would depose each other
+    /// forever.
     pub(super) fn extended(&self, timeout: Nanos, commit_slot: Slot) -> Nanos {
         let is_settled = self.committed_before != Some(commit_slot);
         let doublings = if is_settled { 0 } else { self.failed_ballots.min(DOUBLINGS_MAX) };
@@ -141,7 +144,8 @@ impl ElectionTimer {
         self.deadline = now + if early { Nanos(wait.0 / 8) } else { wait };
     }
 
-    /// Lets the timer expire at a random time within `range` from `now`, unless it does so before.
+    /// Makes the timer expire at a random time within `range` of `now`, unless it would expire
+    /// earlier anyway.
     pub(super) fn expire_within(&mut self, now: Nanos, range: Nanos) {
         let delay = self.random_between(Nanos(0), range);
         self.deadline = self.deadline.min(now + delay);
@@ -158,12 +162,12 @@ impl ElectionTimer {
     }
 }
 
-/// A leader's record of its own progress.
+/// Lets a leader track its own progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StallMonitor {
     pub(super) commit: Watermark<Slot>,
     pub(super) applied: Watermark<Slot>,
-    /// The same, without the time in which the state machine was executing something.
+    /// The same, but excluding time that the state machine spent executing something.
     pub(super) unattended: Watermark<Slot>,
     pub(super) durable: Watermark<PersistNumber>,
     pub(super) commit_pace: Pace<Slot>,
@@ -175,7 +179,7 @@ pub(super) struct StallMonitor {
 }
 
 impl StallMonitor {
-    /// Observations from before a pause do not count.
+    /// Forgets what was observed before a pause.
     pub(super) fn restart(&mut self) {
         let Self { retry_at, executing, .. } = *self;
         *self = Self { retry_at, executing, ..Self::default() };
@@ -199,16 +203,17 @@ impl<T: Copy + PartialOrd> Watermark<T> {
     }
 }
 
-/// The most that slow steps add to the time after which a position counts as stalled.
+/// The most extra time that recent slow steps can earn a position before it counts as stalled.
 const ALLOWANCE_MAX: Nanos = Nanos::from_millis(3_000);
 
-/// How long the recent steps of a position took. What has been slow is given more time.
+/// Tracks how long a position's recent steps took, so that something that has been slow is given
+/// more time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pace<T> {
     position: T,
     /// The beginning of the current step.
     since: Option<Nanos>,
-    /// The longest recent step. Each further one shortens it by a quarter.
+    /// The longest recent step. It decays by a quarter with each new step.
     longest: Nanos,
 }
 
@@ -241,7 +246,7 @@ pub(super) struct Quiescence {
 pub(super) struct OwnRow {
     pub(super) heartbeat: u64,
     pub(super) next_heartbeat: Nanos,
-    /// When the peers that await a commit notice receive a row.
+    /// When to send a row to the peers that are waiting for a commit notice.
     pub(super) commit_notice_at: Nanos,
     /// Set by the application.
     pub(super) app_tag: u32,
@@ -253,8 +258,8 @@ mod tests {
 
     // Rule E13.
     #[test]
-    fn a_round_far_ahead_is_refused_until_the_ceiling_has_followed_it() {
-        let mut rounds = RoundCeiling::above(7);
+    fn a_round_far_ahead_is_refused_until_the_limit_catches_up() {
+        let mut rounds = RoundLimit::above(7);
         let is_followed = |round| {
             let is_admitted = rounds.admits(round);
             rounds.on_heartbeat();

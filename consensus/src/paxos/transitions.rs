@@ -1,4 +1,5 @@
-//! How a replica becomes a follower: it steps down, loses its leader, or finds one.
+//! The ways in which a replica becomes a follower: by stepping down, losing its leader, or finding
+//! one.
 
 use super::outbox::Notice;
 use super::read_index::Reads;
@@ -8,7 +9,7 @@ use crate::Ballot;
 use crate::role::Role;
 use crate::trace::trace;
 
-/// The changes of role that end in a follower.
+/// The role changes that end with this replica as a follower.
 pub(super) struct Transitions<'a> {
     pub(super) state: &'a mut State,
     pub(super) timers: &'a mut Timers,
@@ -58,7 +59,7 @@ impl Transitions<'_> {
         self.state.leader.last_contact = None;
     }
 
-    /// The owner of `ballot` leads, and has just sent something.
+    /// Follows the leader of `ballot`, which we have just heard from.
     pub(super) fn follow(&mut self, ballot: Ballot) {
         self.timers.election.observe_round(ballot.round);
         if !matches!(self.state.role, Role::Follower) {
@@ -74,7 +75,7 @@ impl Transitions<'_> {
         self.state.on_leader_known(ballot.node);
     }
 
-    /// A leader without contact to a quorum for an election timeout steps down.
+    /// Steps down if this leader has been out of contact with a quorum for an election timeout.
     pub(super) fn check_quorum(&mut self) {
         let timeout = self.state.settings.election_timeout_min;
         let timeout = self.timers.election.extended(timeout, self.state.commit_slot);

@@ -1,5 +1,5 @@
-//! The encoding of the session table in checkpoints: one session after the other, in order of their
-//! IDs.
+//! How the session table is encoded in checkpoints. The sessions are written one after another, in
+//! order of their IDs.
 
 use super::{Outcomes, Session, SessionTable};
 use crate::Slot;
@@ -91,7 +91,7 @@ impl SessionTable {
 
             let replies = bytes.split_to(length);
             let mut rest = &replies[..];
-            // A request that has spent its budget has fewer replies than commands.
+            // A request that has exhausted its reply budget has fewer replies than commands.
             (0..count).try_for_each(|_| take_item(&mut rest).map(drop));
             if !rest.is_empty() || end > session.next_sequence {
                 return None;

@@ -1,8 +1,8 @@
-{{/* The name of all objects. It is short enough for the suffixes of pods and jobs. */}}
+{{/* The name of all objects. It leaves space for the suffixes on pod and job names. */}}
 {{- define "quorate.name" -}}
 {{- $name := ternary .Release.Name (print .Release.Name "-quorate") (contains "quorate" .Release.Name) -}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,47}$" $name) -}}
-  {{- fail "the name of the release must begin with a letter, and have at most 40 letters, digits and dashes" -}}
+  {{- fail "the release name must begin with a letter, and consist of at most 40 letters, digits and dashes" -}}
 {{- end -}}
 {{- $name -}}
 {{- end }}
@@ -20,7 +20,7 @@ app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* Selects the replicas, but not the pods of jobs. */}}
+{{/* Selects the replicas, but not job pods. */}}
 {{- define "quorate.selector" -}}
 {{ include "quorate.labels" . }}
 app.kubernetes.io/component: replica

@@ -3,8 +3,8 @@
 # Makes the cluster's members match `replicas`, then idles. It is ready once they match.
 #
 # This is a Deployment because a Job cannot be changed or run again, and `kubectl apply` never
-# deletes one. A new size replaces this pod, which also cancels a resize that is stuck. Replicas
-# never add themselves, so one that was removed stays out however often it restarts.
+# deletes one. Changing the size replaces this pod, which also cancels a stuck resize. Replicas
+# never add themselves, so a removed replica stays out no matter how often it restarts.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -3,7 +3,7 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  # The name of a CronJob has at most 52 characters.
+  # CronJob names are limited to 52 characters.
   name: {{ trunc 45 $name }}-backup
   labels: {{- include "quorate.labels" . | nindent 4 }}
 spec:

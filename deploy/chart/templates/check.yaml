@@ -1,7 +1,8 @@
 {{- $name := include "quorate.name" . }}
 {{- $files := (include (print .Template.BasePath "/config.yaml") . | fromYaml).data }}
-# The new image checks the new files. As a hook, a failure stops the upgrade before anything has
-# changed. `kubectl apply` runs it as an ordinary job, which only reports.
+# Validates the new configuration with the new image. Helm runs this as a hook, so a failure stops
+# the upgrade before anything has changed. With `kubectl apply` it is an ordinary job, which can
+# only report a failure.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -24,7 +25,7 @@ data:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # Jobs are immutable, so other values need another name.
+  # Jobs are immutable, so different values need a different name.
   name: {{ $name }}-check-{{ print .Chart.Version .Chart.AppVersion (toJson .Values) | sha256sum | trunc 6 }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
   annotations:
@@ -54,7 +55,7 @@ spec:
             sources:
               - configMap: {name: {{ $name }}-check}
               {{- if not .Values.secret }}
-              # If it is missing, the check fails at once instead of waiting for it.
+              # Optional, so that the check fails right away if the Secret is missing.
               - secret: {name: {{ include "quorate.secretName" . }}, optional: true}
               {{- end }}
               {{- with .Values.tls.secretName }}

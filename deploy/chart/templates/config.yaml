@@ -11,8 +11,8 @@
 {{- end }}
 {{- $defaults := dict "replica" $replica "client" $client "metrics" (dict "listen" "[::]:9101") }}
 {{- $sections := mergeOverwrite $defaults (deepCopy .Values.config) }}
-# One file for each pod, which differ only in the replica ID. The admin pod's file has the cluster
-# size in its name, so that pod never acts on the member list of an earlier or later version.
+# One file per pod, identical except for the replica ID. The admin pod's file has the cluster size
+# in its name, so that it never acts on the member list from an earlier or later release.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -18,8 +18,8 @@ template:
 {{- if .Values.init }}
 {{- $spec := include "quorate.init" . }}
 # Creates the cluster. The finished job stays, so applying the same manifests does not run it again.
-# Jobs are immutable, so a new image needs a new name. That job finds the cluster and does nothing:
-# `quorate init` acts only if every replica is running with an empty or restored volume.
+# Jobs are immutable, so a new image needs a new name. The new job does nothing, because
+# `quorate init` only creates one if every replica is running with an empty or restored volume.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -19,7 +19,8 @@ spec:
   serviceName: {{ $name }}-replicas
   replicas: {{ .Values.replicas }}
   minReadySeconds: {{ .Values.minReadySeconds }}
-  # No pod is ready before a majority runs. Restarts for an upgrade are one at a time all the same.
+  # Start all pods at once, because none becomes ready until a majority is running. Upgrades still
+  # restart them one at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "quorate.selector" . | nindent 6 }}
@@ -27,7 +28,7 @@ spec:
     metadata:
       labels: {{ include "quorate.podLabels" (list . "replica") }}
       annotations:
-        # A change of these files restarts the pods. The members are left out: they are in the log.
+        # Changing these files restarts the pods. The members are left out, as they live in the log.
         checksum/config: {{ toJson .Values.config | sha256sum | quote }}
         checksum/credentials: {{ include (print .Template.BasePath "/secret.yaml") . | sha256sum | quote }}
         {{- if and $rdma.enabled $rdma.network }}
@@ -58,7 +59,7 @@ spec:
       containers:
         - name: quorate
           {{- if .Values.maintenance }}
-          # Such a pod never becomes ready, so a mistake stops at the first one of a rolling restart.
+          # This pod never becomes ready, so enabling maintenance by mistake only stops one replica.
           command: [sleep, infinity]
           {{- else }}
           args: [serve]
@@ -84,12 +85,12 @@ spec:
           lifecycle:
             preStop: {sleep: {seconds: {{ .Values.preStopSeconds }}}}
           {{- if $rdma.enabled }}
-          # The kubelet dedicates cores only to a pod whose requests are its limits.
+          # The kubelet only dedicates cores to a pod whose requests equal its limits.
           {{- $memory := required "RDMA needs resources.limits.memory" (.Values.resources.limits).memory }}
           {{- $all := dict "cpu" $rdma.cores "memory" $memory $rdma.resource 1 | toJson }}
           resources: {requests: {{ $all }}, limits: {{ $all }}}
-          # A pod cannot set its limit of locked memory. IPC_LOCK lifts it, and Kubernetes makes a
-          # capability effective only for root.
+          # A pod cannot set its locked memory limit, so we lift it with IPC_LOCK. We run as root
+          # because Kubernetes only makes capabilities effective for root.
           {{- $root := dict "runAsNonRoot" false "runAsUser" 0 "capabilities" (dict "add" (list "IPC_LOCK")) }}
           securityContext: {{ mergeOverwrite (deepCopy .Values.securityContext) $root | toJson }}
           {{- else }}

@@ -7,7 +7,7 @@ would replace them.
 {{- /* With `--reuse-values`, a user that was removed remains as null. */}}
 {{- range $user, $it := .Values.users }}{{ if $it }}
   {{- if ne (empty $it.password) (empty $.Values.secret) }}
-    {{- fail (printf "set both `secret` and `users.%s.password`, or set neither and create the Secret yourself (docs/kubernetes.md)" $user) }}
+    {{- fail (printf "set both `secret` and `users.%s.password`, or set neither and create the Secret yourself (docs/operating/kubernetes.md)" $user) }}
   {{- end }}
   {{- $line := print "user " $user " on" }}
   {{- range list $it.previousPassword $it.password | compact }}{{ $line = print $line " #" (sha256sum .) }}{{ end }}

@@ -1,5 +1,5 @@
 {{- $name := include "quorate.name" . }}
-# For clients, and as their Sentinel: only replicas that can serve them.
+# The address for clients, including Sentinel clients. It only routes to replicas that are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,7 +11,7 @@ spec:
   ports:
     - {name: redis, port: 6379}
 ---
-# For replicas: they need the addresses of the others before they are ready.
+# The addresses for replicas, which have to find each other before they can become ready.
 apiVersion: v1
 kind: Service
 metadata:

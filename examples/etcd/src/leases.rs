@@ -1,4 +1,5 @@
-//! [`Leases`]: their deadlines in replicated time, and the keys that end with them.
+//! [`Leases`] tracks each lease's deadline in replicated time, and the keys to delete when it
+//! expires.
 
 use crate::Result;
 use crate::proto::{StoredLease, StoredLeases};
@@ -6,14 +7,14 @@ use imbl::{OrdMap, OrdSet};
 use quorate::Bytes;
 use tonic::Status;
 
-/// The limits of etcd with default timers.
+/// The TTL limits that etcd has with its default timers.
 const SECONDS_MIN: i64 = 2;
 const SECONDS_MAX: i64 = 9_000_000_000;
-/// While there are leases, the leader commits its time at least this often. A much longer gap
-/// between two time stamps is therefore an outage.
+/// While any lease exists, the leader commits a timestamp at least this often. A much longer gap
+/// between two timestamps therefore means that there was an outage.
 const TICK_MS: u64 = 250;
 const OUTAGE_MS: u64 = 1_000;
-/// After an outage clients need time to reconnect. etcd adds its election timeout for that.
+/// Extra time for clients to reconnect after an outage. etcd allows one election timeout for this.
 const RECONNECT_MS: u64 = 1_000;
 
 #[derive(Clone, Default)]
@@ -21,10 +22,11 @@ pub(crate) struct Leases {
     by_id: OrdMap<i64, StoredLease>,
     /// Deadline and ID of each lease.
     deadlines: OrdSet<(u64, i64)>,
-    /// ID and key, for each key that has a lease.
+    /// A (lease ID, key) pair for every key that is attached to a lease.
     pub(crate) attached: OrdSet<(i64, Bytes)>,
     last_id: i64,
-    /// The last time stamp, and the time from which clients could renew after the last outage.
+    /// The latest timestamp. The next field is the time at which clients were able to renew again
+    /// after the last outage.
     time_ms: u64,
     resumed_ms: u64,
 }
@@ -44,7 +46,7 @@ impl Leases {
         from.take_while(|(lease, _)| *lease == id).map(|(_, key)| key.clone()).collect()
     }
 
-    /// Creates a lease. For the ID 0 it chooses one.
+    /// Creates a lease. If `id` is 0, an unused ID is chosen.
     pub(crate) fn grant(&mut self, mut id: i64, seconds: i64, now_ms: u64) -> Result<StoredLease> {
         if seconds > SECONDS_MAX {
             return Err(Status::out_of_range("etcdserver: too large lease TTL"));
@@ -52,8 +54,8 @@ impl Leases {
         if self.by_id.contains_key(&id) {
             return Err(Status::failed_precondition("etcdserver: lease already exists"));
         }
-        // Each millisecond has 65,536 IDs. So a cluster that was restored from a backup repeats
-        // none, unless its time was set back.
+        // IDs are derived from the time, with 65,536 per millisecond. That way a cluster restored
+        // from a backup never reuses an ID, unless its time was set back.
         while id == 0 || self.by_id.contains_key(&id) {
             self.last_id = (self.last_id + 1).max((now_ms as i64) << 16);
             id = self.last_id;
@@ -75,7 +77,7 @@ impl Leases {
         self.deadlines.insert((lease.deadline_ms, lease.id));
     }
 
-    /// The keys stay attached until the caller deletes them.
+    /// Removes a lease. Its keys stay attached until the caller deletes them.
     pub(crate) fn remove(&mut self, id: i64) {
         if let Some(lease) = self.by_id.remove(&id) {
             self.deadlines.remove(&(lease.deadline_ms, id));
@@ -94,12 +96,13 @@ impl Leases {
         self.time_ms = time_ms;
     }
 
-    /// No client could renew during an outage, so each lease has its full time again after it.
+    /// Clients can't renew during an outage, so every lease gets its full TTL again afterwards.
     pub(crate) fn end_ms(&self, lease: &StoredLease) -> u64 {
         lease.deadline_ms.max(self.resumed_ms + 1_000 * lease.seconds as u64)
     }
 
-    /// Examines at most so many deadlines that have passed. Returns the leases that have ended.
+    /// Checks up to `count_max` deadlines that have passed, and returns the leases that have
+    /// expired.
     pub(crate) fn expired(&mut self, count_max: usize) -> Vec<i64> {
         let mut ended = Vec::new();
         for (_, id) in self.deadlines.clone().range(..=(self.time_ms, i64::MAX)).take(count_max) {
@@ -121,7 +124,8 @@ impl Leases {
         }
     }
 
-    /// The part for a checkpoint. The attached keys follow from the keys.
+    /// Returns what a checkpoint needs to store. `attached` is left out because it can be rebuilt
+    /// from the keys.
     pub(crate) fn stored(&self) -> StoredLeases {
         let leases = self.by_id.values().copied().collect();
         StoredLeases {

@@ -1,11 +1,12 @@
-//! The part of etcd's API that Kubernetes uses, on the public interface of `quorate`.
+//! The subset of etcd's API that Kubernetes uses, built on `quorate`'s public API.
 //!
-//! It is an example and no product. `docs/tutorials/etcd.md` explains it, and lists what it lacks.
+//! This is an example, not a product. `docs/library/etcd.md` walks through it and lists what is
+//! missing.
 //!
 //! | module | content |
 //! | --- | --- |
-//! | `store`, `txn`, `leases` | the replicated state, and what each request does to it |
-//! | `machine` | the traits of the library |
+//! | `store`, `txn`, `leases` | the replicated state, and how each request changes it |
+//! | `machine` | the `StateMachine` implementation |
 //! | `service`, `watch` | the gRPC services |
 #![forbid(unsafe_code)]
 
@@ -19,11 +20,11 @@ mod watch;
 pub use service::Service;
 pub use store::Store;
 
-/// The messages, clients and servers of `proto/`.
+/// The messages, clients and servers generated from `proto/`.
 #[allow(clippy::all, clippy::unwrap_used, missing_docs, reason = "generated")]
 pub mod proto {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// The errors have etcd's texts, by which its clients recognize them.
+/// Errors use etcd's exact messages, because etcd clients match on the text.
 type Result<T> = std::result::Result<T, tonic::Status>;

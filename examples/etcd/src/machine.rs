@@ -1,4 +1,5 @@
-//! The [`Store`] as a state machine. `proto/machine.proto` describes its formats.
+//! Implements the state machine for [`Store`]. `proto/machine.proto` describes the command and
+//! checkpoint formats.
 
 use crate::Result;
 use crate::leases::Leases;
@@ -10,10 +11,11 @@ use quorate::{AnyView, Bytes, BytesMut, CheckpointView, Context, StateMachine};
 use std::io::{self, Read, Write};
 use tonic::{Code, Status};
 
-/// Number of leases that one time stamp expires, and of changes that it frees. The library calls
-/// again for the rest, and applies commands in between.
+/// The maximum number of leases to expire, and of compacted changes to free, in one call to
+/// `advance`. The library calls it again for the rest, and applies commands in between.
 const STEPS_MAX: usize = 1_000;
-/// More revisions than a lost cluster is likely to have made since its backup.
+/// How far to bump the revision after a restore. The old cluster is unlikely to have created this
+/// many revisions since the backup.
 const LOST_REVISIONS: i64 = 1_000_000_000;
 
 impl StateMachine for Store {
@@ -22,7 +24,8 @@ impl StateMachine for Store {
         self.end_revision();
     }
 
-    /// The service reads from views. This lets `quorate-test` ask for a range, too.
+    /// The service itself reads from views. This method exists so that `quorate-test` can send
+    /// range requests too.
     fn query(&self, _: &Context, query: &[u8], reply: &mut BytesMut) {
         let response = decode(query).and_then(|request| self.range(&request));
         encode_reply(response.map(|it| it.encode_to_vec()), reply);
@@ -69,8 +72,9 @@ impl StateMachine for Store {
         Ok(())
     }
 
-    /// Clients may have seen revisions that the backup lacks. This ends their watches, so that they
-    /// list again, as `etcdutl snapshot restore --bump-revision --mark-compacted` does.
+    /// Clients may have seen revisions that aren't in the backup, so we cancel their watches and
+    /// make them list the keys again. `etcdutl snapshot restore --bump-revision --mark-compacted`
+    /// does the same.
     fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
         self.revision += LOST_REVISIONS;
         self.compacted = self.revision;
@@ -111,7 +115,8 @@ impl Store {
                 LeaseRevokeResponse { header: self.header() }.encode_to_vec()
             }
             Kind::Renew(LeaseKeepAliveRequest { id }) => {
-                // An error would end the gRPC stream, which other leases share.
+                // Report a missing lease as a TTL of 0. An error would close the gRPC stream, which
+                // other leases share.
                 let ttl = self.leases.renew(id, now_ms).map_or(0, |lease| lease.seconds);
                 LeaseKeepAliveResponse { header: self.header(), id, ttl }.encode_to_vec()
             }

@@ -1,4 +1,4 @@
-//! One member of the service.
+//! Runs one member of the etcd-compatible service.
 #![forbid(unsafe_code)]
 
 use clap::Parser;
@@ -16,23 +16,23 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Run one member of an etcd-compatible service. Clients are not authenticated.
 #[derive(Parser)]
 struct Arguments {
-    /// Run the member at this place in the lists, from 1 on.
+    /// Which member to run, as a position in --peers and --clients (starting at 1).
     node: NodeId,
     /// Create the cluster. Pass this once, to one member.
     #[arg(long)]
     init: bool,
-    /// Replicate between these addresses, one for each member.
+    /// The replication addresses, one for each member.
     #[arg(long, value_delimiter = ',')]
     #[arg(default_value = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")]
     peers: Vec<String>,
-    /// Serve clients at these addresses, one for each member.
+    /// The client addresses, one for each member.
     #[arg(long, value_delimiter = ',')]
     #[arg(default_value = "127.0.0.1:2379,127.0.0.1:2479,127.0.0.1:2579")]
     clients: Vec<SocketAddr>,
-    /// Keep the log in a subdirectory of this one.
+    /// The data directory. Each member keeps its log in its own subdirectory.
     #[arg(long, default_value = "target/members")]
     directory: PathBuf,
-    /// Read the secret of the members from this file. Needed beyond loopback.
+    /// A file containing the members' shared secret. Required unless the peers are on loopback.
     #[arg(long)]
     secret_file: Option<PathBuf>,
     /// Replicate over RDMA instead of TCP.
@@ -67,14 +67,15 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
     }
 
     let replica = builder.start(Store::default())?;
-    println!("member {node} waits for its cluster; a new one needs --init at one member");
+    println!("member {node} is waiting for its cluster (to create one, pass --init to one member)");
     if init {
         replica.handle().init().await?;
     }
-    // Until then the replica applies its log again, and a stale read would go back in time.
+    // Wait until the replica has replayed its log. Before that, a stale read could return older
+    // data than it did before the restart.
     replica.ready().await?;
 
     let address = clients[usize::from(node.0) - 1];
-    println!("member {node} serves http://{address}");
+    println!("member {node} is serving clients at http://{address}");
     Ok(Server::builder().add_routes(Service::routes(&replica.handle())).serve(address).await?)
 }

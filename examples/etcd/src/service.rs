@@ -1,4 +1,4 @@
-//! The gRPC services. A change is a command, and a read runs on a view.
+//! The gRPC services. Writes are proposed as commands, and reads run on views.
 
 use crate::machine::decode_reply;
 use crate::proto::command::Kind;
@@ -17,24 +17,26 @@ use tonic::codegen::BoxStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
-/// etcd's default of `--max-request-bytes`.
+/// etcd's default for `--max-request-bytes`.
 const REQUEST_BYTES_MAX: usize = 3 << 19;
-/// Kubernetes decides by this number whether it may request the progress of a watch.
+/// Kubernetes checks this version to decide whether it can request watch progress.
 const ETCD_VERSION: &str = "3.5.16";
-/// Number of renewals in flight for one gRPC stream. A client sends those of all its leases on one.
+/// The maximum number of renewals in flight on one gRPC stream. A client renews all its leases over
+/// a single stream.
 const RENEWALS_MAX: usize = 256;
 
-/// All services of one replica.
+/// Implements all the gRPC services for one replica.
 #[derive(Clone)]
 pub struct Service {
     pub(crate) replica: Handle,
     cluster_id: u64,
     member_id: u64,
-    /// The round of the newest ballot, which stands for the term of Raft.
+    /// The round of the latest ballot, which we report as the Raft term.
     term: Arc<AtomicU64>,
 }
 
-/// Completes the header of a response. The generated types have no trait for that field.
+/// Fills in a response's header. This is a macro because the generated types have no common trait
+/// for that field.
 macro_rules! respond {
     ($service:expr, $response:expr) => {{
         let mut response = $response;
@@ -55,13 +57,14 @@ pub(crate) fn status_of(failure: Failure) -> Status {
 }
 
 impl Service {
-    /// The services of a replica that has joined its cluster.
+    /// Returns the gRPC routes. The replica must already have joined its cluster.
     pub fn routes(replica: &Handle) -> Routes {
         let mut notifications = replica.subscribe();
         let status = replica.status();
         let term = Arc::new(AtomicU64::new(status.ballot.round));
         let service = Self {
-            // A client of etcd has other members to turn to, and should not wait at a lost one.
+            // Fail fast when this replica is unavailable, because etcd clients can try another
+            // member.
             replica: replica.for_relay(),
             cluster_id: status.cluster.unwrap_or_default(),
             member_id: status.node.0.into(),
@@ -88,7 +91,8 @@ impl Service {
         Some(ResponseHeader { cluster_id, member_id, revision, raft_term })
     }
 
-    /// Proposes at once, and not at the first poll, so that several can be in flight in order.
+    /// Proposes immediately rather than when the future is first polled, so that several commands
+    /// can be in flight and still keep their order.
     fn propose<R: Message + Default>(
         &self,
         kind: Kind,
@@ -115,7 +119,8 @@ impl kv_server::Kv for Service {
             if request.serializable { Consistency::Stale } else { Consistency::Linearizable };
         let store = self.view(consistency).await?.state;
 
-        // No command waits for this read, but the other clients of this thread would.
+        // A large read doesn't block commands, but it would block the other clients that this
+        // thread serves.
         if request.range_end.is_empty() && request.revision == 0 {
             return respond!(self, store.range(&request)?);
         }

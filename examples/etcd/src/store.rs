@@ -1,8 +1,8 @@
-//! [`Store`]: the current keys, and the changes that have led to them.
+//! [`Store`] holds the current keys and the history of changes to them.
 //!
-//! One history serves three purposes. A watch reads it forwards, a read of an old revision undoes
-//! it backwards, and a compaction drops its beginning. All collections are persistent, so a clone
-//! takes constant time, and is the view for a read or a checkpoint.
+//! The history has three uses. A watch reads it forwards, a read at an old revision undoes it
+//! backwards, and compaction drops its oldest entries. All the collections are persistent, so
+//! cloning the store takes constant time. Reads and checkpoints both work on such a clone.
 
 use crate::Result;
 use crate::leases::Leases;
@@ -20,21 +20,22 @@ pub(crate) type KeyRange = (Bound<Bytes>, Bound<Bytes>);
 /// The replicated state.
 #[derive(Clone)]
 pub struct Store {
-    /// The revision of the last complete command. All changes of the next one get the next.
+    /// The revision of the last completed command. All changes made by the next command get
+    /// `revision + 1`.
     pub(crate) revision: i64,
-    /// Older revisions cannot be read. As in etcd, it is -1 before the first compaction.
+    /// Revisions older than this can't be read. As in etcd, it is -1 before the first compaction.
     pub(crate) compacted: i64,
     pub(crate) keys: Keys,
     pub(crate) history: Vector<Change>,
     pub(crate) leases: Leases,
-    /// Size of all keys and values that are kept, old ones included.
+    /// The total size of all stored keys and values, including old versions.
     pub(crate) bytes: usize,
 }
 
-/// One change of one key.
+/// A single change to a single key.
 #[derive(Clone)]
 pub(crate) struct Change {
-    /// For a deletion it has only the key and the revision.
+    /// The key's new state. For a deletion, only the key and the revision are set.
     pub(crate) new: Arc<KeyValue>,
     pub(crate) old: Option<Arc<KeyValue>>,
 }
@@ -45,7 +46,8 @@ impl Change {
     }
 }
 
-/// The keys that a request names. An empty end means one key, and a zero byte means no end.
+/// The range of keys that a request refers to. An empty `end` selects a single key, and a zero byte
+/// means that there is no upper bound.
 pub(crate) fn key_range(key: &Bytes, end: &Bytes) -> KeyRange {
     let end = match end[..] {
         [] => Bound::Included(key.clone()),
@@ -88,9 +90,10 @@ impl Store {
         Some(ResponseHeader { revision: self.newest_revision(), ..Default::default() })
     }
 
-    /// The changes from this revision on.
+    /// Returns the changes made at or after `revision`.
     pub(crate) fn changes_from(&self, revision: i64) -> impl DoubleEndedIterator<Item = &Change> {
-        // No element compares as equal, so the search ends before the first one of the revision.
+        // The comparator never returns `Equal`, so the search stops just before the revision's
+        // first change.
         let order =
             |it: &Change| it.new.mod_revision.cmp(&revision).then(std::cmp::Ordering::Greater);
         let (Ok(first) | Err(first)) = self.history.binary_search_by(order);
@@ -110,7 +113,7 @@ impl Store {
         keys
     }
 
-    /// Checks that a revision can be read. 0 stands for the newest.
+    /// Checks that a revision can be read. 0 means the latest revision.
     pub(crate) fn check_revision(&self, revision: i64) -> Result<()> {
         if revision > self.revision {
             let text = "etcdserver: mvcc: required revision is a future revision";
@@ -128,7 +131,7 @@ impl Store {
         };
         let mut found: Vec<&KeyValue> = keys.range(range).map(|(_, pair)| &**pair).collect();
 
-        // The count is that of the whole range, before the filters and the limit.
+        // The count covers the whole range, before the filters and the limit are applied.
         let count = found.len() as i64;
         found.retain(|pair| !request.count_only && passes_filters(request, pair));
         sort(request, &mut found);
@@ -162,7 +165,7 @@ fn sort(request: &RangeRequest, pairs: &mut [&KeyValue]) {
     });
 }
 
-/// Changes.
+/// Writes.
 impl Store {
     /// Makes `new` the current state of its key. The caller adds the change to the history.
     pub(crate) fn replace(&mut self, new: KeyValue) -> Change {
@@ -188,7 +191,7 @@ impl Store {
         self.history.push_back(change);
     }
 
-    /// Ends a command. One that has changed no key has no revision.
+    /// Finishes a command. The revision only advances if the command changed a key.
     pub(crate) fn end_revision(&mut self) {
         self.revision = self.newest_revision();
     }
@@ -204,7 +207,7 @@ impl Store {
         if request.lease == 0 { Ok(()) } else { self.leases.get(request.lease).map(drop) }
     }
 
-    /// Follows [`Store::check_put`].
+    /// Stores a key. Call [`Store::check_put`] first.
     pub(crate) fn put(&mut self, request: &PutRequest) -> PutResponse {
         let old = self.keys.get(&request.key).cloned();
         let old = old.as_deref();
@@ -232,7 +235,7 @@ impl Store {
         DeleteRangeResponse { header: self.header(), ..response }
     }
 
-    /// Ends a lease, and deletes its keys in one revision.
+    /// Revokes a lease and deletes its keys, all in one revision.
     pub(crate) fn revoke(&mut self, id: i64) {
         self.leases.remove(id);
         for key in self.leases.keys_of(id) {
@@ -241,7 +244,8 @@ impl Store {
         self.end_revision();
     }
 
-    /// Forbids reads before `revision`. [`Store::drop_garbage`] frees their memory later, in steps.
+    /// Makes revisions before `revision` unreadable. [`Store::drop_garbage`] frees their memory
+    /// later, a little at a time.
     pub(crate) fn compact(&mut self, revision: i64) -> Result<()> {
         if revision <= self.compacted {
             return Err(compacted());

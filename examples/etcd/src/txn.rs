@@ -1,4 +1,4 @@
-//! Transactions: all comparisons and checks see the state before them.
+//! Transactions. All comparisons and checks run against the state as it was before the transaction.
 
 use crate::Result;
 use crate::proto::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -11,19 +11,21 @@ use quorate::Bytes;
 use std::collections::VecDeque;
 use tonic::Status;
 
-/// etcd's default of `--max-txn-ops`.
+/// etcd's default for `--max-txn-ops`.
 pub(crate) const OPERATIONS_MAX: usize = 128;
-/// Every replica builds the response to a transaction, which could read all keys many times.
+/// Limits how much a transaction can read. Without a limit it could read every key many times, and
+/// every replica has to build the response.
 const READ_BYTES_MAX: usize = 16 << 20;
 
-/// The way through a transaction and those nested in it.
+/// The branches taken through a transaction and its nested transactions.
 #[derive(Default)]
 struct Path<'a> {
-    /// Whether the comparisons hold, in the order in which the transactions begin.
+    /// Whether each transaction's comparisons succeeded, in the order in which the transactions
+    /// start.
     outcomes: VecDeque<bool>,
     puts: Vec<&'a PutRequest>,
     read_revisions: Vec<i64>,
-    /// Size of the ranges that have been read.
+    /// The total size of the ranges read so far.
     read_bytes: usize,
 }
 
@@ -35,7 +37,7 @@ impl Store {
     pub(crate) fn txn(&mut self, txn: &TxnRequest) -> Result<TxnResponse> {
         let mut path = Path::default();
         self.decide(txn, &mut path);
-        // Of two errors, etcd reports that of the put.
+        // Check the puts first, because etcd reports a put's error if there are several.
         path.puts.iter().try_for_each(|put| self.check_put(put))?;
         path.read_revisions.iter().try_for_each(|revision| self.check_revision(*revision))?;
 
@@ -65,7 +67,7 @@ impl Store {
                     let response = self.range(range)?;
                     path.read_bytes += response.encoded_len();
                     if path.read_bytes > READ_BYTES_MAX {
-                        let text = "a transaction reads at most 16 MiB: use a range outside of it";
+                        let text = "a transaction can read at most 16 MiB; use a range request";
                         return Err(Status::resource_exhausted(text));
                     }
                     Response::ResponseRange(response)
@@ -86,7 +88,7 @@ impl Store {
     fn holds(&self, compare: &Compare) -> bool {
         let mut found = self.keys.range(key_range(&compare.key, &compare.range_end)).peekable();
         if found.peek().is_none() {
-            // A missing key has zeros for all numbers, but not an empty value.
+            // For a missing key, all numbers compare as zero, but comparing its value always fails.
             return compare.target() != CompareTarget::Value
                 && holds_for(compare, &KeyValue::default());
         }
@@ -120,7 +122,7 @@ fn invalid<T>(text: &str) -> Result<T> {
     Err(Status::invalid_argument(format!("etcdserver: {text}")))
 }
 
-// The following checks need no state, so the service makes them before it proposes a command.
+// The checks below don't need the state, so the service runs them before it proposes a command.
 
 pub(crate) fn validate_key(key: &[u8]) -> Result<()> {
     if key.is_empty() { invalid("key is not provided") } else { Ok(()) }
@@ -134,7 +136,7 @@ pub(crate) fn validate_put(put: &PutRequest) -> Result<()> {
     if put.ignore_lease && put.lease != 0 { invalid("lease is provided") } else { Ok(()) }
 }
 
-/// Nested transactions may have as many operations as this one leaves of `operations_max`.
+/// Validates a transaction. Its nested transactions may use whatever it leaves of `operations_max`.
 pub(crate) fn validate_txn(txn: &TxnRequest, operations_max: usize) -> Result<()> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     if count > operations_max {
@@ -150,7 +152,7 @@ pub(crate) fn validate_txn(txn: &TxnRequest, operations_max: usize) -> Result<()
     })
 }
 
-/// What a part of a transaction may write.
+/// The keys that part of a transaction may write.
 #[derive(Default)]
 pub(crate) struct Writes {
     puts: std::collections::BTreeSet<Bytes>,
@@ -167,7 +169,8 @@ impl Writes {
     }
 
     fn of_branch(branch: &[RequestOp]) -> Result<Self> {
-        // This is the order of etcd. It lets a nested transaction delete what an earlier one puts.
+        // Check in the same order as etcd, which lets a nested transaction delete a key that an
+        // earlier one puts.
         let mut ordered: Vec<_> = requests(branch).collect();
         ordered.sort_by_key(|request| match request {
             Request::RequestDeleteRange(_) => 0,

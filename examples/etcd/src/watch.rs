@@ -1,9 +1,10 @@
-//! Watches. Each gRPC stream takes a view, sends what is new in its history, and waits for a later
-//! slot.
+//! Watches. Each gRPC stream runs a loop that takes a view, sends the new events from its history,
+//! and waits for the replica to apply another slot.
 //!
-//! Nothing is queued for a watcher: it is only a revision. So a slow client delays no command and
-//! no other client. If there is no view, as while the replica restores a checkpoint, the gRPC
-//! stream ends, and its client continues from its last revision.
+//! A watcher is just a position in the history, so we never queue events for it, and a slow client
+//! can't delay commands or other clients. If we can't get a view (for example while the replica is
+//! restoring a checkpoint), we close the gRPC stream, and the client resumes from its last
+//! revision.
 
 use crate::Result;
 use crate::proto::event::EventType;
@@ -25,20 +26,23 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Status, Streaming};
 
-/// A response ends with the revision that reaches this size, or this number of examined changes.
+/// Once a response reaches this size, or we have examined this many changes, we finish the current
+/// revision and send it.
 const RESPONSE_BYTES: usize = 1 << 20;
 const RESPONSE_CHANGES: usize = 1_000;
-/// A client that reads nothing for so long loses its gRPC stream, which keeps a view in memory.
+/// We close a gRPC stream whose client reads nothing for this long, because the stream keeps a view
+/// in memory.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval of `progress_notify`, as kubeadm sets it.
+/// The `progress_notify` interval. This is the value that kubeadm configures.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The ID in a response to all watchers of a gRPC stream, or to one that was not created.
+/// The watch ID in responses that are meant for all of a stream's watchers, or for a watcher that
+/// couldn't be created.
 const NO_ID: i64 = -1;
 
 struct Watcher {
     request: WatchCreateRequest,
-    /// The first revision that it has not examined.
+    /// The next revision to examine for this watcher.
     next: i64,
     last_response: Instant,
 }
@@ -49,7 +53,7 @@ struct Stream {
     out: mpsc::Sender<Result<WatchResponse>>,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    /// Whether the client prefers an error to a member that is cut off.
+    /// Whether the client wants an error when this member is cut off from the cluster.
     requires_leader: bool,
     is_progress_requested: bool,
 }
@@ -77,7 +81,7 @@ pub(crate) fn open(
 
 impl Stream {
     async fn serve(&mut self, requests: Streaming<WatchRequest>) -> Result<()> {
-        // A client may close its direction, and continue to read.
+        // A client may close its sending side and keep reading events.
         let mut requests = requests.fuse();
         let mut checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -92,7 +96,7 @@ impl Stream {
             if let Some(request) = request.take() {
                 self.on_request(request, &view.state).await?;
             }
-            self.send_news(&view.state).await?;
+            self.send_events(&view.state).await?;
             let is_behind = self.watchers.values().any(|it| it.next <= view.state.revision);
             drop(view.state);
 
@@ -137,7 +141,7 @@ impl Stream {
         self.send(response, store).await
     }
 
-    /// Returns the ID of the new watcher, or why there is none.
+    /// Creates a watcher and returns its ID, or the reason why it was rejected.
     fn create(
         &mut self,
         request: WatchCreateRequest,
@@ -160,8 +164,9 @@ impl Stream {
         Ok(id)
     }
 
-    /// Sends at most one response to each watcher, so that one which is behind delays no other.
-    async fn send_news(&mut self, store: &Store) -> Result<()> {
+    /// Sends at most one response to each watcher, so that a lagging watcher doesn't delay the
+    /// others.
+    async fn send_events(&mut self, store: &Store) -> Result<()> {
         let mut watchers = std::mem::take(&mut self.watchers);
         for (&watch_id, watcher) in &mut watchers {
             if let Some(response) = watcher.next_response(store) {
@@ -173,7 +178,9 @@ impl Stream {
         watchers.retain(|_, watcher| watcher.next >= store.compacted);
         self.watchers = watchers;
 
-        if self.is_progress_requested && self.watchers.values().all(|it| it.is_level_with(store)) {
+        if self.is_progress_requested
+            && self.watchers.values().all(|it| it.is_caught_up_with(store))
+        {
             self.is_progress_requested = false;
             self.send(WatchResponse { watch_id: NO_ID, ..Default::default() }, store).await?;
         }
@@ -182,9 +189,10 @@ impl Stream {
 }
 
 impl Watcher {
-    /// Whether a report of progress would be true. A client resumes behind the reported revision,
-    /// so it would miss events if the watcher were behind, and repeat some if this replica were.
-    fn is_level_with(&self, store: &Store) -> bool {
+    /// Whether it is safe to send a progress notification. A client resumes after the reported
+    /// revision, so it would miss events if the watcher were lagging, and see duplicates if this
+    /// replica were lagging.
+    fn is_caught_up_with(&self, store: &Store) -> bool {
         self.next == store.revision + 1
     }
 
@@ -195,7 +203,7 @@ impl Watcher {
         }
         let events = if self.next <= store.revision { self.take_events(store) } else { Vec::new() };
         let is_progress_due = self.request.progress_notify
-            && self.is_level_with(store)
+            && self.is_caught_up_with(store)
             && self.last_response.elapsed() >= PROGRESS_INTERVAL;
         (is_progress_due || !events.is_empty())
             .then(|| WatchResponse { events, ..Default::default() })
@@ -206,7 +214,7 @@ impl Watcher {
         let mut events = Vec::new();
         let mut bytes = 0;
         for (examined, change) in store.changes_from(self.next).enumerate() {
-            // A client resumes by revision, so no response may end within one.
+            // Clients resume by revision, so we must never split a revision across responses.
             let begins_revision = change.new.mod_revision >= self.next;
             if begins_revision && (examined >= RESPONSE_CHANGES || bytes >= RESPONSE_BYTES) {
                 return events;
@@ -237,7 +245,8 @@ impl Watcher {
     }
 }
 
-/// The key before the revision of `change`, in which nested transactions may have changed it twice.
+/// Returns the key as it was before `change`'s revision. Nested transactions can change a key twice
+/// within one revision.
 fn previous<'a>(change: &'a Change, store: &'a Store) -> Option<&'a KeyValue> {
     let old = change.old.as_deref()?;
     if old.mod_revision < change.new.mod_revision {

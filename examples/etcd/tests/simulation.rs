@@ -1,4 +1,5 @@
-//! The store in simulated clusters, with the requests that are also compared with etcd.
+//! Runs the store in simulated clusters, using the same random requests as the comparison with
+//! etcd.
 
 #[path = "../src/bin/judge/requests.rs"]
 mod requests;
@@ -10,7 +11,8 @@ use quorate_test::{Rng, Simulation};
 use requests::Requests;
 
 fn requests<'a>(random: &'a mut Rng, done: &[(Vec<u8>, Vec<u8>)]) -> Requests<'a> {
-    // Every response has its header in the same field, and this type has no other.
+    // Every response has its header in the same field, so we can decode any of them as a
+    // `CompactionResponse`, which has no other fields.
     let header = |reply: &[u8]| CompactionResponse::decode(reply.strip_prefix(&[0])?).ok()?.header;
     let newest = done.iter().rev().find_map(|(_, reply)| header(reply));
     Requests { random, revision: newest.map_or(1, |header| header.revision), lease_seconds: 2 }

@@ -1,8 +1,9 @@
-//! The definitions that take the place of glibc's. Each has the signature and the contract of the
-//! function of that name.
+//! Our replacements for glibc's functions. Each has the same signature and contract as the
+//! original.
 //!
-//! The real values come from system calls and from `secure_getenv`, not from `dlsym(RTLD_NEXT)`:
-//! `dlsym` may allocate, and allocators call these functions while they initialize.
+//! To get the real values, we use system calls and `secure_getenv` instead of `dlsym(RTLD_NEXT)`.
+//! That is because `dlsym` may allocate, and allocators call these functions while they are
+//! initializing.
 
 use crate::system::{CURRENT, System, Variable};
 use libc::{c_char, c_int, c_long, c_uint, c_void, clockid_t, pid_t, time_t, timespec, timeval};
@@ -10,18 +11,18 @@ use std::ffi::CStr;
 use std::ptr;
 
 unsafe extern "C" {
-    /// Equal to `getenv`, except in a set-user-ID program.
+    /// The same as `getenv`, except in a setuid binary.
     fn secure_getenv(name: *const c_char) -> *mut c_char;
 }
 
-/// Calls `read` with the system of this thread, if there is one.
+/// Calls `read` with this thread's simulated system, if it has one.
 fn replaced<R>(read: impl FnOnce(&System) -> R) -> Option<R> {
     // SAFETY: only `System::enter` stores a pointer. It borrows the system, and removes the pointer
     // before it returns or unwinds. It is a caller of this function, on this thread.
     unsafe { CURRENT.get().as_ref() }.map(read)
 }
 
-/// `None` outside of a system, and for clocks of processor time.
+/// Returns the simulated time, or `None` for CPU time clocks and outside a simulated system.
 fn replaced_clock(clock: clockid_t) -> Option<timespec> {
     let time = match clock {
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => replaced(System::wall_clock)?,
@@ -111,7 +112,8 @@ unsafe extern "C" fn getrandom(out: *mut c_void, length: usize, flags: c_uint) -
     filled.unwrap_or_else(real)
 }
 
-/// Inside a system, a sync does not wait for the disk: a test loses nothing in a power failure.
+/// Inside a simulated system, fsync doesn't wait for the disk, since a test has nothing to lose in
+/// a power failure.
 fn sync(call: c_long, file: c_int) -> c_int {
     match replaced(System::sync_fails) {
         // SAFETY: both system calls take only a descriptor, and reject an invalid one.
@@ -244,7 +246,8 @@ mod tests {
 
     #[test]
     fn only_the_chosen_sync_fails() {
-        // The kernel rejects a sync of this device, so `EINVAL` proves a system call.
+        // The kernel refuses to fsync this device, so `EINVAL` proves that the real system call was
+        // made.
         let file = std::fs::File::open("/dev/null").unwrap();
         let sync = || [file.sync_all(), file.sync_data()].map(|sync| sync.err()?.raw_os_error());
         let system = system(1);

@@ -1,24 +1,29 @@
-//! Replaces the clocks, environment variables, process ID and random bytes that a thread reads.
+//! Lets a test replace the clocks, environment variables, process ID and random bytes that a thread
+//! sees.
 //!
-//! A program that links this crate defines `clock_gettime`, `gettimeofday`, `time`, `getenv`,
-//! `getpid` and `getrandom` itself, so the standard library and C code call these instead of
-//! glibc's. Inside [`System::enter`] they return simulated values. Everywhere else they return the
-//! real ones.
+//! A binary that links this crate gets its own definitions of `clock_gettime`, `gettimeofday`,
+//! `time`, `getenv`, `getpid` and `getrandom`, which the standard library and any C code then call
+//! instead of glibc's. Inside [`System::enter`] they return simulated values. Everywhere else they
+//! return the real ones.
 //!
-//! It also defines `fsync` and `fdatasync`. Inside [`System::enter`] they do nothing, or fail: see
-//! [`System::with_failing_sync`]. Everywhere else they make the system call.
+//! The crate also defines `fsync` and `fdatasync`. Inside [`System::enter`] they do nothing, unless
+//! you make them fail with [`System::with_failing_sync`]. Everywhere else they make the real system
+//! call.
 //!
-//! The definitions exist only on Linux for x86-64 and AArch64 with a dynamically linked glibc.
-//! Elsewhere the crate builds and replaces nothing: see [`is_available`].
+//! The replacements only exist on Linux for x86-64 and AArch64 with a dynamically linked glibc. On
+//! other targets the crate still builds, but replaces nothing (see [`is_available`]).
 //!
-//! # Why a crate, and why no callbacks
+//! # Why this is a separate crate
 //!
-//! Only `quorate-test` uses it. It is not a feature of `quorate-ffi`, because Cargo unifies
-//! features: the product must never link these definitions.
+//! Only `quorate-test` uses it, and production binaries must never link these definitions. A
+//! feature of `quorate-ffi` couldn't guarantee that, because Cargo unifies features.
 //!
-//! A [`System`] is data and not a trait. Allocators and signal handlers call the C functions, so
-//! these must not allocate, block or panic, and unsafe code relies on their results, for example on
-//! a positive process ID. A safe implementation of a trait could break each of these.
+//! # Why there are no callbacks
+//!
+//! [`System`] is plain data instead of a trait. Allocators and signal handlers call these C
+//! functions, so they must not allocate, block or panic. Unsafe code also relies on their results,
+//! for example on the process ID being positive. A safe trait implementation could break any of
+//! these rules.
 
 #[cfg(all(
     target_os = "linux",
@@ -32,7 +37,7 @@ mod system;
 
 pub use system::{Reads, Settings, System};
 
-/// Whether [`System::enter`] replaces any value in this program.
+/// Whether [`System::enter`] has any effect in this binary.
 #[must_use]
 pub fn is_available() -> bool {
     System::new(Settings::default()).enter(std::process::id) != std::process::id()

@@ -1,4 +1,4 @@
-//! [`System`]: the simulated values, and the record of which were read.
+//! [`System`] holds the simulated values, and records which of them were read.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -10,18 +10,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Values of environment variables, which parse as a number or a flag. `None` is not set.
+/// The simulated values for environment variables, chosen to parse as a number or a flag. `None`
+/// means unset.
 const VALUES: [Option<&CStr>; 7] =
     [None, Some(c"0"), Some(c"1"), Some(c"3"), Some(c"100000"), Some(c"true"), Some(c"false")];
 
-/// Prefixes of the variables of the toolchain, the loader and allocators, which are never replaced.
+/// Prefixes of variables used by the toolchain, the loader and allocators. These are never
+/// replaced.
 const TOOLCHAIN_VARIABLES: [&str; 7] =
     ["RUST_", "CARGO_", "LLVM_", "LD_", "MALLOC_", "MIMALLOC_", "TMPDIR"];
 
-/// Space for the names of the variables that were read. Further variables have their real values.
+/// Space for recording the names of variables that were read. Once it is full, further variables
+/// keep their real values.
 const NAMES_BYTES_MAX: usize = 4096;
 
-/// Above the highest process ID of Linux, so that a signal to a simulated ID reaches no process.
+/// Higher than any real Linux process ID, so that a signal sent to a simulated ID reaches nobody.
 const PROCESS_ID_MIN: i32 = 1 << 23;
 
 /// The parameters of a [`System`]. Every combination of values is safe.
@@ -29,13 +32,13 @@ const PROCESS_ID_MIN: i32 = 1 << 23;
 pub struct Settings {
     /// The wall clock at uptime zero, in milliseconds since 1970.
     pub boot_time_ms: u64,
-    /// Each reading of a clock advances the uptime by this time, in microseconds.
+    /// How many microseconds the uptime advances each time a clock is read.
     pub tick_us: u64,
     /// Determines the process ID, the random bytes and the values of variables.
     pub seed: u64,
     /// Whether environment variables are replaced.
     pub replaces_variables: bool,
-    /// Variables that keep their real values in any case.
+    /// Variables that always keep their real values.
     pub real_variables: Arc<BTreeSet<String>>,
 }
 
@@ -46,7 +49,7 @@ pub struct Reads {
     pub clock: bool,
     /// The process ID.
     pub process_id: bool,
-    /// The variables with a replaced value, in the order of their first reading.
+    /// The variables whose values were replaced, in the order they were first read.
     pub variables: Vec<String>,
 }
 
@@ -58,7 +61,7 @@ pub struct System {
     uptime_us: AtomicU64,
     /// Number of random bytes so far.
     random_bytes: AtomicU64,
-    /// Number of syncs up to and including the one that fails. Zero if none will fail.
+    /// How many more syncs until one fails, counting the failing one. Zero if none will fail.
     syncs_to_failure: AtomicU64,
     has_read_clock: AtomicBool,
     has_read_process_id: AtomicBool,
@@ -67,12 +70,12 @@ pub struct System {
 }
 
 thread_local! {
-    /// The system of the innermost running [`System::enter`], or null. It has no destructor and
-    /// needs no initialization, so it is accessible while a thread starts and ends.
+    /// The system of the innermost active [`System::enter`], or null. It has no destructor and
+    /// needs no initialization, so it is accessible even while a thread is starting or exiting.
     pub(crate) static CURRENT: Cell<*const System> = const { Cell::new(ptr::null()) };
 }
 
-/// Sets [`CURRENT`] when it is dropped, also after a panic.
+/// Restores [`CURRENT`] when dropped, even after a panic.
 struct Restore(*const System);
 
 impl Drop for Restore {
@@ -96,13 +99,13 @@ impl System {
         }
     }
 
-    /// Calls `run`. Meanwhile this thread, and no other, reads the values of this system.
+    /// Calls `run`. During the call, the current thread (and no other) sees this system's values.
     pub fn enter<R>(&self, run: impl FnOnce() -> R) -> R {
         let _outer = Restore(CURRENT.replace(self));
         run()
     }
 
-    /// The monotonic clock, in milliseconds. This reading does not advance it.
+    /// Returns the monotonic clock in milliseconds, without advancing it.
     #[must_use]
     pub fn uptime_ms(&self) -> u64 {
         self.uptime_us.load(Relaxed) / 1000
@@ -113,8 +116,8 @@ impl System {
         self.uptime_us.fetch_max(uptime_ms.saturating_mul(1000), Relaxed);
     }
 
-    /// Calls `run`. Meanwhile the sync with this number, counted from 1, fails with `EIO`. Also
-    /// returns whether `run` has reached that sync.
+    /// Calls `run`, making the `number`th sync (counting from 1) fail with `EIO`. Returns the
+    /// result of `run`, and whether it got as far as that sync.
     pub fn with_failing_sync<R>(&self, number: NonZeroU64, run: impl FnOnce() -> R) -> (R, bool) {
         self.syncs_to_failure.store(number.get(), Relaxed);
         let returned = run();
@@ -138,7 +141,7 @@ impl System {
 #[allow(dead_code, reason = "other targets have no `getenv` that reads it")]
 pub(crate) enum Variable {
     Real,
-    /// `None` is not set.
+    /// `None` means unset.
     Replaced(Option<&'static CStr>),
 }
 
@@ -168,9 +171,10 @@ impl System {
         Variable::Replaced(VALUES[self.hash(text) as usize % VALUES.len()])
     }
 
-    /// Adds a name with its final zero to `names`, and returns whether it is there.
+    /// Adds a NUL-terminated name to `names`. Returns whether the name is recorded there now.
     fn record(&self, name: &[u8]) -> bool {
-        // This thread may hold the lock itself: `reads` allocates, and allocators read variables.
+        // This thread may already hold the lock, because `reads` allocates and allocators read
+        // environment variables.
         let Ok(mut names) = self.names.try_lock() else { return false };
         if names.split_inclusive(|byte| *byte == 0).any(|known| known == name) {
             return true;

@@ -1,4 +1,4 @@
-//! [`Provider`]: what a device implements.
+//! The [`Provider`] trait, which a device written in Rust implements.
 
 use super::work::{Entry, Receive, Requests};
 use crate::sys::verbs as sys;
@@ -9,19 +9,19 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
-/// An open device; dropping it closes the device.
+/// An open device. Dropping it closes the device.
 ///
-/// Each method corresponds to the function of libibverbs that it names, and returns that function's
-/// error numbers. Objects are identified by the numbers that the device gave them. Any thread may
-/// call any method.
+/// Each method corresponds to the libibverbs function named in its documentation, and returns the
+/// same error numbers. Objects are identified by numbers that the device assigns. Any method can be
+/// called from any thread.
 ///
 /// # Safety
-/// The safe wrappers trust a device as they trust libibverbs. It accesses memory only through
-/// regions that are registered, and through inline data during the call that posts it. When a
-/// region is deregistered, it accesses no byte of it any longer.
+/// The safe wrappers trust a provider just as they trust libibverbs. It must access memory only
+/// through registered regions, or through inline data during the call that posts it. Once a region
+/// has been deregistered, the provider must not access any byte of it.
 pub unsafe trait Provider: Sized + Send + Sync + 'static {
-    /// See [`crate::verbs::Library::medium`].
-    const MEDIUM: &'static str;
+    /// See [`crate::verbs::Library::transport_name`].
+    const TRANSPORT_NAME: &'static str;
 
     /// `ibv_get_device_list`.
     fn devices() -> Vec<Listed>;
@@ -29,7 +29,8 @@ pub unsafe trait Provider: Sized + Send + Sync + 'static {
     /// The device that has an IP address, for `rdma_bind_addr` and `rdma_resolve_addr`.
     fn locate(address: IpAddr) -> Option<Location>;
 
-    /// `ibv_open_device`. The device raises `events` when [`Provider::next_event`] has one.
+    /// `ibv_open_device`. The device raises `events` whenever [`Provider::next_event`] has an event
+    /// to return.
     fn open(name: &str, events: Signal) -> io::Result<Self>;
 
     /// `ibv_query_device`.
@@ -55,8 +56,9 @@ pub unsafe trait Provider: Sized + Send + Sync + 'static {
     /// `ibv_reg_mr`.
     ///
     /// # Safety
-    /// The memory starts at a page. Its pages belong to the caller as a whole, may be written by
-    /// the device at any time, and stay mapped until [`Provider::deregister`] has succeeded.
+    /// The memory must start at a page boundary, and the caller must own all of its pages in full.
+    /// The device may write to them at any time, and they must stay mapped until
+    /// [`Provider::deregister`] has succeeded.
     unsafe fn register(
         &self,
         domain: u32,
@@ -86,7 +88,8 @@ pub unsafe trait Provider: Sized + Send + Sync + 'static {
     /// `ibv_poll_cq`: passes up to `count_max` completions to `each`.
     fn poll(&self, queue: u32, count_max: usize, each: impl FnMut(Entry)) -> Result<(), Overrun>;
 
-    /// `ibv_create_qp`, with one queue for sends and receives. Updates `sizes` to what it grants.
+    /// `ibv_create_qp`, with one completion queue for both sends and receives. Updates `sizes` to
+    /// the sizes actually granted.
     fn add_pair(&self, domain: u32, queue: u32, sizes: &mut sys::ibv_qp_cap) -> io::Result<u32>;
 
     /// `ibv_modify_qp`. `has` tests whether the caller has set an attribute.
@@ -103,10 +106,11 @@ pub unsafe trait Provider: Sized + Send + Sync + 'static {
     /// `ibv_post_recv`, for one request.
     fn post_receive(&self, pair: u32, receive: Receive) -> io::Result<()>;
 
-    /// `ibv_post_send`. An error rejects the request that was taken last, and all later ones.
+    /// `ibv_post_send`. Returning an error rejects the request most recently taken from `requests`,
+    /// and all later ones.
     ///
     /// # Safety
-    /// The pieces of inline requests are readable during the call.
+    /// The pieces of inline requests must be readable for the duration of the call.
     unsafe fn post_send(&self, pair: u32, requests: &mut Requests<'_>) -> io::Result<()>;
 }
 
@@ -124,31 +128,32 @@ pub struct Listed {
 pub struct Location {
     /// Its name.
     pub device: String,
-    /// The GID of all queue pairs that it reaches.
+    /// The GID shared by all queue pairs that the device can reach.
     pub gid: [u8; 16],
-    /// Identifies its network among those on this machine. Each has its own ports.
+    /// Distinguishes the device's network from others on this host. Each network has its own port
+    /// numbers.
     pub network: u64,
 }
 
 /// The keys of a memory region.
 #[derive(Clone, Copy, Debug)]
 pub struct Keys {
-    /// For the pieces of requests.
+    /// The local key, used in a request's pieces.
     pub local: u32,
-    /// For peers.
+    /// The remote key, which is given to peers.
     pub remote: u32,
 }
 
-/// A completion queue had no room for a completion, or does not exist.
+/// A completion queue overflowed or does not exist.
 #[derive(Clone, Copy, Debug)]
 pub struct Overrun;
 
 /// An asynchronous event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// The queue pair with this number failed by an error of the device.
+    /// The queue pair with this number failed because of a device error.
     PairFailed(u32),
-    /// The queue pair with this number rejected a request of its peer.
+    /// The queue pair with this number rejected a request from its peer.
     AccessDenied(u32),
     /// A completion queue overran.
     Overrun,
@@ -160,7 +165,8 @@ pub enum Event {
     Fatal,
 }
 
-/// A descriptor that is readable from [`Signal::raise`] until its owner has taken the events.
+/// A file descriptor that becomes readable on [`Signal::raise`], and stays so until its owner has
+/// consumed the events.
 #[derive(Clone, Debug)]
 pub struct Signal(Arc<OwnedFd>);
 

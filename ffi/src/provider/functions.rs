@@ -1,9 +1,9 @@
-//! The functions of libibverbs with their C signatures, in front of a [`Provider`].
+//! Implements the libibverbs functions, with their C signatures, on top of a [`Provider`].
 //!
-//! All of them have one obligation, called *the caller's promise* below: each pointer to an object
-//! came from the same table of functions and is not freed yet, and each other pointer is valid as
-//! the manual page requires. [`crate::verbs`] has the same obligation to the real library, and its
-//! `SAFETY` comments discharge it.
+//! They all have the same safety requirement, which the comments below call "the caller's promise":
+//! every object pointer must have come from the same function table and not have been freed, and
+//! every other pointer must be valid as the man page requires. The real library requires the same
+//! of [`crate::verbs`], whose `SAFETY` comments show that it complies.
 
 use super::device::{Event, Provider, Signal};
 use super::work::{Receive, Requests};
@@ -95,12 +95,12 @@ pub(super) fn new<T>(value: T) -> *mut T {
     Box::into_raw(Box::new(value))
 }
 
-/// The result of a function that returns an error number.
+/// Converts a result for a function that returns an error number.
 fn code(result: io::Result<()>) -> c_int {
     result.map_or_else(|error| error.raw_os_error().unwrap_or(libc::EIO), |()| 0)
 }
 
-/// The result of a function that returns a pointer, and sets `errno` if that is null.
+/// Converts a result for a function that returns a pointer, or null with `errno` set.
 pub(super) fn pointer<T>(result: io::Result<T>) -> *mut T {
     result.map(new).unwrap_or_else(|error| {
         set_errno(code(Err(error)));
@@ -117,7 +117,7 @@ pub(super) fn set_errno(code: c_int) {
 
 pub(super) fn device(name: &str, transport_type: sys::ibv_transport_type) -> sys::ibv_device {
     let mut device = sys::ibv_device { transport_type, ..Default::default() };
-    // The last byte remains zero, and ends the name.
+    // Leave the last byte zero to terminate the name.
     let [letters @ .., _] = &mut device.name;
     letters.iter_mut().zip(name.bytes()).for_each(|(to, byte)| *to = byte as c_char);
     device
@@ -157,7 +157,7 @@ unsafe extern "C" fn open_device<P: Provider>(
 ) -> *mut sys::ibv_context {
     // SAFETY: the caller's promise.
     let name = unsafe { get_device_name(device) };
-    // SAFETY: `get_device_list` has ended the name with a zero.
+    // SAFETY: `get_device_list` has NUL-terminated the name.
     let name = unsafe { CStr::from_ptr(name) }.to_string_lossy();
     let open = || {
         let events = Signal::new()?;
@@ -318,7 +318,8 @@ unsafe extern "C" fn destroy_cq<P: Provider>(queue: *mut sys::ibv_cq) -> c_int {
     0
 }
 
-/// Takes all events at once. It does not name the queue: the caller polls all of them.
+/// Consumes all events at once. It doesn't say which queue they came from, because the caller polls
+/// every queue anyway.
 unsafe extern "C" fn get_cq_event(
     channel: *mut sys::ibv_comp_channel,
     queue: *mut *mut sys::ibv_cq,
@@ -337,7 +338,8 @@ unsafe extern "C" fn get_cq_event(
 
 extern "C" fn ack_cq_events(_queue: *mut sys::ibv_cq, _count: c_uint) {}
 
-/// The caller takes events until there is none, so the first one may clear the signal.
+/// The caller keeps taking events until there are none left, so it is safe to clear the signal on
+/// the first one.
 unsafe extern "C" fn get_async_event<P: Provider>(
     context: *mut sys::ibv_context,
     into: *mut sys::ibv_async_event,
@@ -349,8 +351,8 @@ unsafe extern "C" fn get_async_event<P: Provider>(
     let Some(event) = context.provider.next_event() else { return -1 };
     context.events.clear();
 
-    // Another thread may destroy the queue pair meanwhile. The event therefore has a stand-in with
-    // its number, until the acknowledgment.
+    // Another thread may destroy the queue pair in the meantime. The event therefore points to a
+    // stand-in with the same number, which lives until the event is acknowledged.
     // SAFETY: every field is a number or a pointer: zeros are valid.
     let pair = |qp_num| Element { qp: new(sys::ibv_qp { qp_num, ..unsafe { zeroed() } }) };
     let (event_type, element) = match event {
@@ -474,8 +476,8 @@ unsafe extern "C" fn poll_cq<P: Provider>(
     let capacity = usize::try_from(capacity).unwrap_or(0);
     let mut count = 0;
     let polled = provider.poll(number, capacity, |entry| {
-        // A provider is safe code, so this bound cannot be left to it.
-        assert!(count < capacity, "more completions than were asked for");
+        // A provider's `poll` is safe code, so we can't trust it to respect this bound.
+        assert!(count < capacity, "the provider returned more completions than requested");
         // SAFETY: the caller passes memory for `capacity` completions.
         unsafe { into.wrapping_add(count).write(entry.completion()) };
         count += 1;

@@ -1,8 +1,9 @@
-//! The functions of librdmacm with their C signatures, in front of [`super::rendezvous`].
+//! Implements the librdmacm functions, with their C signatures, on top of [`super::rendezvous`].
 //!
-//! *The caller's promise* is that of [`super::functions`], and that the calls for one channel and
-//! its identifier do not overlap. A channel has one identifier: that of a connection request must
-//! be migrated or destroyed before the next call for the channel.
+//! "The caller's promise" means the same as in [`super::functions`], plus that calls for one
+//! channel and its identifier never overlap. A channel can have only one identifier, so a
+//! connection request's identifier must be migrated or destroyed before the next call on the
+//! channel.
 
 use super::device::Provider;
 use super::functions::{device, new, pointer, set_errno};
@@ -19,7 +20,7 @@ use std::sync::Arc;
 struct Channel {
     channel: cm::rdma_event_channel,
     poller: Arc<Poller>,
-    /// Null, or its live identifier.
+    /// The channel's live identifier, or null.
     id: *mut cm::rdma_cm_id,
 }
 
@@ -37,14 +38,14 @@ struct Event {
     private_data: Vec<u8>,
 }
 
-/// Stands in for the context that librdmacm opens. It only names the device.
+/// A stand-in for the context that librdmacm opens. It only provides the device's name.
 #[repr(C)]
 struct Context {
     context: sys::ibv_context,
     device: sys::ibv_device,
 }
 
-/// The table of functions that connect the devices of `P`.
+/// Returns the function table for connecting `P`'s devices.
 #[must_use]
 pub fn manager<P: Provider>() -> cm::Cm {
     cm::Cm {
@@ -77,7 +78,7 @@ impl Id {
         new(created).cast()
     }
 
-    /// Copies the addresses and the device of the endpoint to the fields that C code reads.
+    /// Copies the endpoint's addresses and device into the fields that C code reads.
     fn publish(&mut self) {
         self.id.route.addr.src_storage = self.endpoint.local.into();
         self.id.route.addr.dst_storage = self.endpoint.peer.into();
@@ -97,7 +98,7 @@ impl Id {
     }
 }
 
-/// The result of a function that returns 0, or -1 with `errno`.
+/// Converts a result for a function that returns 0, or -1 with `errno` set.
 fn status(result: Result<()>) -> c_int {
     let Err(error) = result else { return 0 };
     set_errno(error.raw_os_error());
@@ -175,7 +176,8 @@ unsafe extern "C" fn migrate_id(
     code
 }
 
-/// Ports are free as soon as their listener is gone, so that only the traffic class has an effect.
+/// Only the traffic class has any effect. Address reuse isn't needed, because a port is free as
+/// soon as its listener is gone.
 unsafe extern "C" fn set_option(
     id: *mut cm::rdma_cm_id,
     _level: c_int,
@@ -278,10 +280,10 @@ unsafe extern "C" fn init_qp_attr(
     0
 }
 
-/// The message with the parameters of a request or a reply.
+/// Builds a request or reply message from connection parameters.
 ///
 /// # Safety
-/// The caller's promise, which covers the private data.
+/// The caller's promise, which also covers the private data.
 unsafe fn message(kind: c_uint, parameters: *mut cm::rdma_conn_param) -> Message {
     // SAFETY: the caller's promise.
     let parameters = unsafe { *parameters };

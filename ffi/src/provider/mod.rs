@@ -1,11 +1,12 @@
-//! RDMA devices that are written in Rust. *Provider* is the term of rdma-core for a driver.
+//! Support for RDMA devices written in Rust. "Provider" is rdma-core's term for a driver.
 //!
-//! A device implements [`Provider`], with numbers in place of pointers. [`library`] puts the C
-//! functions of libibverbs and librdmacm in front of it, so that [`crate::verbs`] runs on it
-//! unchanged. The device between processes (`shm`) is one; the tests have another, with faults.
+//! A device implements the [`Provider`] trait, which identifies objects by number instead of by
+//! pointer. [`library`] wraps it in the C functions of libibverbs and librdmacm, so that
+//! [`crate::verbs`] runs on it unchanged. There are two such devices: the shared memory device
+//! (`shm`), and a fake with fault injection in the tests.
 //!
-//! A provider has one port, with number 1, and one GID. It supports what Quorate uses: reliable
-//! connections, writes, reads, sends, and receives with at most one piece.
+//! A provider has a single port, number 1, and a single GID. It supports only what Quorate uses:
+//! reliable connections, writes, reads, sends, and receives with at most one piece.
 
 mod device;
 mod functions;
@@ -20,8 +21,8 @@ pub use work::{Entry, Receive, Request, Requests};
 
 use crate::verbs::Library;
 
-/// A library that lists the devices of `P`.
+/// Returns a library whose devices are provided by `P`.
 #[must_use]
 pub fn library<P: Provider>() -> Library {
-    Library::from_tables(functions::<P>(), manager::<P>(), P::MEDIUM)
+    Library::from_tables(functions::<P>(), manager::<P>(), P::TRANSPORT_NAME)
 }

@@ -1,11 +1,11 @@
-//! The connection manager of devices that are written in Rust: a Unix socket for each connection.
+//! The connection manager for devices written in Rust. It uses one Unix socket per connection.
 //!
-//! A listener binds the abstract name `quorate-cm/NETWORK/ADDRESS:PORT` (unix(7)). The ends
-//! exchange the three messages of InfiniBand's manager: request, reply, and ready. The kernel
-//! closes the sockets of a process that ends, which its peers report as a disconnect.
+//! A listener binds the abstract socket name `quorate-cm/NETWORK/ADDRESS:PORT` (unix(7)). The two
+//! ends exchange the same three messages as InfiniBand's connection manager: request, reply and
+//! ready. When a process exits, the kernel closes its sockets, and its peers report a disconnect.
 //!
-//! An abstract name has no file that could remain, and no permissions: both ends therefore check
-//! that the other belongs to the same user. They must share the network namespace.
+//! Abstract sockets leave no file behind, but they also have no permissions, so each end checks
+//! that the other runs as the same user. Both must be in the same network namespace.
 
 use super::device::{Location, Signal};
 use crate::sys::cm;
@@ -22,9 +22,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
-/// Ports that are selected for port 0 (RFC 6335, section 6).
+/// The range from which we pick a port when asked for port 0 (RFC 6335, section 6).
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 49152..=65535;
-/// Maximum number of dialers whose request has not arrived yet. The oldest one is dropped.
+/// Maximum number of dialers that have connected but not yet sent their request. Beyond that, we
+/// evict the oldest.
 const DIALERS_MAX: usize = 1024;
 const ADDRESS_BYTES: usize = 18;
 const HEADER_BYTES: usize = 8 + 2 * ADDRESS_BYTES;
@@ -35,11 +36,11 @@ const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0
 /// [`super::Provider::locate`].
 pub(super) type Locate = fn(IpAddr) -> Option<Location>;
 
-/// An event channel: one descriptor that is readable when any of its sources is.
+/// An event channel: a single file descriptor that is readable whenever any of its sources is.
 #[derive(Debug)]
 pub(super) struct Poller {
     epoll: OwnedFd,
-    /// Raised while an event is queued that no socket has caused.
+    /// Raised while there is a queued event that did not come from a socket.
     signal: Signal,
 }
 
@@ -59,14 +60,15 @@ impl Poller {
         epoll::add(&self.epoll, source, epoll::EventData::new_u64(0), epoll::EventFlags::IN)
     }
 
-    /// Closing is not enough: a child between `fork` and `exec` keeps the socket open.
+    /// Removes a source explicitly. Closing it isn't enough, because a child process keeps the
+    /// socket open between `fork` and `exec`.
     fn remove(&self, source: impl AsFd) {
         // It fails if the source was not added.
         let _ = epoll::delete(&self.epoll, source);
     }
 }
 
-/// A message between the ends. Its kind is the event that it causes.
+/// A message between the two ends. Its kind is the event that it triggers at the receiver.
 #[derive(Clone, Debug)]
 pub(super) struct Message {
     pub(super) kind: c_uint,
@@ -122,7 +124,7 @@ impl Message {
     fn receive(socket: &OwnedFd) -> Result<Self> {
         let mut bytes = [0; HEADER_BYTES + PRIVATE_DATA_BYTES_MAX];
         let (length, _) = net::recv(socket, &mut bytes, RecvFlags::empty())?;
-        // The end of the connection reads as an empty message.
+        // A closed connection reads as an empty message.
         Self::decode(&bytes[..length]).ok_or(Errno::CONNRESET)
     }
 }
@@ -130,7 +132,7 @@ impl Message {
 /// An event, with the new endpoint of a connection request.
 pub(super) type Event = (Message, Option<Endpoint>);
 
-/// What an identifier of the manager stands for.
+/// The state behind a connection manager identifier.
 #[derive(Debug)]
 pub(super) struct Endpoint {
     locate: Locate,
@@ -143,13 +145,13 @@ pub(super) struct Endpoint {
     pub(super) peer_pair: u32,
     socket: Option<OwnedFd>,
     state: State,
-    /// An event that no socket has caused.
+    /// A pending event that did not come from a socket.
     queued: Option<c_uint>,
 }
 
 #[derive(Debug)]
 enum State {
-    /// With the dialers whose request has not arrived yet.
+    /// Listening, with the dialers whose request has not arrived yet.
     Listening(VecDeque<OwnedFd>),
     /// The next message must be of this kind.
     Expecting(c_uint),
@@ -258,7 +260,7 @@ impl Endpoint {
         }
     }
 
-    /// Causes the event of a disconnect at both ends.
+    /// Triggers a disconnect event at both ends.
     pub(super) fn disconnect(&self) {
         if let Some(socket) = &self.socket {
             let _ = net::shutdown(socket, Shutdown::Both);
@@ -345,7 +347,7 @@ fn is_of_this_user(socket: &OwnedFd) -> bool {
     net::sockopt::socket_peercred(socket).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
 
-/// The dynamic ports in turn, from one that depends on the process.
+/// Cycles through the dynamic ports, starting at one that depends on the process.
 fn dynamic_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let turn =

@@ -1,4 +1,4 @@
-//! Work requests and completions, without pointers.
+//! Safe Rust views of work requests and completions.
 
 use crate::sys::verbs as sys;
 use std::marker::PhantomData;
@@ -6,17 +6,17 @@ use std::marker::PhantomData;
 /// A send request: a write, a write with immediate, a read, or a send.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'r> {
-    /// Returns in its completion.
+    /// An ID that is returned in the request's completion.
     pub id: u64,
     /// The kind of the request.
     pub opcode: sys::ibv_wr_opcode,
-    /// Whether a success has a completion. A failure always has one.
+    /// Whether success generates a completion. A failure always does.
     pub signaled: bool,
-    /// Whether the receive that it consumes wakes a peer that waits for solicited ones only.
+    /// Whether the request wakes a peer that is waiting only for solicited completions.
     pub solicited: bool,
-    /// Whether the pieces are read during the call, and need no region.
+    /// Whether the pieces are read during the call, in which case they need not be registered.
     pub inline: bool,
-    /// Address in the memory of the peer.
+    /// The address in the peer's memory.
     pub remote: u64,
     /// The peer's key for that address.
     pub key: u32,
@@ -35,7 +35,7 @@ impl Request<'_> {
         self.opcode != sys::ibv_wr_opcode::IBV_WR_RDMA_READ
     }
 
-    /// Whether the bytes go to a receive of the peer, and not to an address.
+    /// Whether the bytes go into one of the peer's receives instead of to an address.
     #[must_use]
     pub fn is_send(&self) -> bool {
         self.opcode == sys::ibv_wr_opcode::IBV_WR_SEND
@@ -45,17 +45,17 @@ impl Request<'_> {
 /// A receive request.
 #[derive(Clone, Copy, Debug)]
 pub struct Receive {
-    /// Returns in its completion.
+    /// An ID that is returned in the request's completion.
     pub id: u64,
-    /// The memory for a message. Without memory, its length is 0.
+    /// The buffer for the message. Its length is 0 if there is none.
     pub piece: sys::ibv_sge,
 }
 
-/// The requests of one call of `ibv_post_send`.
+/// An iterator over the requests in one `ibv_post_send` call.
 #[derive(Debug)]
 pub struct Requests<'r> {
     next: *mut sys::ibv_send_wr,
-    /// The one that was returned last.
+    /// The request that was returned most recently.
     pub(super) current: *mut sys::ibv_send_wr,
     list: PhantomData<&'r sys::ibv_send_wr>,
 }
@@ -106,7 +106,7 @@ impl<'r> Iterator for Requests<'r> {
 /// A completion.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry {
-    /// That of its request.
+    /// The request's ID.
     pub id: u64,
     /// Success, or the error.
     pub status: sys::ibv_wc_status,
@@ -114,7 +114,7 @@ pub struct Entry {
     pub opcode: sys::ibv_wc_opcode,
     /// Number of the queue pair.
     pub pair: u32,
-    /// Set for a receive that a write with immediate has consumed.
+    /// The immediate data, if a write with immediate consumed this receive.
     pub immediate: Option<u32>,
     /// Length of the message that a receive has stored, in bytes.
     pub length: u32,
@@ -132,7 +132,7 @@ impl Entry {
         Self { id, status, opcode, pair, immediate: None, length: 0 }
     }
 
-    /// The form in which `ibv_poll_cq` returns it.
+    /// Converts this to the form that `ibv_poll_cq` returns.
     pub(super) fn completion(&self) -> sys::ibv_wc {
         let zeroed = core::mem::MaybeUninit::<sys::ibv_wc>::zeroed();
         // SAFETY: every field is a number, for which zeros are valid.

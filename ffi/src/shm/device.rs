@@ -1,4 +1,4 @@
-//! [`SharedMemoryDevice`]: the limits of the device, and the lock around its objects.
+//! [`SharedMemoryDevice`] defines the device's limits and holds the lock around its objects.
 
 use super::objects::{Objects, PIECES_MAX};
 use super::table::{RECEIVES_MAX, Table};
@@ -32,7 +32,7 @@ impl fmt::Debug for SharedMemoryDevice {
 }
 
 impl SharedMemoryDevice {
-    /// Ends the rights of all peers, as the kernel does for a device that was removed.
+    /// Revokes all peers' access, as the kernel does when a device is removed.
     pub fn disassociate(&self) {
         self.objects().disassociate();
     }
@@ -51,20 +51,20 @@ impl Drop for SharedMemoryDevice {
 // SAFETY: each request is checked against the registered regions while these cannot change, and
 // deregistration waits for the accesses in progress or cuts them off.
 unsafe impl Provider for SharedMemoryDevice {
-    const MEDIUM: &'static str = "shm";
+    const TRANSPORT_NAME: &'static str = "shm";
 
     fn devices() -> Vec<Listed> {
         vec![Listed { name: NAME.into(), transport: sys::ibv_transport_type::IBV_TRANSPORT_IB }]
     }
 
-    /// The device has every address.
+    /// Every address belongs to this device.
     fn locate(_address: IpAddr) -> Option<Location> {
         let table = super::opened_table().ok()?;
         let network = table.identity.load(Ordering::Relaxed);
         Some(Location { device: NAME.into(), gid: super::gid(table), network })
     }
 
-    /// There are no events: the device cannot fail.
+    /// This device cannot fail, so it never raises events.
     fn open(_name: &str, _events: Signal) -> io::Result<Self> {
         let table = super::opened_table()?;
         Ok(Self { table, objects: Mutex::new(Objects::new(table)?) })

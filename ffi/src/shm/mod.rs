@@ -1,33 +1,35 @@
-//! An RDMA device between processes of one machine, without hardware.
+//! A software RDMA device that connects processes on the same host through shared memory.
 //!
-//! It follows the rules of reliable connections: queue pairs with states, access rights, and fences
-//! that hold. A write is a copy into the peer's mapped memory, without a system call or processor
-//! time of the peer. The processes must run as the same user and share the PID and network
-//! namespaces. The device has every IP address, and its ports are separate from those of TCP.
+//! It behaves like a real device with reliable connections: queue pairs have states, access rights
+//! are enforced, and fences hold. A write is simply a copy into the peer's mapped memory, so it
+//! needs no system call and none of the peer's CPU time. The processes must run as the same user,
+//! in the same PID and network namespaces. Every IP address belongs to the device, and its port
+//! numbers are separate from TCP's.
 //!
-//! Regions for peers must consist of whole pages, and a SEND carries at most 32 bytes. Atomics,
-//! memory windows and asynchronous events do not exist: Quorate does not need them.
+//! Regions that peers can access must consist of whole pages, and a SEND can be at most 32 bytes.
+//! There are no atomics, memory windows or asynchronous events, because Quorate doesn't need them.
 //!
-//! Registered memory consists of the pages of a file (`memfd_create`) that peers map; `pages.rs`
-//! describes the fence. Another file, which all processes map, holds their queue pairs and regions.
-//! A write to a process that has ended succeeds until its TCP connection closes, as if the process
-//! had ended just after the write.
+//! Registered memory is backed by a file (`memfd_create`) that peers map. See `pages.rs` for how
+//! fencing works. A second file, mapped by all processes, lists their queue pairs and regions.
+//! Writes to a process that has exited keep succeeding until its TCP connection closes, as if the
+//! process had exited just after each write.
 //!
 //! # Why shared memory is a verbs device
 //!
-//! Replicas on one machine, and tests without a network card, need one-sided writes with the rules
-//! of RDMA: access rights that the target grants, and fences after which no byte changes. With the
-//! functions of libibverbs as the interface, the RDMA transport runs here unchanged, and its
-//! conformance suite and fence test cover both cases.
+//! Replicas on one host, and tests without a NIC, need one-sided writes that follow RDMA's rules:
+//! the target grants access, and no byte changes after a fence. Because the interface is
+//! libibverbs, the RDMA transport runs on this device unchanged, and its conformance suite and
+//! fence test cover both cases.
 //!
-//! These alternatives were rejected:
+//! We rejected these alternatives:
 //!
-//! * `process_vm_writev` lets the kernel reject a write, but costs two system calls per commit. A
-//!   commit took 14 to 21 µs with them, and takes 7 to 8 µs without (row 15 of the benchmarks, in
-//!   separate runs).
-//! * A transport of its own would be another implementation of connections, back-pressure and
-//!   fences.
-//! * A thread that receives the writes is not one-sided: a busy target would delay its peers.
+//! * `process_vm_writev` would let the kernel reject a write, but costs two system calls per
+//!   commit. A commit took 14 to 21 µs with them, and takes 7 to 8 µs without (row 15 of the
+//!   benchmarks, in separate runs).
+//! * A separate transport would have to implement connections, backpressure and fences all over
+//!   again.
+//! * A thread that receives the writes would not be one-sided, so a busy target would delay its
+//!   peers.
 
 mod device;
 mod objects;
@@ -44,35 +46,44 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use table::Table;
 
-/// Version of the format of the shared file. Programs with different ones need different files.
+/// The shared file's format version. Binaries with different versions must use different files.
 pub const FORMAT: u16 = 5;
 
-/// The file of this process. All its devices use the same one.
+/// The shared file that all devices in this process use.
 static TABLE: OnceLock<(PathBuf, &'static Table)> = OnceLock::new();
 
-/// The device of all processes that pass the same `path`. The file is created if it is missing, and
-/// can be deleted when none of them runs.
+/// Returns a library whose device connects all processes that pass the same `path`. The file is
+/// created if it is missing, and can be deleted when none of those processes is running.
 ///
-/// Other processes of this user may then access the memory of this one, as before Linux 3.4: the
-/// restriction of Yama (`kernel.yama.ptrace_scope` 1) is lifted for it.
+/// This call lifts Yama's ptrace restriction (`kernel.yama.ptrace_scope` 1) for the current
+/// process. Other processes of the same user can then access its memory, as they could before Linux
+/// 3.4.
 ///
 /// # Errors
-/// The file cannot be mapped, or this process has already opened another one.
+/// Fails if the file cannot be mapped, or if this process has already opened a different one.
 pub fn library(path: &Path) -> io::Result<Library> {
     if !crate::memory::CAN_COPY_RACING {
-        return Err(io::Error::new(io::ErrorKind::Unsupported, "this needs x86-64 or AArch64"));
+        return Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "the shared memory transport only works on x86-64 and AArch64. Use the TCP transport \
+             instead",
+        ));
     }
     let (opened, _) = match TABLE.get() {
         Some(table) => table,
         None => {
             let table = Table::open(path)?;
-            // Without Yama there is nothing to lift.
+            // This fails if the kernel has no Yama, but then there is no restriction to lift.
             let _ = set_ptracer(PTracer::Any);
             TABLE.get_or_init(|| (path.to_owned(), table))
         }
     };
     if opened != path {
-        let why = format!("this process already uses {}", opened.display());
+        let why = format!(
+            "this process already uses the shared memory file {}, and cannot open a second one. \
+             Use the same path everywhere in the process",
+            opened.display()
+        );
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
     }
     Ok(crate::provider::library::<SharedMemoryDevice>())
@@ -82,7 +93,7 @@ fn opened_table() -> io::Result<&'static Table> {
     TABLE.get().map(|(_, table)| *table).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// A link-local address that only processes with the same table have.
+/// Returns a link-local address that is shared only by processes that use the same table.
 fn gid(table: &Table) -> [u8; 16] {
     let mut gid = [0; 16];
     gid[..2].copy_from_slice(&[0xfe, 0x80]);

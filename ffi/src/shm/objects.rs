@@ -56,7 +56,7 @@ struct Pair {
     queue: u32,
     peer: Option<Peer>,
     receives: VecDeque<Receive>,
-    /// Receives that were consumed and have a completion.
+    /// How many consumed receives we have generated a completion for.
     received: u32,
 }
 
@@ -76,14 +76,14 @@ impl Objects {
         })
     }
 
-    /// Releases the device's place in the table.
+    /// Releases the device's slot in the table.
     pub(super) fn close(&self) {
         self.writer.claim.release();
     }
 
     /// Destroys all queue pairs and regions.
     pub(super) fn disassociate(&mut self) {
-        // The removal of a device reports no errors.
+        // Removing a device never reports errors.
         for pair in self.pairs.keys().copied().collect::<Vec<_>>() {
             let _ = self.remove_pair(pair);
         }
@@ -92,12 +92,12 @@ impl Objects {
         }
     }
 
-    /// A number that no region or queue of this device has. All devices count together, since peers
-    /// compare the domains of a process.
+    /// Returns a number that none of this device's regions or queues uses. The counter is shared by
+    /// all devices in the process, because peers compare protection domain numbers per process.
     pub(super) fn number(&self) -> u32 {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         loop {
-            // It wraps around.
+            // The counter wraps around, so we have to check for collisions.
             let number = NEXT.fetch_add(1, SeqCst);
             if !self.regions.contains_key(&number) && !self.queues.contains_key(&number) {
                 return number;
@@ -132,7 +132,7 @@ impl Objects {
         Ok(Keys { local, remote: key.unwrap_or(0) })
     }
 
-    /// Ends all access to a region. After a success, no more bytes of peers arrive in it.
+    /// Revokes all access to a region. If this succeeds, peers can no longer change it.
     pub(super) fn deregister(&mut self, local: u32) -> io::Result<()> {
         if let Some(key) = self.regions.get(&local).and_then(|region| region.key) {
             let claim = self.table.region_claim(key);
@@ -145,8 +145,8 @@ impl Objects {
         Ok(())
     }
 
-    /// Ends the requests in progress that `concerns` selects by their queue pair and region key.
-    /// The rights for them must have been withdrawn.
+    /// Waits for or cuts off the requests in progress whose queue pair and region key match
+    /// `concerns`. Their access rights must already have been withdrawn.
     fn fence(&self, concerns: impl Fn(u32, u32) -> bool) -> io::Result<()> {
         let mut stalled = self.table.writers.iter().filter_map(|writer| writer.wait(&concerns));
         stalled.try_for_each(|key| pages::abandon(self.table, key))
@@ -183,7 +183,7 @@ impl Objects {
         Ok(number)
     }
 
-    /// Destroys a queue pair. After a success, no more bytes arrive through it.
+    /// Destroys a queue pair. If this succeeds, no more bytes can arrive through it.
     pub(super) fn remove_pair(&mut self, number: u32) -> io::Result<()> {
         if self.pairs.contains_key(&number) {
             let claim = self.table.pair_claim(number);
@@ -297,7 +297,7 @@ impl Objects {
         if let Some(pair) = self.pairs.get_mut(&number)
             && let Some(queue) = self.queues.get_mut(&pair.queue)
         {
-            // What has arrived before the failure is not flushed.
+            // Receives that were filled before the failure complete normally.
             pair.collect_receives(number, self.table, &self.regions, queue);
             pair.fail(number, self.table, queue);
         }
@@ -317,8 +317,8 @@ impl Objects {
         if queue.overrun { Err(Overrun) } else { Ok(queue.entries.pop_front()) }
     }
 
-    /// Makes the next completion of `which` signal the queue's channel. The peer signals receives,
-    /// and treats all of them as solicited.
+    /// Makes the next completion of kind `which` signal the queue's channel. For receives, the peer
+    /// does the signaling, and it treats all of them as solicited.
     pub(super) fn arm(&mut self, number: u32, which: Notify) {
         let Some(queue) = self.queues.get_mut(&number) else { return };
         queue.armed = queue.armed.max(Some(which));
@@ -347,7 +347,7 @@ impl Queue {
 }
 
 impl Pair {
-    /// Makes completions of the receives that the peer has consumed.
+    /// Generates completions for the receives that the peer has consumed.
     fn collect_receives(
         &mut self,
         number: u32,
@@ -397,7 +397,8 @@ impl Pair {
     }
 }
 
-/// Whether the device may read the pieces of a write, or write those of a read.
+/// Whether the device may access a request's pieces: read them for a write, or fill them for a
+/// read.
 fn may_access_pieces(regions: &BTreeMap<u32, Region>, domain: u32, request: &Request<'_>) -> bool {
     if request.inline {
         return request.is_write();
@@ -407,7 +408,7 @@ fn may_access_pieces(regions: &BTreeMap<u32, Region>, domain: u32, request: &Req
     request.pieces.iter().all(|piece| may_access(regions, domain, *piece, access))
 }
 
-/// Whether a piece is empty, or within a region of `domain` that has the flags of `access`.
+/// Whether a piece is empty, or is inside one of `domain`'s regions that allows `access`.
 fn may_access(
     regions: &BTreeMap<u32, Region>,
     domain: u32,

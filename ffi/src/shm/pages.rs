@@ -1,22 +1,24 @@
-//! The pages of registered memory: a file that peers map, and the fence that abandons it.
+//! Backs registered memory with a file that peers can map, and implements fencing by abandoning
+//! that file.
 //!
-//! A peer checks its rights and then stores. It can be stopped in between for any time, and its
-//! mapping cannot be taken away. A fence that finds such a peer therefore moves the memory to new
-//! pages, and the late store reaches the old ones.
+//! A peer first checks its access rights and then stores its data. It can be paused between those
+//! two steps for any length of time, and we cannot take its mapping away. If a fence finds a peer
+//! in that state, it moves the memory to new pages, so that the late store only hits the old ones.
 //!
-//! 1. A writer publishes its request, reads which file has the pages, checks its rights, and
-//!    stores.
-//! 2. A fence withdraws the region or the queue pair, and then reads the requests of all writers.
-//!    Both sides use sequentially consistent accesses, so either the writer's check fails, or the
-//!    fence finds the request.
-//! 3. The fence waits 2 ms for such a request to end. Then it withdraws the file, copies the memory
-//!    into a new one, and maps that at the same address.
-//! 4. A writer checks the file again after its stores, and reports an error if it has changed. The
-//!    copy of step 3 therefore contains every write that was reported as complete, which passive
-//!    followers require.
+//! 1. A writer publishes its request, looks up which file backs the pages, checks its rights, and
+//!    then stores.
+//! 2. A fence withdraws the region or the queue pair, and then reads every writer's published
+//!    request. Both sides use sequentially consistent accesses, so either the writer's check fails
+//!    or the fence sees the request.
+//! 3. The fence waits 2 ms for such a request to finish. If it doesn't, the fence withdraws the
+//!    file, copies the memory into a new file, and maps that at the same address.
+//! 4. After its stores, a writer checks the file again and reports an error if it has changed. The
+//!    copy from step 3 therefore contains every write that was reported as complete, which passive
+//!    followers depend on.
 //!
-//! Step 3 and the first registration of memory copy all of that memory. Step 3 also fails the
-//! requests that other peers make to the same memory at that moment; their channels reconnect.
+//! Step 3 copies the whole memory, and so does registering it for the first time. Step 3 also fails
+//! any requests that other peers are making to the same memory at that moment, which makes their
+//! channels reconnect.
 
 use super::table::Table;
 use core::ffi::c_void;
@@ -30,21 +32,22 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr::null_mut;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// All memory of this process that peers may access. Several devices can register the same.
+/// All of this process's memory that peers may access. Several devices can register the same
+/// memory.
 static SHARED: Mutex<Vec<Pages>> = Mutex::new(Vec::new());
 
-/// Held, shared, by reads and receives of this process, which write to its memory.
+/// Held in shared mode by this process's RDMA reads and receives, since they write to its memory.
 pub(super) static READS: RwLock<()> = RwLock::new(());
 
-/// Memory whose pages are those of a file.
+/// A range of memory that is backed by a file.
 #[derive(Debug)]
 struct Pages {
     address: usize,
-    /// Whole pages, in bytes.
+    /// The length in bytes, rounded up to whole pages.
     length: usize,
     /// `None` until the first move.
     file: Option<OwnedFd>,
-    /// It distinguishes files with the same descriptor.
+    /// Distinguishes different files that had the same descriptor number.
     inode: u32,
     /// Keys of the regions that cover this memory.
     keys: Vec<u32>,
@@ -88,17 +91,18 @@ pub(super) unsafe fn share(
     Ok(())
 }
 
-/// Cuts off all accesses in progress to the memory of the region `key`, if it is shared.
+/// Cuts off all accesses in progress to region `key`'s memory, if that memory is shared.
 ///
 /// # Errors
-/// Out of memory or descriptors. The accesses may then still take effect.
+/// Fails if the system is out of memory or file descriptors. The accesses may still take effect in
+/// that case.
 pub(super) fn abandon(table: &Table, key: u32) -> io::Result<()> {
     let mut shared = shared();
     let pages = shared.iter_mut().find(|pages| pages.keys.contains(&key));
     pages.map_or(Ok(()), |pages| pages.move_to_new_file(table))
 }
 
-/// The region `key` no longer exists.
+/// Records that the region `key` no longer exists.
 pub(super) fn release(key: u32) {
     shared().retain_mut(|pages| {
         pages.keys.retain(|other| *other != key);
@@ -106,8 +110,8 @@ pub(super) fn release(key: u32) {
     });
 }
 
-/// Whether `file` is the one that a peer has published under `name`. After an `exec`, or if the
-/// process ID was used again, its descriptor may be that of any file.
+/// Whether `file` is the file that a peer published under `name`. We have to check because after an
+/// `exec`, or if the process ID was reused, the descriptor could refer to any file.
 pub(super) fn has_name(file: &OwnedFd, name: u64) -> bool {
     fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
         && fstat(file).is_ok_and(|found| found.st_ino as u32 == (name >> 32) as u32)
@@ -126,8 +130,8 @@ impl Pages {
         }
     }
 
-    /// Replaces the pages by those of a new file, with the same content. Writers in this process
-    /// wait meanwhile, or their bytes would be lost.
+    /// Moves the memory to a new file with the same content. Writers in this process are blocked in
+    /// the meantime, since their stores would otherwise be lost.
     fn move_to_new_file(&mut self, table: &Table) -> io::Result<()> {
         let old = core::ptr::with_exposed_provenance_mut(self.address);
         let length = self.length;
@@ -142,7 +146,8 @@ impl Pages {
 
         let _no_reads = READS.write();
         let _no_writers = crate::memory::writers(self.address as u64).write();
-        // A peer checks the name after its stores: either it fails, or the copy contains them.
+        // A peer checks the name after its stores, so either its request fails or the copy includes
+        // them.
         self.publish(table, 0);
         // SAFETY: both ranges are mapped and have this length, the old one by the promise of the
         // caller of `share`. It is shared memory, which expects concurrent access.

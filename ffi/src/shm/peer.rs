@@ -1,5 +1,5 @@
-//! The other end of a queue pair: checks a request like the peer's network card, and moves its
-//! bytes.
+//! The remote end of a queue pair. It checks each request as the peer's NIC would, and then copies
+//! the data.
 
 use super::table::{self, Arrived, MESSAGE_BYTES_MAX, RECEIVES_MAX, Table, Writer};
 use crate::memory::copy_racing;
@@ -26,14 +26,14 @@ pub(super) struct Peer {
     mappings: Vec<Mapping>,
 }
 
-/// The pages of a peer's region, in this process.
+/// Our mapping of a peer's region.
 #[derive(Debug)]
 struct Mapping {
     place: Place,
     map: MmapRaw,
 }
 
-/// A region, and the file that had its pages at one time.
+/// A region, together with the file that backed it at some point in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Place {
     key: u32,
@@ -84,7 +84,8 @@ impl Peer {
         from: u32,
         request: &Request<'_>,
     ) -> Status {
-        // Published before the rights are checked: a fence either finds it, or the check fails.
+        // Publish the request before checking our rights, so that either a fence sees it or the
+        // check fails.
         writer.begin(self.number, request.key);
         // SAFETY: the caller passes on its promise.
         let result = unsafe { self.access(table, from, request) };
@@ -114,8 +115,8 @@ impl Peer {
             false => a::IBV_ACCESS_REMOTE_READ.0,
         };
 
-        // The file is read before the queue pair: either the queue pair is found destroyed, or the
-        // file is the one that its fence abandons.
+        // Read the file before the queue pair. That way, either we see that the queue pair was
+        // destroyed, or we use the file that its fence will abandon.
         let region = table.region(request.key).and_then(|region| {
             let range = (region.address.load(SeqCst), region.length.load(SeqCst));
             let is_allowed = region.claim.process() == self.process
@@ -168,7 +169,8 @@ impl Peer {
         self.signal(entry);
     }
 
-    /// The mapping of a place. The first request for it takes system calls.
+    /// Returns our mapping of `place`. The first request for a place needs system calls to create
+    /// it.
     fn mapping(&mut self, table: &Table, place: Place) -> Result<&Mapping, Status> {
         if let Some(index) = self.mappings.iter().position(|mapping| mapping.place == place) {
             return Ok(&self.mappings[index]);
@@ -176,7 +178,7 @@ impl Peer {
         self.mappings.retain(|mapping| mapping.place.check(table).is_ok());
 
         let file = take_descriptor(self.process, place.file as u32 as RawFd);
-        // After a change, the descriptor may have been that of any other file.
+        // If the place has changed, the descriptor may have referred to some unrelated file.
         place.check(table)?;
         if file.as_ref().is_ok_and(|file| !super::pages::has_name(file, place.file)) {
             return Err(s::IBV_WC_RETRY_EXC_ERR);
@@ -245,7 +247,7 @@ pub(super) fn holds((start, bytes): (u64, u64), address: u64, length: u64) -> bo
     address >= start && end.is_some_and(|end| end <= start + bytes)
 }
 
-/// After an `exec` of the peer, the descriptor of its channel may be that of any file.
+/// Checks the descriptor's type, because after the peer calls `exec`, it could refer to any file.
 fn is_eventfd(file: &OwnedFd) -> bool {
     let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
     target.is_ok_and(|target| target.as_os_str() == "anon_inode:[eventfd]")
@@ -257,7 +259,7 @@ fn notify(channel: BorrowedFd<'_>) {
     let _ = rustix::io::write(channel, &1u64.to_ne_bytes());
 }
 
-/// A copy of another process's descriptor: pidfd_getfd(2).
+/// Duplicates another process's file descriptor with pidfd_getfd(2).
 fn take_descriptor(process: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
     let pid = Pid::from_raw(process as i32).ok_or(rustix::io::Errno::SRCH)?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;

@@ -1,7 +1,8 @@
-//! The file that all processes map: which queue pairs and memory regions exist, and where.
+//! The table that all processes map. It lists the queue pairs and memory regions that exist, and
+//! where to find them.
 //!
-//! A slot belongs to the process that claimed it. Its number changes with each claim, so that a
-//! late reference to an earlier owner finds nothing. Slots of processes that have ended are claimed
+//! A slot belongs to the process that claimed it. The slot's number changes with every claim, so a
+//! stale reference to an earlier owner finds nothing. Slots whose process has exited can be claimed
 //! again.
 
 use memmap2::MmapRaw;
@@ -16,22 +17,23 @@ use std::time::{Duration, Instant};
 
 /// A magic number and [`super::FORMAT`].
 const FORMAT: u64 = 0x7175_6f72_6174_0000 | super::FORMAT as u64;
-/// Each connected client has one, and a replica admits 252 of them.
+/// Each connected client needs a writer, and a replica accepts up to 252 clients.
 const WRITERS: usize = 1 << 11;
 const PAIRS: usize = 1 << 12;
 const REGIONS: usize = 1 << 14;
 /// Maximum number of receives that a queue pair can have posted.
 pub(super) const RECEIVES_MAX: usize = 128;
-/// Maximum length of a SEND, whose bytes travel through the table.
+/// Maximum length of a SEND. Its bytes are passed through the table.
 pub(super) const MESSAGE_BYTES_MAX: usize = 32;
-/// Time that a fence waits for a request in progress. Moving a ring of 16 MiB takes longer.
+/// How long a fence waits for a request in progress. This is less than it takes to move a 16 MiB
+/// ring.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// The content of the file. All zeros are a table without entries.
+/// The file's content. A file of all zeros is a valid, empty table.
 #[repr(C)]
 pub(super) struct Table {
     format: AtomicU64,
-    /// Random, to distinguish the tables of different machines.
+    /// A random value that distinguishes the tables on different hosts.
     pub(super) identity: AtomicU64,
     /// The PID namespace in which the process IDs are valid.
     namespace: AtomicU64,
@@ -51,7 +53,8 @@ pub(super) struct Claim {
     number: AtomicU32,
 }
 
-/// One for each open device, which writes one request at a time. It has its own cache lines.
+/// Each open device has one writer, which executes one request at a time. It is aligned to its own
+/// cache lines.
 #[repr(C, align(128))]
 pub(super) struct Writer {
     pub(super) claim: Claim,
@@ -78,13 +81,15 @@ pub(super) struct Pair {
     pub(super) posted: AtomicU32,
     /// Receives consumed by sends and by writes with immediate.
     pub(super) consumed: AtomicU32,
-    /// Whether the peer sent a request that was rejected, which fails this queue pair.
+    /// Whether one of the peer's requests was rejected, which puts this queue pair in the error
+    /// state.
     pub(super) violated: AtomicU32,
-    /// What has consumed each receive, by its number modulo the length.
+    /// The request that consumed each receive, indexed by the receive's number modulo the array
+    /// length.
     pub(super) arrivals: [Arrival; RECEIVES_MAX],
 }
 
-/// What has consumed a receive. The store to [`Pair::consumed`] publishes it.
+/// The request that consumed a receive. It is published by the store to [`Pair::consumed`].
 #[repr(C)]
 pub(super) struct Arrival {
     is_message: AtomicU32,
@@ -136,13 +141,14 @@ pub(super) struct Region {
     /// Address that peers use.
     pub(super) address: AtomicU64,
     pub(super) length: AtomicU64,
-    /// The file with the pages: its descriptor in the owner's process in the low half, and the
-    /// low bits of its inode in the high one. 0 while the memory moves to another file.
+    /// The file that backs the pages. The low half is its descriptor in the owner's process, and
+    /// the high half has the low bits of its inode. The value is 0 while the memory is moving to
+    /// another file.
     pub(super) file: AtomicU64,
 }
 
 impl Claim {
-    /// Takes the slot if it is free, or if its owner has ended.
+    /// Claims the slot if it is free or its owner has exited.
     fn take(&self) -> bool {
         let owner = self.process.load(SeqCst);
         if owner != 0 && is_running(owner) {
@@ -156,7 +162,8 @@ impl Claim {
         taken.is_ok()
     }
 
-    /// Lets other processes find the slot. Returns its number: the index in the low `bits`.
+    /// Makes the slot visible to other processes. Returns its number, whose low `bits` bits are the
+    /// index.
     fn publish(&self, index: usize, bits: u32, width: u32) -> u32 {
         let claims = self.claims.load(SeqCst) % ((1 << (width - bits)) - 1) + 1;
         let number = claims << bits | index as u32;
@@ -164,7 +171,7 @@ impl Claim {
         number
     }
 
-    /// From now on the number leads to nothing. The slot stays claimed.
+    /// Invalidates the slot's number, but keeps the slot claimed.
     pub(super) fn withdraw(&self) {
         self.number.store(0, SeqCst);
     }
@@ -194,15 +201,18 @@ fn claim<T>(slots: &[T], take: impl Fn(usize, &T) -> bool) -> io::Result<usize> 
 }
 
 impl Table {
-    /// Maps the file, and creates it if it is missing. It stays mapped until the process ends.
+    /// Maps the file, creating it if necessary. It stays mapped until the process exits.
     pub(super) fn open(path: &Path) -> io::Result<&'static Self> {
         let file = open_private(path)?;
         let other_format = || {
-            let why =
-                format!("{} has another format: check the path, or delete it", path.display());
+            let why = format!(
+                "{} is not a shared memory file that this version of Quorate can use. Check \
+                     the path, or delete the file once no process is using it",
+                path.display()
+            );
             io::Error::new(io::ErrorKind::InvalidData, why)
         };
-        // Any other file keeps its length: it may be mapped, or contain other data.
+        // Never resize any other file, because it may be mapped or contain unrelated data.
         match file.metadata()?.len() {
             0 => file.set_len(size_of::<Self>() as u64)?,
             length if length == size_of::<Self>() as u64 => {}
@@ -224,7 +234,12 @@ impl Table {
         let namespace = fs::metadata("/proc/self/ns/pid")?.ino();
         let found = table.namespace.compare_exchange(0, namespace, SeqCst, SeqCst);
         if found.is_err_and(|found| found != namespace) {
-            let why = format!("{} belongs to another PID namespace", path.display());
+            let why = format!(
+                "the shared memory file {} was created in a different PID namespace. Run all \
+                 processes that use it in one PID namespace, or delete the file if it is left \
+                 over from an earlier container",
+                path.display()
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(table)
@@ -237,8 +252,8 @@ impl Table {
     }
 
     /// Claims a slot for a queue pair, unless a request to its previous owner is still in progress.
-    /// That writer is stopped, and will store its arrival in the slot when it continues. The check
-    /// follows the claim: from then on, no new request finds the previous owner.
+    /// Such a writer is paused, and would store its arrival in the slot when it resumes. We check
+    /// after claiming the slot, because from then on no new request can find the previous owner.
     fn take_pair(&self, index: usize) -> bool {
         let claim = &self.pairs[index].claim;
         if !claim.take() {
@@ -278,12 +293,12 @@ impl Table {
         Ok(region.claim.publish(index, REGION_BITS.0, REGION_BITS.1))
     }
 
-    /// The slot of a queue pair, also after it was withdrawn.
+    /// Returns a queue pair's slot, even if it has been withdrawn.
     pub(super) fn pair_claim(&self, number: u32) -> &Claim {
         &self.pairs[number as usize % PAIRS].claim
     }
 
-    /// The slot of a memory region, also after it was withdrawn.
+    /// Returns a memory region's slot, even if it has been withdrawn.
     pub(super) fn region_claim(&self, key: u32) -> &Claim {
         &self.regions[key as usize % REGIONS].claim
     }
@@ -303,7 +318,8 @@ impl Table {
 
 /// Opens the file for reading and writing.
 ///
-/// Its content decides which memory this process writes, so that only this user may have access.
+/// Its content determines which memory this process writes to, so no other user may have access to
+/// it.
 fn open_private(path: &Path) -> io::Result<File> {
     let mut options = fs::OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
@@ -313,7 +329,11 @@ fn open_private(path: &Path) -> io::Result<File> {
         && found.uid() == rustix::process::geteuid().as_raw()
         && found.mode() & 0o077 == 0;
     if !private {
-        let why = format!("{} is open to other users: delete it", path.display());
+        let why = format!(
+            "the shared memory file {} is unsafe to use: it must be a regular file that belongs \
+             to this user and that no other user can access. Delete it, and it will be recreated",
+            path.display()
+        );
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     Ok(file)
@@ -335,13 +355,14 @@ impl Writer {
         pair != 0 && pair % PAIRS == index && is_running(self.claim.process())
     }
 
-    /// The request is over.
+    /// Marks the request as finished.
     pub(super) fn end(&self) {
         self.request.store(0, Release);
     }
 
-    /// Waits for the end of the request in progress, if `concerns` its queue pair and region key.
-    /// Returns the key if it does not end in time: the writer may be stopped, or dead.
+    /// Waits for the request in progress to finish, if its queue pair and region key match
+    /// `concerns`. Returns the region key on timeout, which means that the writer may be paused or
+    /// dead.
     pub(super) fn wait(&self, concerns: impl Fn(u32, u32) -> bool) -> Option<u32> {
         let mut deadline = None;
         loop {
@@ -377,7 +398,7 @@ mod tests {
         fs::set_permissions(&open, fs::Permissions::from_mode(0o666)).unwrap();
         symlink(&private, &link).unwrap();
         let error = open_private(&open).unwrap_err();
-        assert!(error.to_string().contains("open to other users: delete it"), "{error}");
+        assert!(error.to_string().contains("no other user can access"), "{error}");
         assert!(open_private(&link).is_err());
 
         fs::write(&private, "data").unwrap();

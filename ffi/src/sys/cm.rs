@@ -1,7 +1,8 @@
-//! librdmacm: the types, constants and functions of `rdma/rdma_cma.h` that this crate uses.
+//! The types, constants and functions from librdmacm's `rdma/rdma_cma.h` that this crate uses.
 //!
-//! They are few, and written by hand. In `layout.rs`, a C compiler compares them with the header.
-#![allow(non_camel_case_types, reason = "the names are those of the header")]
+//! There are only a few, so they are written by hand. A test in `layout.rs` uses a C compiler to
+//! check them against the header.
+#![allow(non_camel_case_types, reason = "the names match the header")]
 #![allow(missing_docs, missing_debug_implementations, reason = "rdma_cm(7) describes them")]
 #![allow(dead_code, unreachable_pub, reason = "they are exported for providers only")]
 
@@ -47,7 +48,8 @@ pub struct rdma_route {
     pub num_paths: c_int,
 }
 
-/// The first fields. The library allocates the structure.
+/// Only the leading fields are declared, which is enough because the library allocates the
+/// structure.
 #[repr(C)]
 pub struct rdma_cm_id {
     pub verbs: *mut ibv_context,
@@ -73,7 +75,8 @@ pub struct rdma_conn_param {
     pub qp_num: u32,
 }
 
-/// The first fields, with the view of `param` for connections. The library allocates the structure.
+/// Only the leading fields are declared, with the connection variant of `param`. That is enough
+/// because the library allocates the structure.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct rdma_cm_event {
@@ -100,11 +103,11 @@ macro_rules! functions {
                 $((stringify!($name), &[$(stringify!($type)),*], stringify!($($result)?)),)*
             ];
 
-            /// Looks up all functions. The library stays loaded: it keeps devices open, and has no
-            /// function that closes them.
+            /// Loads the library and looks up all functions. It is never unloaded, because it keeps
+            /// devices open and has no function to close them.
             ///
             /// # Safety
-            /// The file is librdmacm.
+            /// The file must be librdmacm.
             pub(crate) unsafe fn load(file: &str) -> Result<Self, libloading::Error> {
                 // SAFETY: the caller is responsible for the library and its initialisation code.
                 let library = unsafe { libloading::Library::new(file) }?;
@@ -160,7 +163,8 @@ impl From<std::net::SocketAddr> for sockaddr_storage {
 }
 
 impl sockaddr_storage {
-    /// The address. Any family but IPv6 is read as IPv4, so that zeros are `0.0.0.0:0`.
+    /// Returns the address. Any family other than IPv6 is read as IPv4, so all zeros yields
+    /// `0.0.0.0:0`.
     #[must_use]
     pub fn address(&self) -> std::net::SocketAddr {
         let port = u16::from_be_bytes(self.field(2));

@@ -5,7 +5,7 @@ use super::verbs::*;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Lines of C that compare one structure: its size, and the place of each field named.
+/// Generates C assertions for a structure's size and for the offset of each listed field.
 macro_rules! layout {
     ($($name:ident { $($field:ident $(= $c:literal)?),* })*) => {{
         let mut lines = Vec::new();
@@ -25,7 +25,7 @@ macro_rules! layout {
     }};
 }
 
-/// Lines of C that compare constants.
+/// Generates C assertions for the values of constants.
 macro_rules! constants {
     ($($kind:ident: $($name:ident),*;)*) => {
         vec![$($(
@@ -95,7 +95,7 @@ fn lines() -> Vec<String> {
     lines
 }
 
-/// Lines of C that compare the declarations of librdmacm.
+/// Generates C assertions for the librdmacm declarations.
 fn cm_lines() -> Vec<String> {
     let mut lines = layout! {
         rdma_addr { src_storage, dst_storage, addr }
@@ -172,7 +172,7 @@ fn compile(header: &str, lines: &[String]) -> Verdict {
 
 #[test]
 #[ignore = "needs rdma-core's headers"]
-fn structures_and_constants_are_those_of_the_headers() {
+fn structures_and_constants_match_the_headers() {
     let lines = lines();
     assert!(lines.len() > 150, "{}", lines.len());
     compare("infiniband/verbs.h", "libibverbs-dev", lines);
@@ -180,7 +180,7 @@ fn structures_and_constants_are_those_of_the_headers() {
 
 #[test]
 #[ignore = "needs rdma-core's headers"]
-fn declarations_of_the_connection_manager_are_those_of_its_header() {
+fn connection_manager_declarations_match_the_header() {
     let lines = cm_lines();
     assert!(lines.len() > 55, "{}", lines.len());
     compare("rdma/rdma_cma.h", "librdmacm-dev", lines);
@@ -189,14 +189,18 @@ fn declarations_of_the_connection_manager_are_those_of_its_header() {
 fn compare(header: &str, package: &str, mut lines: Vec<String>) {
     match compile(header, &lines) {
         Verdict::NoHeaders => {
-            quorate_support::skip(format!("no rdma-core headers here: apt-get install {package}"));
+            quorate_support::skip(format!(
+                "the rdma-core headers are missing: run `apt-get install {package}`"
+            ));
             return;
         }
         Verdict::Different(told) => panic!("{told}"),
         Verdict::Same => {}
     }
-    // One that is wrong is found.
+    // Check that a wrong assertion is caught.
     lines.push("_Static_assert(sizeof(struct ibv_sge) == 17, \"forced\");".into());
-    let Verdict::Different(told) = compile(header, &lines) else { panic!("it compares nothing") };
+    let Verdict::Different(told) = compile(header, &lines) else {
+        panic!("the check accepted a deliberately wrong assertion")
+    };
     assert!(told.contains("forced"), "{told}");
 }

@@ -1,12 +1,13 @@
-//! The declarations of rdma-core 44, as bindgen makes them; see `cargo xtask bindings`.
+//! C declarations for rdma-core 44, generated with bindgen by `cargo xtask bindings`.
 //!
-//! Outside of this crate, only simulated cards use them.
+//! Outside this crate, only the simulated NICs use them.
 //!
 //! # Why version 44
 //!
-//! Since that version, structures have only been extended at their end, so these declarations work
-//! with every newer library. They are checked in, and `cargo xtask bindings --check` compares them
-//! with the headers. In `layout.rs`, a C compiler compares their layout with the installed headers.
+//! Later versions have only added fields at the end of structures, so these declarations work with
+//! every newer library. They are checked in, and `cargo xtask bindings --check` verifies that they
+//! match the headers. A test in `layout.rs` also uses a C compiler to check their layout against
+//! the installed headers.
 
 pub mod cm;
 

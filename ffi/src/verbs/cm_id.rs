@@ -1,8 +1,9 @@
-//! An identifier of the connection manager (`rdma_cm_id`) with an event channel of its own.
+//! A connection manager identifier (`rdma_cm_id`) with its own event channel.
 //!
-//! librdmacm frees an identifier while an event may still point to it, and waits in
-//! `rdma_destroy_id` for events that are not acknowledged. With one owner for both, and events that
-//! are copied and acknowledged at once, neither can happen.
+//! librdmacm has two pitfalls: it frees an identifier even if an event still points to it, and
+//! `rdma_destroy_id` blocks until all events have been acknowledged. We avoid both by giving the
+//! identifier and its channel a single owner, and by copying and acknowledging each event
+//! immediately.
 
 use super::Library;
 use super::device::{check, set_nonblocking};
@@ -16,7 +17,7 @@ use std::os::fd::BorrowedFd;
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
 
-/// Connection requests that the kernel queues for a listener.
+/// How many connection requests the kernel queues for a listener.
 const BACKLOG: c_int = 511;
 
 /// A copy of an event.
@@ -24,7 +25,7 @@ pub(super) struct Event {
     pub(super) kind: c_uint,
     status: c_int,
     pub(super) private_data: Vec<u8>,
-    /// Outstanding reads that the peer permits, in both directions.
+    /// How many outstanding reads the peer allows in each direction.
     pub(super) reads: Reads,
     /// The identifier of a connection request.
     pub(super) request: Option<CmId>,
@@ -38,10 +39,10 @@ pub(super) struct Reads {
 }
 
 impl Event {
-    /// The event as the failure of a step that expected another one.
+    /// Converts the event into an error, for a step that expected a different event.
     pub(super) fn error(&self) -> io::Error {
         match self.kind {
-            // The status is a reason code of InfiniBand.
+            // Here the status is an InfiniBand reason code, not an errno.
             cm::RDMA_CM_EVENT_REJECTED => io::ErrorKind::ConnectionRefused.into(),
             cm::RDMA_CM_EVENT_DEVICE_REMOVAL => rustix::io::Errno::NODEV.into(),
             _ if self.status < 0 => io::Error::from_raw_os_error(self.status.saturating_neg()),
@@ -151,13 +152,14 @@ impl CmId {
         }
         // SAFETY: librdmacm keeps its context open while an identifier is bound to it.
         let device = unsafe { (*context).device };
-        // SAFETY: `ibv_get_device_name` requires a device in use, which that of a context is.
+        // SAFETY: `ibv_get_device_name` requires a device in use, as a context's device is.
         let name = unsafe { (self.channel.library.verbs.ibv_get_device_name)(device) };
         // SAFETY: it returns a C string that is valid as long as the device.
         Some(unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned())
     }
 
-    /// The identifier, for the functions that dereference its device without a check.
+    /// Returns the identifier if it is bound to a device. Use this for functions that dereference
+    /// the device without checking it.
     fn bound(&self) -> io::Result<*mut cm::rdma_cm_id> {
         if self.fields().verbs.is_null() {
             return Err(rustix::io::Errno::NODEV.into());
@@ -169,7 +171,7 @@ impl CmId {
         self.set_option(cm::RDMA_OPTION_ID_TOS, &mut [class])
     }
 
-    /// Permits a port that connections of an earlier listener still use.
+    /// Allows binding to a port that an earlier listener's connections are still using.
     pub(super) fn reuse_address(&mut self) -> io::Result<()> {
         self.set_option(cm::RDMA_OPTION_ID_REUSEADDR, &mut c_int::to_ne_bytes(1))
     }
@@ -283,8 +285,8 @@ impl CmId {
         Ok(Some(Event { kind, status, private_data, reads, request }))
     }
 
-    /// Moves the identifier of a request to a channel of its own. If this fails, as it does without
-    /// a free descriptor, the request is rejected.
+    /// Moves a connection request's identifier to its own channel. If that fails, for example
+    /// because we are out of file descriptors, the request is rejected.
     ///
     /// # Safety
     /// `id` is live, belongs to the channel of `self`, and has no other owner.
@@ -304,7 +306,7 @@ impl CmId {
     /// Waits until there may be an event.
     pub(super) fn wait(&self, timeout: Duration) {
         let timeout = Timespec::try_from(timeout).ok();
-        // After a signal the caller finds no event, and waits again.
+        // If a signal interrupts this, the caller finds no event and waits again.
         let _ = poll(&mut [PollFd::from_borrowed_fd(self.fd(), PollFlags::IN)], timeout.as_ref());
     }
 
@@ -321,14 +323,14 @@ impl CmId {
     }
 }
 
-/// The maximum length of an application's private data, in bytes. rdma_connect(3) allows 56 in the
-/// TCP port space, and the last four announce the sender's MTU.
+/// The maximum length of an application's private data, in bytes. rdma_connect(3) allows 56 bytes
+/// in the TCP port space, but we use the last four to announce the sender's MTU.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 52;
 
 /// Follows the application's private data. The next byte is an `ibv_mtu`.
 const MTU_TAG: &[u8] = b"MTU";
 
-/// The peer's MTU, or `None` if the peer is a program that does not announce it, such as Valkey.
+/// Returns the peer's MTU, or `None` if the peer doesn't announce one, as is the case with Valkey.
 pub(super) fn announced_mtu(private_data: &[u8]) -> Option<sys::ibv_mtu> {
     let code = *private_data.get(PRIVATE_DATA_BYTES_MAX..)?.strip_prefix(MTU_TAG)?.first()?;
     (1..=5).contains(&code).then_some(sys::ibv_mtu(code.into()))
@@ -348,7 +350,9 @@ impl Proposal<'_> {
     /// The result points into `buffer`.
     fn parameters(&self, buffer: &mut Vec<u8>) -> io::Result<cm::rdma_conn_param> {
         if self.private_data.len() > PRIVATE_DATA_BYTES_MAX {
-            let why = format!("private data has at most {PRIVATE_DATA_BYTES_MAX} bytes");
+            let why = format!(
+                "the private data is too long: the limit is {PRIVATE_DATA_BYTES_MAX} bytes"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
         buffer.extend(self.private_data);

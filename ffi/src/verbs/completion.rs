@@ -12,7 +12,8 @@ use std::sync::Arc;
 /// Maximum number of completions per poll.
 const POLL_MAX: usize = 32;
 
-/// Signals completions of armed queues through a file descriptor. Clones share the channel.
+/// A file descriptor that becomes readable when an armed queue gets a completion. Clones share the
+/// same channel.
 #[derive(Clone, Debug)]
 pub struct CompletionChannel {
     inner: Arc<ChannelInner>,
@@ -42,7 +43,7 @@ impl Drop for ChannelInner {
     }
 }
 
-/// Receives the completions of queue pairs. It has one owner, which polls it.
+/// A queue that receives the completions of queue pairs. It has a single owner, who polls it.
 pub struct CompletionQueue {
     pub(super) inner: Arc<QueueInner>,
     /// Reused by every poll.
@@ -75,17 +76,17 @@ impl fmt::Debug for CompletionQueue {
     }
 }
 
-/// The completions that signal the channel of an armed queue (ibv_req_notify_cq(3)). If a queue is
-/// armed twice before its event, the greater of both counts.
+/// Which completions signal an armed queue's channel (ibv_req_notify_cq(3)). If you arm a queue
+/// twice before its event fires, the broader setting wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Notify {
-    /// Failures, and receives that the peer has marked as solicited. This crate marks all.
+    /// Failures, and receives that the peer has marked as solicited. This crate marks all of them.
     Solicited,
-    /// Also the successes of this end's own requests.
+    /// All completions, including those of our own successful requests.
     All,
 }
 
-/// Result of a work request. After a failure only `id`, `status` and `pair` are valid.
+/// The result of a work request. If the request failed, only `id`, `status` and `pair` are valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Completion {
     /// The ID that the request was posted with.
@@ -98,7 +99,7 @@ pub struct Completion {
     pub received: bool,
     /// Immediate data of a receive.
     pub immediate: Option<u32>,
-    /// Length of a received message in bytes. It has no meaning with immediate data.
+    /// The length of a received message in bytes. This is meaningless if there is immediate data.
     pub length: u32,
     /// Error code defined by the device's vendor.
     pub vendor_error: u32,
@@ -111,7 +112,7 @@ pub struct Status(u32);
 impl Status {
     /// Success.
     pub const SUCCESS: Self = Self(0);
-    /// A piece of the request is not in registered memory of this end.
+    /// One of the request's pieces is not in locally registered memory.
     pub const LOCAL_PROTECTION: Self = Self(4);
     /// The queue pair failed before the request was processed.
     pub const FLUSHED: Self = Self(5);
@@ -135,24 +136,42 @@ impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.0 {
             0 => "success",
-            1 => "local length error: the request exceeds the maximum message size",
-            2 => "local queue pair error",
-            4 => "local protection error: the source is not registered memory",
-            5 => "flushed: the queue pair had already failed",
-            8 => "local access error",
-            9 => "remote invalid request: not allowed by the peer's queue pair",
+            1 => {
+                "local length error: the request is larger than the RDMA device's maximum message \
+                 size"
+            }
+            2 => {
+                "local queue pair error: this host's RDMA device could not process the request. \
+                 Check `dmesg` for driver errors"
+            }
+            4 => {
+                "local protection error: the request refers to memory that is not registered with \
+                 the RDMA device, which points to a bug in the driver or in Quorate"
+            }
+            5 => "the request was flushed because the connection's queue pair had already failed",
+            8 => "local access error: this host's RDMA device denied access to local memory",
+            9 => "remote invalid request: the peer's queue pair does not allow this request",
             10 => {
-                "remote access error: the peer has not granted this memory, or has revoked the \
-                 grant (fencing)"
+                "remote access error: the peer has not granted write access to this memory, or \
+                 has revoked it (fencing)"
             }
-            11 => "remote operation error: the peer's device failed",
+            11 => {
+                "remote operation error: the peer's RDMA device failed to process the request. \
+                 Check `dmesg` on the peer"
+            }
             12 => {
-                "no response from the peer's device: check that its port is up, that UDP port \
-                 4791 (RoCE v2) is open, and that the switches carry the hosts' MTU"
+                "no response from the peer's device. Check that its RDMA port is up, that UDP \
+                 port 4791 (RoCE v2) is open, and that the switches support the hosts' MTU"
             }
-            13 => "receiver not ready: the peer posted no receive",
-            21 => "response timeout",
-            _ => return write!(f, "completion status {}", self.0),
+            13 => "receiver not ready: the peer had no receive buffer posted for the request",
+            21 => "timed out waiting for a response from the peer's RDMA device",
+            _ => {
+                return write!(
+                    f,
+                    "RDMA completion status {} (see `ibv_wc_status` in infiniband/verbs.h)",
+                    self.0
+                );
+            }
         })
     }
 }
@@ -176,11 +195,12 @@ impl Device {
         Ok(channel)
     }
 
-    /// Creates a completion queue for `depth` completions. `channel` signals those that arrive
-    /// after [`CompletionQueue::arm`].
+    /// Creates a completion queue with space for `depth` completions. `channel` signals completions
+    /// that arrive after [`CompletionQueue::arm`].
     ///
     /// # Errors
-    /// [`VerbsError::Create`], also if `channel` belongs to another device.
+    /// Returns [`VerbsError::Create`] if the device refuses, or if `channel` belongs to another
+    /// device.
     pub fn completion_queue(
         &self,
         depth: u32,
@@ -223,8 +243,8 @@ const EMPTY: sys::ibv_wc = sys::ibv_wc {
 };
 
 impl CompletionQueue {
-    /// Appends up to 32 completions to `into` and returns their number. Fewer than 32 means that
-    /// the queue was empty.
+    /// Appends up to 32 completions to `into` and returns how many there were. Fewer than 32 means
+    /// that the queue is now empty.
     ///
     /// # Errors
     /// [`VerbsError::CompletionQueue`].
@@ -242,11 +262,11 @@ impl CompletionQueue {
         Ok(count)
     }
 
-    /// Makes the next completion of `which` signal the channel, once. Poll once more afterwards:
-    /// completions that arrived earlier cause no event.
+    /// Makes the next completion of kind `which` signal the channel, one time only. Poll once more
+    /// afterwards, because completions that arrived before this call cause no event.
     ///
-    /// If the driver refuses [`Notify::Solicited`], as mana does, this arms for all completions.
-    /// That costs extra wake-ups but loses none.
+    /// If the driver refuses [`Notify::Solicited`], as mana does, this arms the queue for all
+    /// completions. That causes extra wake-ups, but none are lost.
     ///
     /// # Errors
     /// [`VerbsError::Arm`].
@@ -265,7 +285,7 @@ impl CompletionQueue {
 
 fn completion(entry: &sys::ibv_wc) -> Completion {
     let success = entry.status == sys::ibv_wc_status::IBV_WC_SUCCESS;
-    // verbs.h: opcodes of receives have this bit.
+    // According to verbs.h, all receive opcodes have this bit set.
     let received = success && entry.opcode.0 & sys::ibv_wc_opcode::IBV_WC_RECV.0 != 0;
     let carries = entry.wc_flags & sys::ibv_wc_flags::IBV_WC_WITH_IMM.0 != 0;
     // SAFETY: both views of the union are four initialized bytes.
@@ -282,7 +302,7 @@ fn completion(entry: &sys::ibv_wc) -> Completion {
 }
 
 impl CompletionChannel {
-    /// Readable after a completion on an armed queue. Non-blocking.
+    /// A non-blocking file descriptor that becomes readable after a completion on an armed queue.
     #[must_use]
     pub fn fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the channel and its structure exist as long as `self`.
@@ -292,7 +312,7 @@ impl CompletionChannel {
         unsafe { BorrowedFd::borrow_raw(fd) }
     }
 
-    /// Takes all events off the channel and returns their number.
+    /// Consumes all pending events and returns how many there were.
     pub fn drain(&self) -> usize {
         let verbs = &self.inner.device.library.verbs;
         let mut count = 0;

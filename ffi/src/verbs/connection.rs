@@ -1,19 +1,20 @@
-//! Reliable connections by IP address, through the connection manager (rdma_cm(7)).
+//! Sets up reliable connections by IP address, using the connection manager (rdma_cm(7)).
 //!
 //! ```text
 //!  dialer     resolve ──► Route ────────────────────────► connect ──► QueuePair, Connection
 //!  acceptor   listen ───► Listener ──► ConnectRequest ──► accept ───► QueuePair, Connection
 //! ```
 //!
-//! librdmacm opens one context for each device and shares it within the process. Queue pairs are
-//! not created on it, but on a [`super::Device`] of the same name, and the manager receives only
-//! their numbers (rdma_init_qp_attr(3), rdma_establish(3)). Each user of a device therefore has its
-//! own asynchronous events, can open the device again after a reset, and receives the result of
-//! `ibv_destroy_qp`, which `rdma_destroy_qp` discards.
+//! librdmacm opens one context for each device and shares it within the process. We don't create
+//! queue pairs on that context. Instead, we create them on our own [`super::Device`] with the same
+//! name, and give the connection manager only their numbers (rdma_init_qp_attr(3),
+//! rdma_establish(3)). That way, each user of a device gets its own asynchronous events, can reopen
+//! the device after a reset, and sees the result of `ibv_destroy_qp`, which `rdma_destroy_qp`
+//! discards.
 //!
 //! On RoCE the kernel gives both ends the dialer's MTU (`cma_resolve_iboe_route`), so a host with a
-//! smaller one drops every full-size packet. Each end therefore announces its MTU in the private
-//! data, and both use the smaller one.
+//! smaller MTU would drop every full-size packet. Each end therefore announces its MTU in the
+//! private data, and both use the smaller one.
 
 use super::cm_id::{CmId, Proposal, Reads, announced_mtu};
 use super::queue_pair::Core;
@@ -25,28 +26,30 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::time::{Duration, Instant};
 use sys::ibv_qp_state as state;
 
-/// Some devices retry forever with 7.
+/// We stop at 6 because some devices treat 7 as "retry forever".
 const RETRIES_MAX: u8 = 6;
 /// The number of receiver-not-ready retries that means no limit.
 const RETRY_FOREVER: u8 = 7;
 /// Receiver-not-ready delay: code 12 is 0.64 ms (IBTA table 45). The manager proposes 655 ms.
 const RNR_TIMER: u8 = 12;
-/// Outstanding reads in each direction, if the devices permit them.
+/// How many reads may be outstanding in each direction, if both devices allow that many.
 const READS: u8 = 16;
-/// Time limit of [`Library::connect_pairs`].
+/// Timeout for [`Library::connect_pairs`].
 const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Retry policy and traffic class of a connection. With iWARP, TCP retransmits instead.
+/// A connection's retry policy and traffic class. On iWARP, TCP handles retransmission instead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ConnectOptions {
-    /// Acknowledgment timeout: 4.096 µs × 2^`timeout`, for 1 to 31. By default 14: 67 ms.
+    /// The acknowledgment timeout is 4.096 µs × 2^`timeout`, where `timeout` is from 1 to 31. The
+    /// default of 14 gives 67 ms.
     pub timeout: u8,
     /// Retransmissions before the queue pair fails. At most 6, which is the default.
     pub retries: u8,
-    /// Retransmissions to a peer that has posted no receive, up to 6. The default, 7, is no limit.
+    /// How often to retransmit when the peer has no receive posted, up to 6. The default, 7, means
+    /// no limit.
     pub receiver_retries: u8,
-    /// Traffic class of the packets; on Ethernet the DSCP and ECN bits. The dialer's applies to
-    /// both directions. By default that of the host: `default_roce_tos` of `rdma_cm`.
+    /// The packets' traffic class, which on Ethernet is the DSCP and ECN bits. The dialer's value
+    /// applies in both directions. Defaults to the host's `default_roce_tos` setting for `rdma_cm`.
     pub traffic_class: Option<u8>,
 }
 
@@ -61,7 +64,8 @@ impl Default for ConnectOptions {
     }
 }
 
-/// Receives connection requests. Its descriptor is readable when there may be one.
+/// Listens for connection requests. Its file descriptor becomes readable when a request may be
+/// waiting.
 #[derive(Debug)]
 pub struct Listener(CmId);
 
@@ -72,7 +76,7 @@ pub struct Route {
     options: ConnectOptions,
 }
 
-/// A request that a [`Listener`] has received. Dropping it rejects it.
+/// A connection request received by a [`Listener`]. Dropping it rejects the request.
 #[derive(Debug)]
 pub struct ConnectRequest {
     id: CmId,
@@ -80,10 +84,11 @@ pub struct ConnectRequest {
     reads: Reads,
 }
 
-/// The manager's part of a connection. Its descriptor is readable when there may be an event.
+/// The connection manager's side of a connection. Its file descriptor becomes readable when an
+/// event may be waiting.
 ///
-/// Dropping it disconnects. Neither this nor a disconnect of the peer is a fence: only
-/// [`QueuePair::destroy`] is.
+/// Dropping it disconnects. Note that a disconnect, whether ours or the peer's, is not a fence.
+/// Only [`QueuePair::destroy`] is.
 #[derive(Debug)]
 pub struct Connection {
     id: CmId,
@@ -96,8 +101,8 @@ pub struct Connection {
 pub enum ConnectionEvent {
     /// The dialer has confirmed the connection. Only the acceptor receives this.
     Established,
-    /// Either end has disconnected, the peer's process has ended, the setup has failed, or the
-    /// device was removed. No event follows. A peer whose machine fails causes none.
+    /// One of the ends disconnected, the peer's process exited, setup failed, or the device was
+    /// removed. This is the last event. You don't get it if the peer's host crashes.
     Disconnected,
 }
 
@@ -106,11 +111,11 @@ fn failed(step: &'static str, address: SocketAddr) -> impl Fn(io::Error) -> Verb
 }
 
 impl Library {
-    /// Listens in the port space of TCP (`RDMA_PS_TCP`). Port 0 selects a free port. With iWARP the
-    /// listener also occupies the TCP port of that number.
+    /// Listens in the TCP port space (`RDMA_PS_TCP`). Port 0 picks a free port. On iWARP, the
+    /// listener also occupies the real TCP port with the same number.
     ///
     /// # Errors
-    /// [`VerbsError::Connect`]: the port is in use, or no device has the address.
+    /// Returns [`VerbsError::Connect`] if the port is in use or no device has the address.
     pub fn listen(&self, address: SocketAddr) -> Result<Listener, VerbsError> {
         let listen = || {
             let mut id = CmId::new(self)?;
@@ -123,8 +128,8 @@ impl Library {
         listen().map_err(failed("listen on", address))
     }
 
-    /// Finds the device and the route to `to`, from the local address `from` or the one that the
-    /// routing table selects. Blocks until `deadline` at most.
+    /// Finds the device and route for reaching `to`. The local address is `from`, or if that is
+    /// `None`, whichever the routing table picks. Blocks until `deadline` at the latest.
     ///
     /// # Errors
     /// [`VerbsError::Connect`].
@@ -149,7 +154,8 @@ impl Library {
         resolve().map_err(failed("find a route to", to))
     }
 
-    /// Connects two queue pairs of the device that has `address`, to test it. The first one dials.
+    /// Connects two queue pairs on the device that has `address` to each other, for testing the
+    /// device. The first one dials.
     ///
     /// # Errors
     /// [`VerbsError::Connect`] or [`VerbsError::Modify`].
@@ -178,29 +184,30 @@ impl Library {
 }
 
 impl Listener {
-    /// The address, with the actual port.
+    /// The listening address, including the port that was actually bound.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.0.local_addr()
     }
 
-    /// The device that has the address. `None` if the listener serves all devices: for the wildcard
-    /// address, and for a loopback address of the kernel.
+    /// The name of the device that has the address. Returns `None` if the listener serves all
+    /// devices, which is the case for the wildcard address and for the kernel's loopback addresses.
     #[must_use]
     pub fn device_name(&self) -> Option<String> {
         self.0.device_name()
     }
 
-    /// The port of that device, from 1.
+    /// The port number on that device, starting at 1.
     #[must_use]
     pub fn device_port(&self) -> u8 {
         self.0.port()
     }
 
-    /// Takes the next request, without waiting.
+    /// Returns the next request, if there is one, without blocking.
     ///
     /// # Errors
-    /// [`VerbsError::Connect`]: the device was removed, and this listener receives nothing more.
+    /// Returns [`VerbsError::Connect`] if the device was removed. The listener will not receive any
+    /// more requests after that.
     pub fn next_request(&mut self) -> Result<Option<ConnectRequest>, VerbsError> {
         let failed = failed("listen on", self.local_addr());
         while let Some(event) = self.0.next_event().map_err(&failed)? {
@@ -214,33 +221,34 @@ impl Listener {
         Ok(None)
     }
 
-    /// Blocks until there may be a request, for `timeout` at most.
+    /// Blocks until a request may be waiting or `timeout` expires.
     pub fn wait(&self, timeout: Duration) {
         self.0.wait(timeout);
     }
 }
 
 impl Route {
-    /// The device of the route. The queue pair must be created on it.
+    /// The name of the device that the route uses. The queue pair must be created on this device.
     #[must_use]
     pub fn device_name(&self) -> String {
         self.id.device_name().unwrap_or_default()
     }
 
-    /// Binds a queue pair to the port of the route, so that it accepts receives.
+    /// Binds a queue pair to the route's port, so that you can post receives on it.
     ///
     /// # Errors
-    /// [`VerbsError::Modify`], also if it belongs to another device.
+    /// Returns [`VerbsError::Modify`] if the device refuses, or if the queue pair belongs to
+    /// another device.
     pub fn init(&self, pair: NewQueuePair) -> Result<InitQueuePair, VerbsError> {
         init(&self.id, pair)
     }
 
-    /// Connects the queue pair. Blocks until the peer has answered, or until `deadline`.
-    /// `private_data` has at most [`super::PRIVATE_DATA_BYTES_MAX`] bytes.
+    /// Connects the queue pair, blocking until the peer answers or `deadline` passes.
+    /// `private_data` can be at most [`super::PRIVATE_DATA_BYTES_MAX`] bytes.
     ///
     /// # Errors
-    /// [`VerbsError::Connect`], of the kind `ConnectionRefused` if there is no listener or it has
-    /// rejected the request. [`VerbsError::Modify`].
+    /// Returns [`VerbsError::Connect`] or [`VerbsError::Modify`]. If nobody is listening or the
+    /// listener rejects the request, the error kind is `ConnectionRefused`.
     pub fn connect(
         mut self,
         pair: InitQueuePair,
@@ -304,25 +312,27 @@ impl ConnectRequest {
         self.id.peer_addr()
     }
 
-    /// The dialer's private data. Padding may follow it.
+    /// The dialer's private data, possibly followed by padding.
     #[must_use]
     pub fn private_data(&self) -> &[u8] {
         &self.private_data
     }
 
-    /// Binds a queue pair to the port of the request, so that it accepts receives.
+    /// Binds a queue pair to the port that the request arrived on, so that you can post receives on
+    /// it.
     ///
     /// # Errors
-    /// [`VerbsError::Modify`], also if it belongs to another device.
+    /// Returns [`VerbsError::Modify`] if the device refuses, or if the queue pair belongs to
+    /// another device.
     pub fn init(&self, pair: NewQueuePair) -> Result<InitQueuePair, VerbsError> {
         init(&self.id, pair)
     }
 
-    /// Connects the queue pair and replies, without waiting for the dialer. `private_data` has at
-    /// most [`super::PRIVATE_DATA_BYTES_MAX`] bytes.
+    /// Connects the queue pair and replies, without waiting for the dialer. `private_data` can be
+    /// at most [`super::PRIVATE_DATA_BYTES_MAX`] bytes.
     ///
-    /// Requests can be lost until [`ConnectionEvent::Established`] or the first receive. With
-    /// iWARP the dialer must send first (RFC 5044, section 7.1.2).
+    /// Work requests that you post before [`ConnectionEvent::Established`] or the first receive can
+    /// be lost. With iWARP the dialer must send first (RFC 5044, section 7.1.2).
     ///
     /// # Errors
     /// [`VerbsError::Connect`] or [`VerbsError::Modify`]. The request is then rejected.
@@ -364,7 +374,7 @@ impl Connection {
         self.id.peer_addr()
     }
 
-    /// The peer's private data. Padding may follow it.
+    /// The peer's private data, possibly followed by padding.
     #[must_use]
     pub fn private_data(&self) -> &[u8] {
         &self.private_data
@@ -376,7 +386,7 @@ impl Connection {
             match self.id.next_event().map(|event| event.map(|event| event.kind)) {
                 Ok(None) => return None,
                 Err(_) if self.is_disconnected => return None,
-                // Later events are taken, so that the descriptor does not stay readable.
+                // Keep consuming later events, so that the file descriptor does not stay readable.
                 Ok(Some(_)) if self.is_disconnected => {}
                 Ok(Some(cm::RDMA_CM_EVENT_ESTABLISHED)) => {
                     return Some(ConnectionEvent::Established);
@@ -385,7 +395,7 @@ impl Connection {
                 Ok(Some(cm::RDMA_CM_EVENT_ADDR_CHANGE)) => {}
                 Ok(Some(_)) | Err(_) => {
                     self.is_disconnected = true;
-                    // The peer's event waits for this answer.
+                    // The peer only gets its own disconnect event once we answer.
                     self.disconnect();
                     return Some(ConnectionEvent::Disconnected);
                 }
@@ -393,14 +403,15 @@ impl Connection {
         }
     }
 
-    /// Blocks until there may be an event, for `timeout` at most.
+    /// Blocks until an event may be waiting or `timeout` expires.
     pub fn wait(&self, timeout: Duration) {
         self.id.wait(timeout);
     }
 
-    /// Notifies the peer. [`QueuePair::fail`] flushes the requests of this end.
+    /// Tells the peer that we are disconnecting. Use [`QueuePair::fail`] to flush our own
+    /// outstanding requests.
     pub fn disconnect(&mut self) {
-        // It fails if the connection has already ended.
+        // This fails if the connection is already closed.
         let _ = self.id.disconnect();
     }
 }
@@ -429,14 +440,18 @@ impl AsRawFd for Connection {
     }
 }
 
-/// The manager takes the number of a queue pair for one of its own device.
+/// Checks that the queue pair is on the connection's device. The connection manager only gets its
+/// number, and would assume so without checking.
 fn check_device(id: &CmId, pair: &Core) -> Result<(), VerbsError> {
     let expected = id.device_name().unwrap_or_default();
     let device = pair.device();
     if device.name() == expected {
         return Ok(());
     }
-    let why = format!("it belongs to {}, and the connection uses {expected}", device.name());
+    let why = format!(
+        "the queue pair belongs to device {}, but the connection uses {expected}",
+        device.name()
+    );
     Err(VerbsError::Modify { to: "Init", source: io::Error::new(io::ErrorKind::InvalidInput, why) })
 }
 
@@ -445,7 +460,7 @@ fn reads(pair: &Core) -> Result<u8, VerbsError> {
 }
 
 fn port_mtu(id: &CmId, pair: &Core) -> Result<sys::ibv_mtu, VerbsError> {
-    // The enumeration counts doublings from 256 bytes, which is 1.
+    // The enum value is 1 for 256 bytes, and goes up by one with each doubling.
     Ok(sys::ibv_mtu(pair.device().port(id.port())?.mtu.ilog2() - 7))
 }
 
@@ -468,8 +483,8 @@ fn init(id: &CmId, pair: NewQueuePair) -> Result<InitQueuePair, VerbsError> {
     Ok(InitQueuePair(pair.0))
 }
 
-/// Makes the state changes that librdmacm makes for its own queue pairs. `reads` replaces the
-/// limits that the peer has asked for.
+/// Performs the state transitions that librdmacm would perform on its own queue pairs. `reads`
+/// overrides the limits that the peer asked for.
 fn make_ready(
     id: &CmId,
     pair: &Core,
@@ -478,11 +493,12 @@ fn make_ready(
     peer_mtu: Option<sys::ibv_mtu>,
 ) -> Result<(), VerbsError> {
     let own_mtu = port_mtu(id, pair)?;
-    // The partition of the connection is known only now.
+    // Enter Init again, because we only now know the connection's partition.
     enter(id, pair, ("Init", state::IBV_QPS_INIT), |_| {})?;
     enter(id, pair, ("Ready To Receive", state::IBV_QPS_RTR), |attributes| {
         attributes.min_rnr_timer = RNR_TIMER;
-        // Both ends must agree, so a peer that does not take part keeps the kernel's value.
+        // Both ends must use the same MTU, so if the peer did not announce one, we keep the
+        // kernel's value.
         if let Some(peer_mtu) = peer_mtu {
             attributes.path_mtu.0 = attributes.path_mtu.0.min(own_mtu.0).min(peer_mtu.0);
         }
@@ -500,7 +516,8 @@ fn make_ready(
     })
 }
 
-/// Changes the state of a queue pair, with the attributes of the manager after `adjust`.
+/// Moves a queue pair to a new state, using the connection manager's attributes as modified by
+/// `adjust`.
 fn enter(
     id: &CmId,
     pair: &Core,
@@ -510,7 +527,7 @@ fn enter(
     use sys::ibv_access_flags as a;
     let (mut attributes, mask) =
         id.attributes(next).map_err(|source| VerbsError::Modify { to, source })?;
-    // The rights of each memory region restrict these.
+    // Each memory region's own access rights restrict this further.
     attributes.qp_access_flags = a::IBV_ACCESS_REMOTE_WRITE.0 | a::IBV_ACCESS_REMOTE_READ.0;
     adjust(&mut attributes);
     pair.modify(to, &mut attributes, mask)

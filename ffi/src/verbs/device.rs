@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of GIDs read from one device.
 const GIDS_MAX: usize = 1024;
-/// Error number of all calls on a device that the kernel removes.
+/// The error number that every call returns while the kernel is removing the device.
 pub(super) const EIO: i32 = 5;
-/// Time limit for the kernel to destroy the objects on a device that it removes.
+/// How long we wait for the kernel to destroy the objects on a device that it is removing.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An open device. Clones share it.
@@ -28,9 +28,9 @@ pub(super) struct DeviceInner {
     pub(super) context: *mut sys::ibv_context,
     pub(super) name: String,
     pub(super) is_iwarp: bool,
-    /// Identifies the device among those that had its name.
+    /// Distinguishes this device from earlier or later ones with the same name.
     inode: Option<u64>,
-    /// The device was cut off and not removed in time.
+    /// Set if the kernel cut off the device but did not finish removing it in time.
     removal_timed_out: AtomicBool,
 }
 
@@ -41,14 +41,16 @@ unsafe impl Send for DeviceInner {}
 unsafe impl Sync for DeviceInner {}
 
 impl DeviceInner {
-    /// Checks that `what` is made from objects of this device. libibverbs does not: a provider
-    /// would take the structure of another one for its own.
+    /// Checks that `what` is being created from this device's own objects. libibverbs does not
+    /// check this, and a provider would misinterpret another provider's structure as its own.
     pub(super) fn check_owns(&self, what: &'static str, owner: &Self) -> Result<(), VerbsError> {
         if core::ptr::eq(self, owner) {
             return Ok(());
         }
-        let source =
-            io::Error::new(io::ErrorKind::InvalidInput, "a part belongs to another device");
+        let source = io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "it would combine objects from different devices",
+        );
         Err(VerbsError::Create { what, source })
     }
 
@@ -61,13 +63,13 @@ impl DeviceInner {
 }
 
 impl DeviceInner {
-    /// Converts the return value of a call that ends the device's access to memory.
+    /// Converts the return value of a call that revokes the device's access to memory.
     ///
-    /// After a reset, a driver reload or the removal of a virtual function, the kernel rejects all
-    /// calls with `EIO` and destroys the objects of this process itself. When this is done, it
-    /// removes the directory of the device (`__ib_unregister_device` in
-    /// `drivers/infiniband/core/device.c`: `disable_device`, which waits for uverbs, precedes
-    /// `device_del`). Only then does `EIO` count as a success: before, the device may still write.
+    /// After a reset, a driver reload or the removal of a virtual function, the kernel fails all
+    /// calls with `EIO` and destroys this process's objects itself. When it is done, it removes the
+    /// device's directory (see `__ib_unregister_device` in `drivers/infiniband/core/device.c`,
+    /// where `disable_device` waits for uverbs and runs before `device_del`). Only then do we treat
+    /// `EIO` as success, because until then the device may still write.
     pub(super) fn check_release(&self, code: i32) -> io::Result<()> {
         check(code).or_else(|error| if self.is_removal(&error) { Ok(()) } else { Err(error) })
     }
@@ -77,7 +79,7 @@ impl DeviceInner {
         error.raw_os_error() == Some(EIO) && self.is_removed_soon()
     }
 
-    /// Waits for the removal of the device. After a timeout later calls do not wait.
+    /// Waits for the device to be removed. After one timeout, later calls return without waiting.
     fn is_removed_soon(&self) -> bool {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         loop {
@@ -94,7 +96,8 @@ impl DeviceInner {
     }
 }
 
-/// Inode of the device's directory, which is another one after the device was removed and added.
+/// Returns the inode of the device's directory, which changes when the device is removed and added
+/// again.
 fn inode(name: &str) -> Option<u64> {
     std::fs::metadata(format!("/sys/class/infiniband/{name}")).map(|found| found.ino()).ok()
 }
@@ -153,7 +156,7 @@ pub struct Port {
 pub enum PortState {
     /// The port carries traffic.
     Active,
-    /// Any other state, by its name.
+    /// Any other state, with its name.
     Other(&'static str),
 }
 
@@ -186,7 +189,7 @@ pub enum GidKind {
 /// An asynchronous event of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AsyncEvent {
-    /// The queue pair with this number failed, for this reason.
+    /// The queue pair with this number failed. The string gives the reason.
     QueuePair(u32, &'static str),
     /// The queue pair with this number failed because its peer sent a request that is not allowed.
     RequestRejected(u32),
@@ -241,15 +244,16 @@ impl Device {
         &self.inner.name
     }
 
-    /// Number that identifies the device among those that had its name: after a reset, a driver
-    /// reload or a removal it is another one. `None` if the kernel does not list the device.
+    /// Returns a number that distinguishes this device from earlier or later ones with the same
+    /// name. It changes after a reset, a driver reload or a removal. Returns `None` if the kernel
+    /// does not list the device.
     #[must_use]
     pub fn instance(&self) -> Option<u64> {
         self.inner.inode
     }
 
-    /// Whether the device uses iWARP. A write then completes before its bytes are placed, and may
-    /// have no immediate data.
+    /// Whether the device uses iWARP. If so, a write completes before its bytes reach the peer's
+    /// memory, and write with immediate may be unsupported.
     #[must_use]
     pub fn is_iwarp(&self) -> bool {
         self.inner.is_iwarp
@@ -281,10 +285,10 @@ impl Device {
         })
     }
 
-    /// Attributes of port `number`.
+    /// Returns the attributes of port `number`.
     ///
     /// # Errors
-    /// [`VerbsError::Query`], also when there is no such port.
+    /// Returns [`VerbsError::Query`] if the query fails or there is no such port.
     pub fn port(&self, number: u8) -> Result<Port, VerbsError> {
         let mut attributes = sys::ibv_port_attr::default();
 
@@ -297,7 +301,8 @@ impl Device {
         Ok(Port {
             number,
             state: port_state(attributes.state),
-            // The enumeration counts doublings from 256 bytes, which is 1 (IBTA 9.8.3.1.1).
+            // The enum value is 1 for 256 bytes, and goes up by one with each doubling (IBTA
+            // 9.8.3.1.1).
             mtu: 128 << attributes.active_mtu.0.min(5),
             // mana reports 0 in Linux 6.12. Its real limit is 16 MiB.
             message_bytes: if attributes.max_msg_sz == 0 { 1 << 20 } else { attributes.max_msg_sz },
@@ -341,7 +346,7 @@ impl Device {
         Ok(entries.into_iter().map(gid).collect())
     }
 
-    /// Readable when [`Device::next_event`] has an event. Non-blocking.
+    /// A non-blocking file descriptor that is readable when [`Device::next_event`] has an event.
     #[must_use]
     pub fn async_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the context is open as long as `self`, and so is its file descriptor.
@@ -360,7 +365,7 @@ impl Device {
         let code = unsafe { get(self.inner.context, event.as_mut_ptr()) };
 
         if code != 0 {
-            // The descriptor does not block: there is no event.
+            // The file descriptor is non-blocking, so this means that there is no event.
             return None;
         }
 
@@ -396,7 +401,9 @@ fn port_state(state: sys::ibv_port_state) -> PortState {
 fn describe(event: &sys::ibv_async_event) -> AsyncEvent {
     use sys::ibv_event_type as t;
     let failure: Option<fn(u32) -> AsyncEvent> = match event.event_type {
-        t::IBV_EVENT_QP_FATAL => Some(|pair| AsyncEvent::QueuePair(pair, "device error")),
+        t::IBV_EVENT_QP_FATAL => Some(|pair| {
+            AsyncEvent::QueuePair(pair, "the RDMA device reported a fatal error on the queue pair")
+        }),
         t::IBV_EVENT_PATH_MIG_ERR => {
             Some(|pair| AsyncEvent::QueuePair(pair, "path migration failed"))
         }
@@ -421,7 +428,8 @@ fn describe(event: &sys::ibv_async_event) -> AsyncEvent {
     }
 }
 
-/// Converts a return value of libibverbs: 0, an error number of either sign, or -1 with errno.
+/// Converts a libibverbs return value, which can be 0, a positive or negative error number, or -1
+/// with `errno` set.
 pub(super) fn check(code: i32) -> io::Result<()> {
     match code {
         0 => Ok(()),

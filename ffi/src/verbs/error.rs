@@ -1,4 +1,5 @@
-//! Errors of the verbs, each with a remedy.
+//! Errors from libibverbs, librdmacm and RDMA devices. Where an operator can fix the cause, the
+//! message says how.
 
 use super::device::EIO;
 use std::fmt::Write as _;
@@ -6,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// An error of libibverbs or of a device.
+/// An error reported by libibverbs, librdmacm or an RDMA device.
 #[derive(Debug, thiserror::Error)]
 pub enum VerbsError {
     /// libibverbs or librdmacm is missing or too old.
@@ -22,27 +23,30 @@ pub enum VerbsError {
     },
     /// The kernel has no RDMA support, or there is no device.
     #[error(
-        "RDMA is unavailable: no device found ({why}). Load the driver of the card, or create a \
-         software device: `modprobe rdma_rxe && rdma link add rxe0 type rxe netdev eth0`; `rdma \
-         link` lists the devices"
+        "RDMA is unavailable: no device found ({why}). Load the driver for your NIC, or create a \
+         software device with `modprobe rdma_rxe && rdma link add rxe0 type rxe netdev eth0`. Run \
+         `rdma link` to list the devices"
     )]
     NoDevice {
         /// The system's message.
         why: String,
     },
-    /// The kernel has devices, and this process has no access to them.
+    /// The kernel has RDMA devices, but `/dev/infiniband` is missing, so this process cannot use
+    /// them.
     #[error(
-        "RDMA is unavailable: the kernel has {}, but /dev/infiniband is missing. In a container, \
-         pass it (`docker run --device /dev/infiniband --cap-add IPC_LOCK --ulimit memlock=-1`, or \
-         the RDMA device plugin of Kubernetes); on a host, load the module ib_uverbs",
+        "RDMA is unavailable: the kernel has the RDMA devices [{}], but /dev/infiniband is \
+         missing. In a container, pass that directory through (`docker run --device \
+         /dev/infiniband --cap-add IPC_LOCK --ulimit memlock=-1`, or the Kubernetes RDMA device \
+         plugin). On a host, load the ib_uverbs kernel module",
         .devices.join(", ")
     )]
     NoDeviceFiles {
         /// The names of the devices.
         devices: Vec<String>,
     },
-    /// There is no device of the requested name.
-    #[error("no RDMA device named \"{asked}\"; available: {}", list(.present))]
+    /// No device has the requested name.
+    #[error("there is no RDMA device named \"{asked}\". Check the configured device name (available \
+         devices: {})", list(.present))]
     UnknownDevice {
         /// The requested name.
         asked: String,
@@ -51,8 +55,8 @@ pub enum VerbsError {
     },
     /// The device cannot be opened.
     #[error(
-        "cannot open the RDMA device {device}: {source}. Check that /dev/infiniband/uverbs* is \
-         readable and writable for this user, and that the module ib_uverbs is loaded"
+        "cannot open RDMA device {device}: {source}. Check that this user can read and write \
+         /dev/infiniband/uverbs*, and that the ib_uverbs kernel module is loaded"
     )]
     Open {
         /// Name of the device.
@@ -60,8 +64,11 @@ pub enum VerbsError {
         /// The cause.
         source: io::Error,
     },
-    /// The device lacks something that this crate requires.
-    #[error("{device} cannot carry replication: {why}. Choose another device, or use TCP")]
+    /// The device lacks a feature that this crate requires.
+    #[error(
+        "RDMA device {device} cannot be used for replication because {why}. Choose another \
+         device, or use the TCP transport"
+    )]
     Unsupported {
         /// Name of the device.
         device: String,
@@ -70,8 +77,8 @@ pub enum VerbsError {
     },
     /// The port is not active.
     #[error(
-        "port {port} of {device} is {state}: bring its network interface up (`rdma link` and `ip \
-         link` show it) or choose another port"
+        "port {port} of RDMA device {device} is {state}: bring its network interface up, or \
+         choose another port. `rdma link` and `ip link` show the state of each"
     )]
     PortDown {
         /// Name of the device.
@@ -81,93 +88,104 @@ pub enum VerbsError {
         /// State of the port.
         state: &'static str,
     },
-    /// No IP address belongs to an active port of the device.
+    /// None of the device's active ports has an IP address.
     #[error(
-        "{device} has no IP address that the connection manager accepts: {why}. Give its network \
-         interface an address (`rdma link`, `ip address`); InfiniBand needs IPoIB"
+        "RDMA device {device} has no usable IP address: {why}. Assign an address to its network \
+         interface (see `rdma link` and `ip address`). On InfiniBand, this requires IPoIB"
     )]
     NoAddress {
         /// Name of the device.
         device: String,
-        /// The result for the last address that was tried.
+        /// Why the last address that we tried did not work.
         why: String,
     },
-    /// The limit of locked memory is too low.
+    /// The locked memory limit (`RLIMIT_MEMLOCK`) is too low.
     #[error(
-        "cannot pin {length} bytes for the device: the limit of locked memory is {limit}. Raise it \
-         (`ulimit -l unlimited`, LimitMEMLOCK=infinity in the unit, memlock in limits.conf), or \
-         make the rings smaller"
+        "cannot pin {length} bytes of memory for RDMA, because the locked memory limit is \
+         {limit}. Raise the limit (`ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd \
+         unit, or memlock in limits.conf), or configure smaller rings"
     )]
     Memlock {
         /// Requested length in bytes.
         length: usize,
-        /// The limit of this process, as the kernel reports it.
+        /// This process's limit, as reported by the kernel.
         limit: String,
     },
     /// The device rejected a memory registration.
-    #[error("the device rejected the registration of {length} bytes of memory: {source}")]
+    #[error(
+        "the RDMA device refused to register {length} bytes of memory: {source}. Check `dmesg` \
+         for driver errors"
+    )]
     Register {
         /// Requested length in bytes.
         length: usize,
         /// The cause.
         source: io::Error,
     },
-    /// A memory region could not be deregistered: peers may still write it.
-    #[error("cannot deregister {length} bytes of memory: {source}")]
+    /// A memory region could not be deregistered, so peers may still be able to write to it.
+    #[error(
+        "cannot deregister {length} bytes of memory from the RDMA device: {source}. Check `dmesg` \
+         for driver errors"
+    )]
     Deregister {
         /// Length of the region in bytes.
         length: usize,
         /// The cause.
         source: io::Error,
     },
-    /// An object could not be created.
-    #[error("cannot create a {what}: {source}")]
+    /// A verbs object, such as a queue pair, could not be created.
+    #[error("cannot create an RDMA {what}: {source}. Check `dmesg` for driver errors")]
     Create {
-        /// Kind of the object.
+        /// The kind of object.
         what: &'static str,
         /// The cause.
         source: io::Error,
     },
-    /// A state change of a queue pair failed.
-    #[error("cannot change the queue pair to \"{to}\": {source}{}", hint(.source))]
+    /// A queue pair could not be moved to a new state.
+    #[error("cannot move the RDMA connection's queue pair to the state \"{to}\": {source}{}", hint(.source))]
     Modify {
         /// The new state.
         to: &'static str,
         /// The cause.
         source: io::Error,
     },
-    /// A step of the connection manager failed.
+    /// A connection manager call (listen, resolve, connect or accept) failed.
     #[error("cannot {step} {address} over RDMA: {source}{}", connect_hint(.source))]
     Connect {
-        /// What was tried.
+        /// The step that failed, such as `connect to`.
         step: &'static str,
-        /// The address of the listener, or of the dialer whose request was accepted.
+        /// The listener's address, or the dialer's address if accepting its request failed.
         address: SocketAddr,
         /// The cause.
         source: io::Error,
     },
-    /// A query failed.
-    #[error("cannot query the device's {what}: {source}")]
+    /// Querying the device's attributes failed.
+    #[error(
+        "cannot query the RDMA device's {what}: {source}. Check that `rdma link` still lists it"
+    )]
     Query {
-        /// Queried property.
+        /// The property that was queried.
         what: &'static str,
         /// The cause.
         source: io::Error,
     },
     /// The driver cannot signal completions.
-    #[error("the driver refuses completion notifications (ibv_req_notify_cq): {0}")]
+    #[error(
+        "the RDMA driver refused to enable completion notifications (ibv_req_notify_cq): {0}. \
+         Quorate needs them, so use another device or the TCP transport"
+    )]
     Arm(#[source] io::Error),
     /// The completion queue overran, or the device is gone.
     #[error(
-        "cannot poll the completion queue ({0}): it overran, or the device is gone. All its queue \
-         pairs are lost and will be rebuilt"
+        "cannot poll the RDMA completion queue (error {0}): either it overflowed or the device is \
+         gone. The connections that use it are lost and will be re-established"
     )]
     CompletionQueue(i32),
 }
 
 impl VerbsError {
-    /// The reason why no device is found or opened: the files of the devices are missing below
-    /// `root`, or else `other`.
+    /// Explains why no device could be found or opened. Returns [`Self::NoDeviceFiles`] if the
+    /// kernel lists devices under `root` but their device files are missing, and `other` otherwise.
     pub(super) fn of_missing_files(root: &Path, other: Self) -> Self {
         let entries = std::fs::read_dir(root.join("sys/class/infiniband"));
         let names = entries.into_iter().flatten().flatten().map(|entry| entry.file_name());
@@ -178,7 +196,7 @@ impl VerbsError {
         Self::NoDeviceFiles { devices }
     }
 
-    /// Whether the kernel rejects calls because the device was reset or removed.
+    /// Whether the call failed because the device was reset or removed.
     #[must_use]
     pub fn is_device_lost(&self) -> bool {
         let (Self::Register { source, .. } | Self::Create { source, .. }) = self else {
@@ -196,10 +214,10 @@ fn hint(source: &io::Error) -> &'static str {
     // ENETUNREACH, ETIMEDOUT, EHOSTUNREACH: address resolution failed.
     match source.raw_os_error() {
         Some(101 | 110 | 113) => {
-            ". The peer's GID cannot be resolved. Check that both ends use GIDs of the same \
-             network and version (RoCE v2)"
+            ". The peer's RDMA address (GID) could not be resolved. Check that both hosts use \
+             GIDs on the same network and with the same RoCE version (RoCE v2)"
         }
-        Some(22) => ". Check that the path MTU and the GID fit the port",
+        Some(22) => ". Check that the port supports the path MTU and the GID",
         _ => "",
     }
 }
@@ -211,14 +229,15 @@ fn connect_hint(source: &io::Error) -> &'static str {
         }
         // ENOENT, ENODEV.
         (io::ErrorKind::AddrNotAvailable, _) | (_, Some(2 | 19)) => {
-            ". Check that the local address belongs to an RDMA device (`rdma link`, `ip address`), \
-             and that the module rdma_ucm is loaded"
+            ". Check that the local address belongs to an RDMA device (see `rdma link` and `ip \
+             address`), and that the rdma_ucm kernel module is loaded"
         }
         _ => "",
     }
 }
 
-/// The limit of locked memory of this process, as the kernel reports it.
+/// Returns this process's soft limit on locked memory as text, such as `65536 bytes` or
+/// `unlimited`.
 #[must_use]
 pub fn memlock_limit() -> String {
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();

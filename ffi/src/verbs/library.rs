@@ -1,4 +1,4 @@
-//! libibverbs and librdmacm, loaded at run time.
+//! Loads libibverbs and librdmacm at run time.
 
 use super::{Device, VerbsError};
 use crate::sys::cm::Cm;
@@ -17,7 +17,7 @@ const LIBRDMACM: &str = "librdmacm.so.1";
 pub struct Library {
     pub(super) verbs: Arc<Verbs>,
     pub(super) cm: Arc<Cm>,
-    medium: &'static str,
+    transport_name: &'static str,
 }
 
 impl fmt::Debug for Library {
@@ -30,7 +30,8 @@ impl Library {
     /// Loads libibverbs and librdmacm.
     ///
     /// # Errors
-    /// [`VerbsError::NoLibrary`]: one is not installed or lacks a function of version 44.
+    /// Returns [`VerbsError::NoLibrary`] if either is not installed, or lacks a function that
+    /// rdma-core 44 has.
     pub fn load() -> Result<Self, VerbsError> {
         // SAFETY: `Verbs::new` requires that the file is the library that the declarations were
         // made for. libibverbs has kept its name and version 1 since 2006, and all symbols are
@@ -41,14 +42,14 @@ impl Library {
         Ok(Self::from_tables(verbs, cm, "rdma"))
     }
 
-    pub(crate) fn from_tables(verbs: Verbs, cm: Cm, medium: &'static str) -> Self {
-        Self { verbs: Arc::new(verbs), cm: Arc::new(cm), medium }
+    pub(crate) fn from_tables(verbs: Verbs, cm: Cm, transport_name: &'static str) -> Self {
+        Self { verbs: Arc::new(verbs), cm: Arc::new(cm), transport_name }
     }
 
-    /// What carries the requests: `rdma`, or `shm` for shared memory.
+    /// The name of the transport that this library provides: `rdma`, or `shm` for shared memory.
     #[must_use]
-    pub const fn medium(&self) -> &'static str {
-        self.medium
+    pub const fn transport_name(&self) -> &'static str {
+        self.transport_name
     }
 
     /// The names of all devices.
@@ -84,7 +85,8 @@ impl Library {
             return Err(VerbsError::of_missing_files(Path::new("/"), error));
         }
 
-        // ibv_get_device_list(3): the list may be freed, an open device keeps what it needs.
+        // We can free the list now, because an open device keeps what it needs
+        // (ibv_get_device_list(3)).
         let is_iwarp = transport == ibv_transport_type::IBV_TRANSPORT_IWARP;
         Device::new(self.clone(), context, name.to_owned(), is_iwarp)
     }
@@ -117,13 +119,17 @@ impl<'l> DeviceList<'l> {
         let count = usize::try_from(count).unwrap_or(0);
         let list = Self { library, list, count };
         if count == 0 {
-            return Err(no_device("the list of devices is empty".into()));
+            return Err(no_device("libibverbs lists no devices".into()));
         }
         Ok(list)
     }
 
     fn device(&self, index: usize) -> *mut ibv_device {
-        assert!(index < self.count, "device index {index} of {}", self.count);
+        assert!(
+            index < self.count,
+            "device index {index} is out of range for a list of {}",
+            self.count
+        );
         let at = self.list.wrapping_add(index);
         // SAFETY: the list has `count` entries until it is freed, which happens when `self` drops.
         unsafe { at.read() }

@@ -1,25 +1,37 @@
-//! Safe objects over libibverbs and librdmacm.
+//! Safe wrappers for libibverbs and librdmacm.
 //!
-//! Each object holds the ones that it depends on: a [`QueuePair`] its completion queue and
-//! protection domain, those the device, and the device the library. Handles may therefore be
-//! dropped in any order. A queue pair is set up in typed steps ([`NewQueuePair`] to [`QueuePair`]):
-//! each type has only the methods that its state allows.
+//! Each object keeps its dependencies alive. A [`QueuePair`] holds its completion queue and
+//! protection domain, they hold the device, and the device holds the library. You can therefore
+//! drop handles in any order. A queue pair goes through a series of types during setup, from
+//! [`NewQueuePair`] to [`QueuePair`], and each type has only the methods that are valid in that
+//! state.
 //!
-//! Only classic verbs are used. Data path calls go through the function table of the context, like
-//! the inline functions of the C header.
+//! We use only the classic verbs. Data path calls go through the context's function table, just
+//! like the inline functions in the C header.
 //!
-//! `docs/dependencies.md` explains why these bindings are used instead of an existing crate.
+//! # Why we don't use an existing crate
 //!
-//! # Why loaded at run time
+//! We have three requirements, and in 2026 none of `rdma-sys`, `ibverbs`, `ibverbs-sys`,
+//! `rdma-mummy-sys`, `sideway` and `async-rdma` met all of them:
 //!
-//! The library is loaded with `dlopen` when RDMA is configured. One binary therefore runs on
-//! machines with and without RDMA, and a build needs neither headers nor libclang. Devices that are
-//! written in Rust, such as the fake in `tests/cards`, provide the same functions.
+//! * The build must not need RDMA headers, libclang or cmake. We check in bindgen's output instead,
+//!   and `cargo xtask bindings --check` compares it with the headers.
+//! * The libraries must be loaded at run time, as explained below.
+//! * Errors must reach the caller. Fencing a deposed leader depends on the result of
+//!   `ibv_dereg_mr`, and recovering from a NIC reset depends on asynchronous events.
+//!
+//! We would switch to a permissively licensed crate that meets them and supports the classic verbs.
+//!
+//! # Why the libraries are loaded at run time
+//!
+//! The libraries are loaded with `dlopen`, and only if RDMA is configured. The same binary
+//! therefore runs on hosts with and without RDMA, and building it requires neither the headers nor
+//! libclang. Devices written in Rust, such as the fake in `tests/nics`, provide the same functions.
 //!
 //! # Why classic verbs
 //!
-//! In rdma-core 44, the extended completion queue of Soft-RoCE returns invalid data after an empty
-//! poll, and its extended post function loses the lengths of gathered buffers.
+//! In rdma-core 44, Soft-RoCE's extended completion queue returns invalid data after an empty poll,
+//! and its extended post function loses the lengths of gathered buffers.
 
 mod cm_id;
 mod completion;

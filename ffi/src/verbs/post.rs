@@ -1,4 +1,4 @@
-//! Work requests, posted in chains of which each costs one doorbell.
+//! Builds work requests and links them into chains. Posting a chain costs a single doorbell.
 
 use crate::memory::SharedMemory;
 use crate::sys::verbs as sys;
@@ -7,8 +7,8 @@ use core::marker::PhantomData;
 use std::io;
 use std::sync::Arc;
 
-/// A range of local registered memory, as a request names it. The device checks it against its
-/// memory region: after the region was deregistered, the request fails.
+/// A range of local registered memory that a request reads from. The device checks it against the
+/// memory region, so the request fails if the region has been deregistered.
 #[derive(Clone, Copy, Debug)]
 pub struct Source(Piece);
 
@@ -39,16 +39,18 @@ impl Source {
 
 /// A range of local registered memory that a read or a receive fills.
 ///
-/// The queue pair keeps this memory mapped until it is destroyed. The device's check of the region
-/// is not enough: mlx5 delivers a short message inside its completion, and the library copies it to
-/// the posted address during the poll, without any check (rdma-core, `providers/mlx5/cq.c`).
+/// The queue pair keeps this memory mapped until the queue pair is destroyed. We can't rely on the
+/// device checking the region, because mlx5 delivers a short message inside its completion, and the
+/// library then copies it to the posted address during the poll without any check (rdma-core,
+/// `providers/mlx5/cq.c`).
 #[derive(Clone, Copy, Debug)]
 pub struct Sink<'m> {
     pub(super) range: Source,
     pub(super) memory: &'m Arc<SharedMemory>,
 }
 
-/// An address in the peer's memory, as the peer disclosed it. The peer's device checks access.
+/// An address in the peer's memory that the peer has told us about. The peer's device checks each
+/// access.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Remote {
     /// Address of the first byte.
@@ -57,23 +59,23 @@ pub struct Remote {
     pub key: u32,
 }
 
-/// A write with inline data that is posted alone: see [`super::QueuePair::write_inline`].
+/// A single write with inline data, for [`super::QueuePair::write_inline`].
 #[derive(Clone, Copy, Debug)]
 pub struct InlineWrite<'d> {
-    /// Returns in its completion.
+    /// An ID that is returned in the request's completion.
     pub id: u64,
     /// The target.
     pub to: Remote,
-    /// Copied when the request is posted.
+    /// The data, which is copied when the request is posted.
     pub data: &'d [u8],
-    /// Makes it a write with immediate.
+    /// If set, the request is a write with immediate.
     pub immediate: Option<u32>,
-    /// Whether a success has a completion. It covers all requests before it.
+    /// Whether success generates a completion. A completion also covers all earlier requests.
     pub is_signaled: bool,
 }
 
 impl InlineWrite<'_> {
-    /// Its data as a piece. The caller has checked the length.
+    /// Returns the data as a piece. The caller must have checked its length.
     #[inline]
     pub(super) fn piece(&self) -> sys::ibv_sge {
         let addr = self.data.as_ptr().expose_provenance() as u64;
@@ -92,12 +94,12 @@ impl InlineWrite<'_> {
     }
 }
 
-/// Builds chains of requests for a queue pair, in reused buffers.
+/// Builds chains of requests for a queue pair, reusing its buffers between chains.
 pub struct Poster {
     requests: Vec<sys::ibv_send_wr>,
     pieces: Vec<sys::ibv_sge>,
-    /// The pieces before this index belong to `requests`, in order. Those behind it were left by an
-    /// iterator of the caller that panicked.
+    /// The pieces before this index belong to `requests`, in order. Any after it were left over
+    /// when one of the caller's iterators panicked.
     assigned: usize,
     /// The memory that the reads among `requests` fill.
     sinks: Vec<Arc<SharedMemory>>,
@@ -113,19 +115,20 @@ impl fmt::Debug for Poster {
     }
 }
 
-/// Requests that are posted together. Inline data must outlive the chain: `'d`.
+/// A list of requests that are posted together. Inline data has the lifetime `'d`, and must outlive
+/// the chain.
 pub struct Chain<'p, 'd> {
     poster: &'p mut Poster,
     data: PhantomData<&'d [u8]>,
 }
 
-/// A chain was posted only in part.
+/// The error returned when only part of a chain was posted.
 #[derive(Debug, thiserror::Error)]
-#[error("the driver refused {request}: {source}")]
+#[error("the RDMA driver refused the request {request}: {source}")]
 pub struct PostFailure {
     /// Number of requests that were posted.
     pub posted: usize,
-    /// The error of the next one: `ENOMEM` when the send queue is full.
+    /// Why the next request failed. This is `ENOMEM` if the send queue is full.
     pub source: io::Error,
     request: Shape,
 }
@@ -172,7 +175,7 @@ impl Default for Poster {
 }
 
 impl Poster {
-    /// An empty poster, with room for a short chain.
+    /// Creates an empty poster with enough capacity for a short chain.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -205,8 +208,9 @@ impl<'d> Chain<'_, 'd> {
         self.poster.requests.is_empty()
     }
 
-    /// Writes `data` to the peer. The bytes are copied when the chain is posted and need no
-    /// registration. [`super::QueueDepths::inline_bytes`] is the limit.
+    /// Adds an inline write of `data` to the peer. The bytes are copied when the chain is posted,
+    /// so they don't need to be registered. Their length is limited by
+    /// [`super::QueueDepths::inline_bytes`].
     pub fn write_inline(
         &mut self,
         id: u64,
@@ -225,15 +229,15 @@ impl<'d> Chain<'_, 'd> {
         self.push(id, to, first, write_opcode(immediate), flags, immediate);
     }
 
-    /// Writes `sources`, concatenated, to the peer. The device reads them until the request has
-    /// completed.
+    /// Adds a write of the concatenated `sources` to the peer. The device may read them at any time
+    /// until the request completes.
     pub fn write(&mut self, id: u64, to: Remote, sources: &[Source], immediate: Option<u32>) {
         let first = self.begin_request();
         self.poster.pieces.extend(sources.iter().map(piece));
         self.push(id, to, first, write_opcode(immediate), 0, immediate);
     }
 
-    /// Reads from the peer into `into`, whose region must allow it.
+    /// Adds a read from the peer into `into`, whose region must allow local writes.
     pub fn read(&mut self, id: u64, from: Remote, into: Sink<'_>) {
         let first = self.begin_request();
         self.poster.sinks.push(Arc::clone(into.memory));
@@ -241,8 +245,8 @@ impl<'d> Chain<'_, 'd> {
         self.push(id, from, first, sys::ibv_wr_opcode::IBV_WR_RDMA_READ, 0, None);
     }
 
-    /// Sends `source` into the memory of the peer's next receive. The device reads it until the
-    /// request has completed.
+    /// Adds a send of `source` into the peer's next receive. The device may read it at any time
+    /// until the request completes.
     pub fn send(&mut self, id: u64, source: Source) {
         let first = self.begin_request();
         self.poster.pieces.push(piece(&source));
@@ -250,15 +254,15 @@ impl<'d> Chain<'_, 'd> {
         self.push(id, nowhere, first, sys::ibv_wr_opcode::IBV_WR_SEND, SOLICITED, None);
     }
 
-    /// Requests a completion for the last request. It covers all requests before it.
+    /// Asks for a completion for the last request, which also covers all earlier ones.
     pub fn signal_last(&mut self) {
         if let Some(request) = self.poster.requests.last_mut() {
             request.send_flags |= sys::ibv_send_flags::IBV_SEND_SIGNALED.0;
         }
     }
 
-    /// Turns the last request, a write, into a write with immediate: it consumes a receive of the
-    /// peer and completes there.
+    /// Turns the last request, which must be a write, into a write with immediate. It then consumes
+    /// one of the peer's receives and generates a completion there.
     pub fn set_immediate_last(&mut self, immediate: u32) {
         if let Some(request) = self.poster.requests.last_mut() {
             request.opcode = write_opcode(Some(immediate));
@@ -267,10 +271,11 @@ impl<'d> Chain<'_, 'd> {
         }
     }
 
-    /// Begins a request. Returns the index of its first piece.
+    /// Begins a request, and returns the index of its first piece.
     ///
-    /// `link` hands out the pieces by counting. One without a request would shift all later ones,
-    /// and an inline request would read the address of a [`Source`] without any check.
+    /// This drops any leftover pieces, because `link` assigns pieces to requests by counting. A
+    /// stray piece would shift all later ones, and an inline request could end up reading from a
+    /// [`Source`]'s address without any check.
     fn begin_request(&mut self) -> usize {
         self.poster.pieces.truncate(self.poster.assigned);
         self.poster.assigned
@@ -293,7 +298,8 @@ impl<'d> Chain<'_, 'd> {
         self.poster.assigned = self.poster.pieces.len();
     }
 
-    /// Sets all pointers, when the vectors no longer move. Returns the first request.
+    /// Sets all pointers, now that the vectors won't be reallocated any more. Returns the first
+    /// request.
     pub(super) fn link(&mut self) -> *mut sys::ibv_send_wr {
         let Poster { requests, pieces, .. } = &mut *self.poster;
         let mut at = pieces.as_mut_ptr();
@@ -317,7 +323,8 @@ impl<'d> Chain<'_, 'd> {
         &self.poster.sinks
     }
 
-    /// The failure of the request behind the first `posted` ones. The chain must not be empty.
+    /// Builds the error for the request that follows the first `posted` ones. The chain must not be
+    /// empty.
     #[cold]
     pub(super) fn failure(&self, posted: usize, source: io::Error) -> PostFailure {
         let Poster { requests, pieces, .. } = &*self.poster;
@@ -341,7 +348,8 @@ impl<'d> Chain<'_, 'd> {
         index.min(self.poster.requests.len())
     }
 
-    /// The longest inline request, in bytes, and the largest number of pieces of a request.
+    /// Returns the length of the longest inline request in bytes, and the largest number of pieces
+    /// in any request.
     pub(super) fn extremes(&self) -> (usize, usize) {
         let mut at = 0;
         let mut inline = 0;
@@ -359,8 +367,8 @@ impl<'d> Chain<'_, 'd> {
     }
 }
 
-/// The flag of every request that consumes a receive, so that it wakes a peer that has armed its
-/// queue with [`super::Notify::Solicited`].
+/// We set this flag on every request that consumes a receive, so that it wakes a peer that has
+/// armed its queue with [`super::Notify::Solicited`].
 const SOLICITED: u32 = sys::ibv_send_flags::IBV_SEND_SOLICITED.0;
 
 /// A request without pieces and without a successor.

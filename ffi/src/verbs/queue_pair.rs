@@ -1,4 +1,5 @@
-//! Reliable-connection queue pairs, in typed states. `connection.rs` changes the states.
+//! Queue pairs for reliable connections, with a separate type for each state. The state transitions
+//! are in `connection.rs`.
 
 use super::completion::{CompletionQueue, QueueInner};
 use super::device::check;
@@ -21,23 +22,26 @@ pub struct QueueDepths {
     pub receives: u32,
     /// Pieces (scatter/gather entries) per request.
     pub pieces: u32,
-    /// Inline data per request, in bytes. Devices may grant more than requested, unless it is 0.
+    /// Inline data per request, in bytes. The device may grant more than you request, unless you
+    /// request 0.
     pub inline_bytes: u32,
 }
 
-/// `ibv_create_qp` fails with this error number when the device has no such kind of queue pair.
+/// `ibv_create_qp` fails with this error number if the device doesn't support the kind of queue
+/// pair.
 const EOPNOTSUPP: i32 = 95;
 
 pub(super) struct Core {
     pair: *mut sys::ibv_qp,
-    /// Explicitly destroyed, so that `drop` must not do it again.
+    /// Set once the queue pair has been destroyed explicitly, so that `drop` doesn't do it again.
     destroyed: bool,
-    /// As granted.
+    /// The sizes that the device actually granted.
     depths: QueueDepths,
     domain: Arc<DomainInner>,
     /// The queue must outlive the pair that reports to it.
     _queue: Arc<QueueInner>,
-    /// Each memory that a read or a receive was ever posted for: see [`Sink`].
+    /// Every mapping that has ever been the target of a read or a receive. See [`Sink`] for why we
+    /// keep them.
     sinks: Vec<Arc<SharedMemory>>,
 }
 
@@ -53,7 +57,8 @@ impl fmt::Debug for Core {
 impl Drop for Core {
     fn drop(&mut self) {
         if !self.destroyed && self.destroy().is_err() {
-            // The completions of the pair are still in its queue, and a poll may copy from them.
+            // The pair's completions are still in its queue, and a poll may copy from them into
+            // these sinks, so leak them.
             core::mem::forget(core::mem::take(&mut self.sinks));
         }
     }
@@ -128,11 +133,11 @@ pub struct InitQueuePair(pub(super) Core);
 pub struct QueuePair(pub(super) Core);
 
 impl ProtectionDomain {
-    /// Creates a reliable-connection queue pair. All its completions go to `queue`.
+    /// Creates a queue pair for a reliable connection. All of its completions go to `queue`.
     ///
     /// # Errors
-    /// [`VerbsError::Create`], also if `queue` belongs to another device.
-    /// [`VerbsError::Unsupported`] if the device has no reliable connections.
+    /// Returns [`VerbsError::Create`] if the device refuses or `queue` belongs to another device,
+    /// and [`VerbsError::Unsupported`] if the device doesn't support reliable connections.
     pub fn queue_pair(
         &self,
         queue: &CompletionQueue,
@@ -170,7 +175,7 @@ impl ProtectionDomain {
         if pair.is_null() {
             let source = io::Error::last_os_error();
             if source.raw_os_error() == Some(EOPNOTSUPP) {
-                return unsupported("it has no reliable connections (RC)");
+                return unsupported("it does not support reliable connections (RC)");
             }
             return Err(VerbsError::Create { what: "queue pair", source });
         }
@@ -192,7 +197,7 @@ impl ProtectionDomain {
 }
 
 impl NewQueuePair {
-    /// Capacity of the queue pair, as granted.
+    /// The sizes that the device actually granted.
     #[must_use]
     pub const fn depths(&self) -> QueueDepths {
         self.0.depths
@@ -200,19 +205,19 @@ impl NewQueuePair {
 }
 
 impl InitQueuePair {
-    /// Posts a receive without memory, for a write with immediate.
+    /// Posts a receive without a buffer, to be consumed by a write with immediate.
     ///
     /// # Errors
-    /// The error of the device.
+    /// Fails if the device refuses the request.
     pub fn post_receive(&mut self, id: u64) -> io::Result<()> {
         self.0.post_receive(id, None)
     }
 
-    /// Posts a receive for a message, or for a write with immediate. A message is stored in `into`,
-    /// whose region must allow it; a longer one fails the queue pair.
+    /// Posts a receive for a message or a write with immediate. A message is stored in `into`,
+    /// whose region must allow local writes. If the message doesn't fit, the queue pair fails.
     ///
     /// # Errors
-    /// The error of the device.
+    /// Fails if the device refuses the request.
     pub fn post_receive_into(&mut self, id: u64, into: Sink<'_>) -> io::Result<()> {
         self.0.post_receive(id, Some(into))
     }
@@ -225,7 +230,7 @@ impl QueuePair {
         self.0.number()
     }
 
-    /// Capacity of the queue pair, as granted.
+    /// The sizes that the device actually granted.
     #[must_use]
     pub const fn depths(&self) -> QueueDepths {
         self.0.depths
@@ -234,7 +239,8 @@ impl QueuePair {
     /// Posts a chain of requests with one doorbell.
     ///
     /// # Errors
-    /// [`PostFailure`]: only the first requests of the chain were posted.
+    /// Returns a [`PostFailure`] if the device refuses a request. The requests before it have been
+    /// posted.
     ///
     /// # Panics
     /// If a request has more inline data or more pieces than were granted.
@@ -244,8 +250,14 @@ impl QueuePair {
         }
 
         let (inline, pieces) = chain.extremes();
-        assert!(inline <= self.0.depths.inline_bytes as usize, "{inline} bytes of inline data");
-        assert!(pieces <= self.0.depths.pieces as usize, "{pieces} pieces in one request");
+        assert!(
+            inline <= self.0.depths.inline_bytes as usize,
+            "a request has {inline} bytes of inline data, more than the queue pair allows"
+        );
+        assert!(
+            pieces <= self.0.depths.pieces as usize,
+            "a request has {pieces} pieces, more than the queue pair allows"
+        );
 
         chain.sinks().iter().for_each(|memory| self.0.keep(memory));
 
@@ -264,17 +276,21 @@ impl QueuePair {
         }
     }
 
-    /// Posts one write with inline data, without the buffers of a [`Chain`].
+    /// Posts one write with inline data, without the overhead of building a [`Chain`].
     ///
     /// # Errors
-    /// The error of the device: `ENOMEM` when the send queue is full. Nothing was posted.
+    /// Returns the device's error, which is `ENOMEM` if the send queue is full. Nothing is posted
+    /// in that case.
     ///
     /// # Panics
     /// If the data exceeds [`QueueDepths::inline_bytes`].
     #[inline]
     pub fn write_inline(&mut self, write: InlineWrite<'_>) -> io::Result<()> {
         let QueueDepths { inline_bytes, pieces, .. } = self.0.depths;
-        assert!(write.data.len() <= inline_bytes as usize && pieces > 0, "too much inline data");
+        assert!(
+            write.data.len() <= inline_bytes as usize && pieces > 0,
+            "the write has more inline data than the queue pair allows"
+        );
 
         let mut piece = write.piece();
         let mut request = write.request(&mut piece);
@@ -285,19 +301,19 @@ impl QueuePair {
         check(unsafe { post_send(self.0.pair, &raw mut request, &raw mut bad) })
     }
 
-    /// Posts a receive without memory, for a write with immediate.
+    /// Posts a receive without a buffer, to be consumed by a write with immediate.
     ///
     /// # Errors
-    /// The error of the device.
+    /// Fails if the device refuses the request.
     pub fn post_receive(&mut self, id: u64) -> io::Result<()> {
         self.0.post_receive(id, None)
     }
 
-    /// Posts a receive for a message, or for a write with immediate. A message is stored in `into`,
-    /// whose region must allow it; a longer one fails the queue pair.
+    /// Posts a receive for a message or a write with immediate. A message is stored in `into`,
+    /// whose region must allow local writes. If the message doesn't fit, the queue pair fails.
     ///
     /// # Errors
-    /// The error of the device.
+    /// Fails if the device refuses the request.
     pub fn post_receive_into(&mut self, id: u64, into: Sink<'_>) -> io::Result<()> {
         self.0.post_receive(id, Some(into))
     }
@@ -324,7 +340,7 @@ impl QueuePair {
     /// the firmware command failed (for example `mlx5_ib_destroy_qp`).
     ///
     /// # Errors
-    /// The error of the device. The queue pair may then still be active.
+    /// Fails if the device reports an error, in which case the queue pair may still be active.
     pub fn destroy(mut self) -> Result<(), VerbsError> {
         let result = self.0.destroy();
         self.0.destroyed = result.is_ok();

@@ -10,7 +10,7 @@ use core::fmt;
 use std::io;
 use std::sync::Arc;
 
-/// A protection domain: its queue pairs can access only its memory regions.
+/// A protection domain. Its queue pairs can only access memory regions in the same domain.
 #[derive(Clone, Debug)]
 pub struct ProtectionDomain {
     pub(super) inner: Arc<DomainInner>,
@@ -40,16 +40,16 @@ impl Drop for DomainInner {
     }
 }
 
-/// Access rights of a memory region. The local device may always read it.
+/// A memory region's access rights. The local device can always read the region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// No further rights: a source of writes.
+    /// No additional rights. Use this for the source of writes.
     Source,
-    /// Local writes: a target of reads and receives.
+    /// Allows local writes. Use this for the target of reads and receives.
     Sink,
-    /// Remote writes.
+    /// Allows remote writes.
     RemoteWrite,
-    /// Remote reads and writes.
+    /// Allows remote reads and writes.
     RemoteReadWrite,
 }
 
@@ -71,8 +71,8 @@ impl Device {
     }
 }
 
-/// Memory registered with a device. Several regions may cover the same memory: with one region per
-/// peer, deregistering it fences only that peer.
+/// Memory that is registered with a device. Several regions can cover the same memory. If you give
+/// each peer its own region, you can fence one peer by deregistering just that region.
 pub struct MemoryRegion {
     region: *mut sys::ibv_mr,
     local_key: u32,
@@ -143,16 +143,18 @@ impl ProtectionDomain {
     }
 }
 
-/// A registered [`BufferPool`]. It hides its region, through which the memory could be written.
+/// A registered [`BufferPool`]. It doesn't expose its [`MemoryRegion`], because that would allow
+/// writing to the pool.
 #[derive(Debug)]
 pub struct PoolRegion(MemoryRegion);
 
 impl PoolRegion {
-    /// `bytes` for a work request, if they lie in the pool. The device reads them until the request
-    /// has completed: if their buffer is changed or dropped before, it sends other bytes.
+    /// Returns `bytes` as the source for a work request, or `None` if they are not in the pool. The
+    /// device may read them until the request completes, so if you change or drop their buffer
+    /// before then, it will send the wrong data.
     ///
     /// # Panics
-    /// If they lie in the pool, and have 4 GiB or more.
+    /// Panics if `bytes` is in the pool and is 4 GiB or longer.
     #[must_use]
     pub fn source(&self, bytes: &[u8]) -> Option<Source> {
         let memory = self.0.memory();
@@ -181,7 +183,10 @@ impl MemoryRegion {
     #[must_use]
     pub fn source(&self, offset: usize, length: usize) -> Source {
         let end = offset.checked_add(length);
-        assert!(end.is_some_and(|end| end <= self.memory.len()), "{length} bytes at {offset}");
+        assert!(
+            end.is_some_and(|end| end <= self.memory.len()),
+            "the range of {length} bytes at offset {offset} is outside the memory region"
+        );
 
         let length = u32::try_from(length).expect("a piece is shorter than 4 GiB");
         Source::new(self.memory.address() + offset as u64, length, self.local_key)
@@ -196,12 +201,12 @@ impl MemoryRegion {
         Sink { range: self.source(offset, length), memory: &self.memory }
     }
 
-    /// Deregisters the memory. When this returns, no byte changes through this region any longer:
-    /// this is the fence of contract TC4. The call waits for accesses in progress.
+    /// Deregisters the memory, waiting for any accesses in progress. Once this returns, no byte can
+    /// change through this region any more. This is the fence that contract TC4 requires.
     ///
     /// # Errors
-    /// The error of the device. The region may then still be active, and its memory stays mapped
-    /// forever.
+    /// Fails if the device reports an error. The region may still be active in that case, so its
+    /// memory stays mapped forever.
     pub fn deregister(self) -> Result<(), VerbsError> {
         let this = core::mem::ManuallyDrop::new(self);
         let length = this.memory.len();

@@ -18,8 +18,8 @@ const CERTIFICATE_MAGIC: [u8; 8] = *b"QCKPT\0\0\0";
 const VERSION: u8 = 2;
 const LAST: u8 = 1;
 
-/// What is wrong with an intact block whose checksum of the image does not fit the earlier ones.
-pub(super) const OTHER_IMAGE: &str = "it continues another image";
+/// The error for an intact block whose chained checksum does not follow from the earlier blocks.
+pub(super) const OTHER_IMAGE: &str = "the block comes from a different copy of the checkpoint";
 
 /// The header of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct BlockHeader {
     pub(super) length: u32,
     /// The checksum of the payload.
     pub(super) checksum: u64,
-    /// The [`chain`] of the checksums of all blocks up to this one.
+    /// The [`chain`]ed checksum of all blocks up to and including this one.
     pub(super) image_checksum: u64,
     pub(super) last: bool,
 }
@@ -52,7 +52,7 @@ impl BlockHeader {
         bytes
     }
 
-    /// Decodes a header; `None` if it is damaged or of another version.
+    /// Decodes a header. Returns `None` if it is corrupt or has a different version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
         let is_valid = bytes[0..4] == BLOCK_MAGIC
@@ -97,12 +97,12 @@ impl BlockHeader {
     }
 }
 
-/// Extends the checksum of an image by the checksum of its next block.
+/// Extends an image's checksum with the checksum of its next block.
 fn chain(image: u64, block: u64) -> u64 {
     checksum::of([image, block].map(u64::to_le_bytes).as_flattened())
 }
 
-/// The state of an image after some blocks.
+/// Tracks how much of an image has been read or written so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Progress {
     pub(super) id: CheckpointId,
@@ -136,20 +136,21 @@ impl Progress {
     /// Adds the next block, if it is valid and continues the image.
     ///
     /// # Errors
-    /// A description of the damage.
+    /// Returns a description of what is wrong with the block.
     pub(super) fn take(&mut self, block: &[u8]) -> Result<BlockHeader, &'static str> {
-        let header = BlockHeader::decode(block).ok_or("its header does not match its checksum")?;
+        let header =
+            BlockHeader::decode(block).ok_or("the block header does not match its checksum")?;
         if header.id != self.id {
-            return Err("it belongs to another checkpoint");
+            return Err("the block belongs to another checkpoint");
         }
 
         if self.ended || header.index != self.next {
-            return Err("its index is not the next one");
+            return Err("the block is out of order");
         }
 
-        let payload = block.get(HEADER_BYTES..header.bytes()).ok_or("it is cut off")?;
+        let payload = block.get(HEADER_BYTES..header.bytes()).ok_or("the block is truncated")?;
         if checksum::of(payload) != header.checksum {
-            return Err("its contents do not match their checksum");
+            return Err("the block's contents do not match their checksum");
         }
         if chain(self.checksum, header.checksum) != header.image_checksum {
             return Err(OTHER_IMAGE);
@@ -169,8 +170,7 @@ impl Progress {
     }
 }
 
-/// The certificate. It contains the checkpoint's identity, and is written when all blocks are
-/// durable.
+/// The certificate identifies a checkpoint. It is written once all blocks are durable.
 pub(super) struct Certificate;
 
 impl Certificate {
@@ -256,15 +256,15 @@ mod tests {
         let mut first = progress.header(&payload, false).encode().to_vec();
         first.extend_from_slice(&payload);
         progress.take(&first).unwrap();
-        assert_eq!(progress.take(&first), Err("its index is not the next one"));
+        assert_eq!(progress.take(&first), Err("the block is out of order"));
         let mut other = Progress { checksum: 1, ..progress }.header(b"x", true).encode().to_vec();
         other.push(b'x');
-        assert_eq!(progress.take(&other), Err("it continues another image"));
+        assert_eq!(progress.take(&other), Err(OTHER_IMAGE));
         let elsewhere = CheckpointId { digest: 1, ..id() };
         let mut foreign =
             Progress { id: elsewhere, ..progress }.header(b"x", true).encode().to_vec();
         foreign.push(b'x');
-        assert_eq!(progress.take(&foreign), Err("it belongs to another checkpoint"));
+        assert_eq!(progress.take(&foreign), Err("the block belongs to another checkpoint"));
     }
 
     /// The recorded checkpoints have only one block.

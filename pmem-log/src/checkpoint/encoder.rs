@@ -1,4 +1,4 @@
-//! Blocks of an image that is not stored as a checkpoint.
+//! Encodes an image into blocks on demand, without storing it as a checkpoint.
 
 use super::CheckpointId;
 use super::block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, HEADER_BYTES, Progress};
@@ -38,12 +38,13 @@ impl BlockEncoder {
         self.bytes.div_ceil(BLOCK_PAYLOAD_BYTES as u64).max(1)
     }
 
-    /// The blocks from `first` on, as [`super::CheckpointStore::blocks`] returns them. `read` fills
-    /// a buffer from an offset of the image. Earlier blocks that were never read are read, too,
-    /// since the checksum of a block covers them.
+    /// Returns the blocks from `first` on, in the same form as [`super::CheckpointStore::blocks`].
+    ///
+    /// `read` fills a buffer from an offset in the image. A block's checksum covers all earlier
+    /// blocks, so any of them that were never read are read too.
     ///
     /// # Errors
-    /// Those of `read`, and if a block has changed since it was last read.
+    /// Fails if `read` fails, or if a block has changed since it was last read.
     pub fn blocks(
         &mut self,
         first: u64,
@@ -85,7 +86,12 @@ impl BlockEncoder {
         match self.checksums.get(index as usize) {
             None => self.checksums.push(header.image_checksum),
             Some(known) if *known == header.image_checksum => {}
-            Some(_) => return Err(io::Error::other("the files of a snapshot have changed")),
+            Some(_) => {
+                return Err(io::Error::other(
+                    "the snapshot's files changed while they were being read; a state machine \
+                     must not modify them",
+                ));
+            }
         }
         room.copy_from_slice(&header.encode());
         Ok(())

@@ -25,7 +25,7 @@ pub(super) fn upgrade(
 
     *image_crc = crc32c_append(*image_crc, payload);
     if *image_crc != u32_at(header, 48) {
-        return Err("its contents do not match their checksum");
+        return Err("the block's contents do not match their checksum");
     }
     header.copy_from_slice(&BlockHeader { id, index, ..progress.header(payload, last) }.encode());
     Ok(())

@@ -1,24 +1,26 @@
-//! Checkpoints: immutable images of the state machine, stored beside the log.
+//! Checkpoints are immutable images of the state machine, stored next to the log.
 //!
-//! An image is written as a sequence of blocks of [`BLOCK_BYTES`], each with a header and two
-//! checksums. The size of an area is fixed, and the size of the image is not known at the
-//! beginning. So the blocks are stored in areas that grow from one block to 64 MiB.
+//! An image is written as a sequence of [`BLOCK_BYTES`]-sized blocks, each with a header and two
+//! checksums. Areas (the medium's files) have a fixed size, but we don't know the image's size in
+//! advance. The blocks are therefore spread over several areas, which grow from one block to 64
+//! MiB.
 //!
-//! When all blocks are durable, a *certificate* is written under a temporary name, persisted and
-//! renamed. The rename installs the checkpoint. After a crash there is either a certificate, and
-//! all blocks are durable, or none. Then the blocks are an incomplete checkpoint, which
-//! [`CheckpointStore::receive`] can continue.
+//! Once all blocks are durable, we write a small certificate file under a temporary name, persist
+//! it and rename it. That rename installs the checkpoint. After a crash, a certificate proves that
+//! all blocks are durable. Blocks without a certificate are an incomplete checkpoint, which
+//! [`CheckpointStore::receive`] can resume.
 //!
-//! Reads verify each block. If a checkpoint is damaged, the caller uses the previous one. After a
-//! failed sync the state of the blocks is unknown, so the whole checkpoint is discarded.
+//! Every block is verified when it is read. If a checkpoint is corrupt, the caller falls back to
+//! the previous one. If a sync fails, the state of the blocks is unknown, so the whole checkpoint
+//! is discarded.
 //!
 //! `pmem-log/checkpoint-format.md` describes the format.
 //!
-//! # Why beside the log, and with a certificate
+//! # Design notes
 //!
-//! Checkpoints use the medium of the log, so that one directory, one lock, one durability setting
-//! and one crash explorer cover both. The certificate is a separate, small file so that the blocks
-//! never have to move. It also states from which slot on the log is valid (rule K4).
+//! Checkpoints use the same medium as the log, so both share one directory, one lock, one
+//! durability setting and one crash explorer. The certificate is a separate file so that the blocks
+//! never have to move. It also records the first slot from which the log is valid (rule K4).
 
 mod block;
 mod encoder;
@@ -46,8 +48,8 @@ pub use writer::{CheckpointReceiver, CheckpointWriter, Finished};
 
 pub(crate) use parts::is_checkpoint;
 
-/// The identity of a checkpoint. Checkpoints with the same ID have the same state on every replica,
-/// but their bytes may differ.
+/// Identifies a checkpoint. Checkpoints with the same ID hold the same state on every replica, but
+/// their bytes may differ.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CheckpointId {
     /// The last slot that is applied in the image.
@@ -69,50 +71,53 @@ pub struct Checkpoint {
     pub bytes: u64,
     /// The chained checksum of all its blocks.
     pub checksum: u64,
-    /// The first slot whose log entry this replica may use. Below it, a checkpoint from a peer
-    /// replaced the log: an accepted entry there may not be the chosen one. 0 if no checkpoint was
-    /// received.
+    /// The first slot whose log entry this replica may use, or 0 if it has never received a
+    /// checkpoint. Below this slot, a peer's checkpoint has replaced the log, so an accepted entry
+    /// there may differ from the chosen value.
     pub log_from: Slot,
 }
 
-/// An error of a checkpoint operation.
+/// An error from a checkpoint operation.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
-    /// A shortage of disk space, file descriptors or memory. Retry later.
-    #[error("a checkpoint must wait: {what}")]
+    /// Disk space, file descriptors or memory ran out. Retry later.
+    #[error("not enough disk space, memory or file descriptors for a checkpoint: {what}")]
     Full {
-        /// The system's error.
+        /// The underlying OS error.
         what: Arc<str>,
     },
     /// A write or a sync failed. This checkpoint is lost; earlier ones are not affected.
-    #[error("a checkpoint could not be written: {what}")]
+    #[error("cannot write the checkpoint: {what}")]
     Failed {
-        /// The system's error.
+        /// The underlying OS error.
         what: Arc<str>,
     },
     /// A stored or received block is not valid.
-    #[error("the checkpoint at slot {slot} is damaged in block {block}: {what}")]
-    Damaged {
+    #[error("the checkpoint at slot {slot} is corrupt in block {block}: {what}")]
+    Corrupt {
         /// The checkpoint's slot.
         slot: Slot,
         /// The block's index.
         block: u64,
-        /// A description of the damage.
+        /// What is wrong with the block.
         what: &'static str,
     },
-    /// Received blocks are intact, but belong to another image of the same state.
-    #[error("the checkpoint at slot {slot} has other bytes at this source")]
+    /// The received blocks are intact, but belong to a different image of the same state.
+    #[error(
+        "this peer's copy of the checkpoint at slot {slot} is encoded differently from the blocks \
+         received so far"
+    )]
     OtherImage {
         /// The checkpoint's slot.
         slot: Slot,
     },
     /// A read failed.
-    #[error("the checkpoint at slot {slot} cannot be read: {what}")]
+    #[error("cannot read the checkpoint at slot {slot}: {what}")]
     Unreadable {
         /// The checkpoint's slot.
         slot: Slot,
-        /// The system's error.
+        /// The underlying OS error.
         what: Arc<str>,
     },
 }
@@ -139,7 +144,7 @@ enum Access {
     ReadWrite,
 }
 
-/// The checkpoints of one replica, for use by one thread.
+/// Stores one replica's checkpoints. It is meant to be used from a single thread.
 #[derive(Debug)]
 pub struct CheckpointStore {
     medium: Arc<dyn Medium>,
@@ -147,8 +152,8 @@ pub struct CheckpointStore {
     keep: usize,
     /// Usable checkpoints, in order of their slots.
     installed: Vec<Checkpoint>,
-    /// Checkpoints with a damaged certificate or block, until they are pruned.
-    damaged: Vec<Slot>,
+    /// Checkpoints with a corrupt certificate or block that have not been pruned yet.
+    corrupted: Vec<Slot>,
     /// An incomplete checkpoint, and the number of its valid blocks.
     partial: Option<(CheckpointId, u64)>,
     log_from: Slot,
@@ -174,7 +179,7 @@ impl CheckpointStore {
             medium,
             keep: keep.max(1),
             installed: Vec::new(),
-            damaged: Vec::new(),
+            corrupted: Vec::new(),
             partial: None,
             log_from: Slot::ZERO,
         };
@@ -216,11 +221,16 @@ impl CheckpointStore {
             Err(error) if access == Access::ReadOnly && error.kind() == io::ErrorKind::NotFound => {
             }
             Err(error) => {
-                // The lost certificate may be that of a received checkpoint. Assume so: then the
-                // log must not be used below it.
+                // The lost certificate may have belonged to a checkpoint from a peer. To be safe we
+                // assume it did, and stop using the log below it.
                 self.log_from = self.log_from.max(slot.next());
-                tracing::error!(%slot, %error, "the certificate of a checkpoint is damaged");
-                self.damaged.push(slot);
+                tracing::error!(
+                    %slot,
+                    %error,
+                    "a checkpoint's certificate file is corrupt, so that checkpoint will not be \
+                     used. Check the disk"
+                );
+                self.corrupted.push(slot);
             }
         }
     }
@@ -258,10 +268,10 @@ impl CheckpointStore {
         self.log_from
     }
 
-    /// Slots of damaged checkpoints that are not pruned yet.
+    /// The slots of corrupt checkpoints that have not been pruned yet.
     #[must_use]
-    pub fn damaged(&self) -> &[Slot] {
-        &self.damaged
+    pub fn corrupted(&self) -> &[Slot] {
+        &self.corrupted
     }
 
     /// The ID of an incomplete checkpoint, and the number of its valid blocks.
@@ -280,7 +290,7 @@ impl CheckpointStore {
         Ok(CheckpointWriter::new(Arc::clone(&self.medium), id))
     }
 
-    /// Starts to receive a checkpoint from a peer, or resumes an incomplete one.
+    /// Starts receiving a checkpoint from a peer, or resumes an incomplete one.
     ///
     /// # Errors
     /// [`CheckpointError::Full`] or [`CheckpointError::Failed`].
@@ -300,15 +310,15 @@ impl CheckpointStore {
         Ok(CheckpointReceiver::new(medium, id))
     }
 
-    /// Removes a damaged checkpoint at `slot`. A usable one is never overwritten.
+    /// Removes a corrupt checkpoint at `slot`. A usable checkpoint is never overwritten.
     fn clear(&mut self, slot: Slot) -> Result<(), CheckpointError> {
         if self.installed.iter().any(|installed| installed.id.slot == slot) {
             return Err(CheckpointError::Failed {
-                what: "a checkpoint of this slot exists already".into(),
+                what: "a checkpoint for this slot already exists".into(),
             });
         }
         self.remove(slot).map_err(|error| CheckpointError::of_write(&error))?;
-        self.damaged.retain(|damaged| *damaged != slot);
+        self.corrupted.retain(|corrupted| *corrupted != slot);
         Ok(())
     }
 
@@ -327,7 +337,7 @@ impl CheckpointStore {
     }
 
     /// Installs a complete checkpoint. It is durable when this returns. Log entries below
-    /// `log_from` must not be used any longer.
+    /// `log_from` must no longer be used.
     ///
     /// # Errors
     /// [`CheckpointError::Full`] or [`CheckpointError::Failed`]: the checkpoint is not installed.
@@ -352,41 +362,42 @@ impl CheckpointStore {
         };
 
         if let Err(error) = certified() {
-            // Without a certificate the blocks are useless. The next opening removes the rest.
+            // The blocks are useless without a certificate. Any leftovers are removed on the next
+            // open.
             let _ = remove_parts(medium, slot);
             return Err(error);
         }
 
         self.log_from = log_from;
-        self.damaged.retain(|damaged| *damaged != slot);
+        self.corrupted.retain(|corrupted| *corrupted != slot);
         self.installed.retain(|installed| installed.id.slot != slot);
         self.installed.push(checkpoint);
         self.installed.sort_by_key(|installed| installed.id.slot);
         Ok(checkpoint)
     }
 
-    /// Marks a checkpoint as damaged, so that it is not used again.
-    pub fn mark_damaged(&mut self, slot: Slot) {
+    /// Marks a checkpoint as corrupt, so that it is not used again.
+    pub fn mark_corrupt(&mut self, slot: Slot) {
         self.installed.retain(|installed| installed.id.slot != slot);
-        if !self.damaged.contains(&slot) {
-            self.damaged.push(slot);
+        if !self.corrupted.contains(&slot) {
+            self.corrupted.push(slot);
         }
     }
 
-    /// Removes damaged checkpoints, and the oldest ones beyond the number to keep, except those in
-    /// `pinned`. The certificate is removed first: after a crash the checkpoint is incomplete.
+    /// Removes corrupt checkpoints and the oldest ones beyond the number to keep, except for those
+    /// in `pinned`. The certificate is removed first, so a crash leaves an incomplete checkpoint.
     ///
     /// # Errors
-    /// If the medium fails. The next call retries.
+    /// Fails if the medium does. The next call retries.
     pub fn prune(&mut self, pinned: &[Slot]) -> io::Result<()> {
         if self.installed.is_empty() {
-            // Keep the damaged checkpoints for analysis: there are no others.
+            // There is no usable checkpoint, so keep the corrupt ones for analysis.
             return Ok(());
         }
 
-        while let Some(slot) = self.damaged.last().copied() {
+        while let Some(slot) = self.corrupted.last().copied() {
             self.remove(slot)?;
-            self.damaged.pop();
+            self.corrupted.pop();
         }
 
         self.remove_oldest(self.installed.len().saturating_sub(self.keep), pinned)
@@ -400,8 +411,8 @@ impl CheckpointStore {
         self.remove_oldest(self.installed.len().saturating_sub(1), pinned)
     }
 
-    /// Removes all usable checkpoints except those in `pinned`. Only for a log that no restart
-    /// reads: the trimmed slots are lost.
+    /// Removes all usable checkpoints except those in `pinned`. This loses the trimmed slots, so
+    /// use it only for a log that is never read after a restart.
     ///
     /// # Errors
     /// If the medium fails.
@@ -443,16 +454,16 @@ impl CheckpointStore {
     /// Reads and verifies every block of a checkpoint.
     ///
     /// # Errors
-    /// [`CheckpointError::Damaged`], [`CheckpointError::Unreadable`] or [`CheckpointError::Full`].
+    /// [`CheckpointError::Corrupt`], [`CheckpointError::Unreadable`] or [`CheckpointError::Full`].
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
         self.reader(checkpoint)?.skip_to_end()
     }
 
-    /// Reads encoded blocks from block `first` on, for a peer: at least one, and at most
-    /// `bytes_max` bytes. Each block is verified.
+    /// Reads and verifies encoded blocks to send to a peer, starting at block `first`. Returns up
+    /// to `bytes_max` bytes, but always at least one block.
     ///
     /// # Errors
-    /// [`CheckpointError::Damaged`], [`CheckpointError::Unreadable`] or [`CheckpointError::Full`].
+    /// [`CheckpointError::Corrupt`], [`CheckpointError::Unreadable`] or [`CheckpointError::Full`].
     pub fn blocks(
         &self,
         checkpoint: &Checkpoint,

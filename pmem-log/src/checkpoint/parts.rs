@@ -1,4 +1,4 @@
-//! The areas of a checkpoint.
+//! The files ("parts") that hold a checkpoint's blocks.
 
 use super::block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
 use crate::medium::{Area, Medium};
@@ -80,16 +80,15 @@ pub(super) fn part_bytes(part: u32) -> u64 {
     (BLOCK_BYTES as u64) << part.min(SHIFT_MAX)
 }
 
-/// The most disk space that the parts of an image take. Parts are allocated whole, so that is twice
-/// its size, or one of the largest parts more.
+/// Returns the most disk space that an image's parts can use. Parts are allocated whole, so this is
+/// twice the image's size, or its size plus one of the largest parts.
 #[must_use]
 pub fn checkpoint_disk_bytes_max(image_bytes: u64) -> u64 {
     let bytes = image_bytes.div_ceil(BLOCK_PAYLOAD_BYTES as u64) * BLOCK_BYTES as u64;
     bytes + bytes.min(part_bytes(SHIFT_MAX))
 }
 
-/// Removes all parts of a checkpoint. The last part is removed first, so that after a crash the
-/// remaining parts are a valid beginning.
+/// Removes all parts of a checkpoint, last part first, so that a crash leaves a valid prefix.
 pub(super) fn remove_parts(medium: &dyn Medium, slot: Slot) -> io::Result<()> {
     for name in medium.names()?.iter().rev() {
         if matches!(parse(name), Some(Name::Part(of, _)) if of == slot) {
@@ -126,7 +125,7 @@ impl Parts {
                     area.persist(0, area.bytes())?;
                     parts.current = Some((part, area));
                 }
-                // The last process crashed while it created this part. The part contains no block.
+                // The previous process crashed while creating this part, so it contains no blocks.
                 Ok(_) if part == last && offset == 0 => {
                     parts.medium.remove(&part_name(slot, part))?;
                 }
@@ -168,7 +167,7 @@ impl Parts {
 
     /// Removes all parts.
     pub(super) fn remove(&self) {
-        // The next opening removes the rest.
+        // Any leftovers are removed on the next open.
         let _ = remove_parts(self.medium.as_ref(), self.slot);
     }
 }

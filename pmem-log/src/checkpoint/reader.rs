@@ -21,7 +21,7 @@ impl<'a> Source<'a> {
         Self { medium, slot, current: None }
     }
 
-    /// Reads a block. The bytes behind a short block are unspecified.
+    /// Reads a block. The bytes after a short block are unspecified.
     fn read(&mut self, block: u64, into: &mut Vec<u8>) -> io::Result<()> {
         let (part, offset) = place(block);
         if self.current.as_ref().is_none_or(|(current, _)| *current != part) {
@@ -35,13 +35,13 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Callers give up a checkpoint that they cannot read. It may be the only one, so a single failed
-/// read must not decide that.
+/// Callers discard a checkpoint that they cannot read. It may be their only one, so we retry
+/// instead of giving up after a single failed read.
 pub(super) fn read_with_retry(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<()> {
     area.read(offset, into).or_else(|_| area.read(offset, into))
 }
 
-/// A stream of a checkpoint's image. Errors of [`Read`] contain a [`CheckpointError`].
+/// Streams a checkpoint's image. Errors from [`Read`] wrap a [`CheckpointError`].
 #[derive(Debug)]
 pub struct CheckpointReader {
     medium: Arc<dyn Medium>,
@@ -71,12 +71,12 @@ impl CheckpointReader {
 
         let slot = self.checkpoint.id.slot;
         let block = self.progress.next;
-        let damaged = |what| CheckpointError::Damaged { slot, block, what };
+        let corrupted = |what| CheckpointError::Corrupt { slot, block, what };
         let mut source = Source { current: self.current.take(), ..Source::new(&self.medium, slot) };
         let read = source.read(block, &mut self.block);
         self.current = source.current.take();
         read.map_err(|error| CheckpointError::of_read(slot, &error))?;
-        let header = self.progress.take(&self.block).map_err(damaged)?;
+        let header = self.progress.take(&self.block).map_err(corrupted)?;
         let whole = if header.last {
             let log_from = self.checkpoint.log_from;
             Checkpoint { log_from, ..self.progress.checkpoint() } == self.checkpoint
@@ -85,7 +85,7 @@ impl CheckpointReader {
         };
 
         if !whole {
-            return Err(damaged("its length differs from the certificate"));
+            return Err(corrupted("the checkpoint's length does not match its certificate"));
         }
 
         (self.at, self.end) = (HEADER_BYTES, header.bytes());
@@ -128,16 +128,16 @@ pub(super) fn blocks(
             break;
         }
         source.read(index, &mut block).map_err(|error| CheckpointError::of_read(slot, &error))?;
-        let damaged = |what| CheckpointError::Damaged { slot, block: index, what };
+        let corrupted = |what| CheckpointError::Corrupt { slot, block: index, what };
         // The image checksum is not verified: that would require all earlier blocks.
         let header = BlockHeader::decode(&block)
             .filter(|header| header.id == checkpoint.id && header.index == index)
-            .ok_or_else(|| damaged("its header does not match its checksum"))?;
+            .ok_or_else(|| corrupted("the block header does not match its checksum"))?;
         let payload = &block[HEADER_BYTES..header.bytes()];
         if checksum::of(payload) != header.checksum
             || header.last != (index + 1 == checkpoint.blocks)
         {
-            return Err(damaged("its contents do not match their checksum"));
+            return Err(corrupted("the block's contents do not match their checksum"));
         }
         out.extend_from_slice(&block[..header.bytes()]);
     }
@@ -145,8 +145,8 @@ pub(super) fn blocks(
     Ok(out)
 }
 
-/// An incomplete checkpoint, without a certificate: its ID and the number of valid blocks. `None`
-/// if the first block is not valid.
+/// Returns the ID and the number of valid blocks of an incomplete checkpoint (one without a
+/// certificate), or `None` if its first block is invalid.
 pub(super) fn partial(
     medium: &Arc<dyn Medium>,
     slot: Slot,

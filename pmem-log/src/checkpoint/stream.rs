@@ -1,11 +1,13 @@
-//! Reading and writing a checkpoint as a stream of its blocks: a backup.
+//! Reads and writes a checkpoint as a stream of blocks. This is the backup format.
 
 use super::block::{BLOCK_MAGIC, BLOCK_PAYLOAD_BYTES, BlockHeader, HEADER_BYTES, Progress};
 use super::{CheckpointId, legacy};
 use std::io::{self, Read, Write};
 
-/// The image in a stream of blocks, which [`super::CheckpointStore::blocks`] returned. Every block
-/// is verified. A stream that ends early or continues after its last block is an error.
+/// Reads the image from a stream of blocks, as returned by [`super::CheckpointStore::blocks`].
+///
+/// Every block is verified. It is an error if the stream ends early or continues after its last
+/// block.
 #[derive(Debug)]
 pub struct BlockStream<R> {
     input: R,
@@ -22,7 +24,8 @@ impl<R: Read> BlockStream<R> {
     /// Reads the first block.
     ///
     /// # Errors
-    /// If the stream is not a checkpoint, as in all reads, or if the input fails.
+    /// Fails if the stream is not a valid checkpoint, or if reading the input fails. The same
+    /// applies to all later reads.
     pub fn new(mut input: R) -> io::Result<Self> {
         let mut block = Vec::new();
         let header = read_header(&mut input, &mut block)?;
@@ -44,11 +47,11 @@ impl<R: Read> BlockStream<R> {
         let index = self.progress.next;
         legacy::upgrade(&mut self.block, &mut self.legacy_crc, &self.progress)
             .and_then(|()| self.progress.take(&self.block))
-            .map_err(|what| invalid(format!("it is damaged in block {index}: {what}")))?;
+            .map_err(|what| invalid(format!("the backup is corrupt in block {index}: {what}")))?;
         self.at = HEADER_BYTES;
 
         if self.progress.ended && self.input.read(&mut [0])? > 0 {
-            return Err(invalid("it continues after its last block".into()));
+            return Err(invalid("the backup has unexpected data after its last block".into()));
         }
         Ok(())
     }
@@ -88,7 +91,7 @@ impl<W: Write> BlockSink<W> {
     /// Appends to the image.
     ///
     /// # Errors
-    /// Those of the output, which is then unusable.
+    /// Fails if writing to the output fails. The output is then unusable.
     pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             if self.payload.len() == BLOCK_PAYLOAD_BYTES {
@@ -104,7 +107,7 @@ impl<W: Write> BlockSink<W> {
     /// Writes the last block and flushes the output. Readers reject a stream without that block.
     ///
     /// # Errors
-    /// Those of the output.
+    /// Fails if writing to the output fails.
     pub fn finish(mut self) -> io::Result<()> {
         self.write_block(true)?;
         self.output.flush()
@@ -125,11 +128,11 @@ fn read_header(input: &mut impl Read, block: &mut Vec<u8>) -> io::Result<BlockHe
     block.clear();
     fill(input, block, HEADER_BYTES)?;
     if !block.starts_with(&BLOCK_MAGIC) {
-        return Err(invalid("it is not a backup, or it is damaged".into()));
+        return Err(invalid("the file is not a backup, or it is corrupt".into()));
     }
     BlockHeader::decode(block)
         .or_else(|| legacy::decode_header(block))
-        .ok_or_else(|| invalid("it is damaged, or a newer version wrote it".into()))
+        .ok_or_else(|| invalid("the backup is corrupt, or was written by a newer release".into()))
 }
 
 /// Extends `block` to `length` bytes.
@@ -137,7 +140,9 @@ fn fill(input: &mut impl Read, block: &mut Vec<u8>, length: usize) -> io::Result
     let missing = length.saturating_sub(block.len());
     input.take(missing as u64).read_to_end(block)?;
     if block.len() < length {
-        return Err(invalid("it ends early: the backup is incomplete".into()));
+        return Err(invalid(
+            "the backup is incomplete: the data ends before its last block".into(),
+        ));
     }
     Ok(())
 }
@@ -190,20 +195,20 @@ mod tests {
     }
 
     #[test]
-    fn only_a_complete_and_undamaged_backup_is_read() {
+    fn only_a_complete_and_intact_backup_is_read() {
         let (image, blocks) = backup();
         assert_eq!(read(&blocks).unwrap(), image);
 
         let error = |blocks: &[u8]| read(blocks).unwrap_err().to_string();
         for length in [0, 3, HEADER_BYTES, 1000, crate::BLOCK_BYTES, blocks.len() - 1] {
-            assert!(error(&blocks[..length]).contains("ends early"), "length {length}");
+            assert!(error(&blocks[..length]).contains("incomplete"), "length {length}");
         }
         for at in [0, 20, 70, crate::BLOCK_BYTES + 70, blocks.len() - 1] {
             let mut changed = blocks.clone();
             changed[at] ^= 1;
-            assert!(error(&changed).contains("damaged"), "byte {at}");
+            assert!(error(&changed).contains("corrupt"), "byte {at}");
         }
-        assert!(error(&[&blocks[..], b"x"].concat()).contains("continues after"));
+        assert!(error(&[&blocks[..], b"x"].concat()).contains("after its last block"));
         assert!(error(&[b'x'; 100]).contains("not a backup"));
     }
 }

@@ -1,4 +1,4 @@
-//! Writing checkpoints, from a stream of bytes or from the blocks of a peer.
+//! Writes checkpoints, either from a byte stream or from blocks sent by a peer.
 
 use super::block::{BLOCK_BYTES, BlockHeader, HEADER_BYTES, OTHER_IMAGE, Progress};
 use super::parts::Parts;
@@ -6,8 +6,8 @@ use super::{Checkpoint, CheckpointError, CheckpointId, reader};
 use crate::medium::Medium;
 use std::sync::Arc;
 
-/// The number of blocks between two syncs. It is small, because the log's syncs on the same device
-/// wait for the dirty data of a checkpoint.
+/// The number of blocks between two syncs. We keep it small because the log's syncs on the same
+/// device have to wait for a checkpoint's dirty data.
 const BLOCKS_PER_SYNC: u64 = 16;
 
 /// A checkpoint whose blocks are all durable, for [`super::CheckpointStore::install`].
@@ -77,7 +77,7 @@ impl CheckpointWriter {
     /// Completes the image. All of it is durable when this returns.
     ///
     /// # Errors
-    /// As [`CheckpointWriter::write`]. The blocks are removed.
+    /// Same as [`CheckpointWriter::write`]. On an error, the blocks are removed.
     pub fn finish(mut self) -> Result<Finished, CheckpointError> {
         let finished = self.put(true).and_then(|()| self.parts.persist());
         match finished {
@@ -138,26 +138,29 @@ impl CheckpointReceiver {
         self.progress.ended
     }
 
-    /// Whether a write or a sync failed. Then no more blocks are accepted.
+    /// Whether a write or sync has failed. If so, no more blocks are accepted.
     #[must_use]
     pub fn is_poisoned(&self) -> bool {
         self.poisoned.is_some()
     }
 
-    /// Writes complete blocks, of which the first has the index [`CheckpointReceiver::next`]. They
+    /// Writes complete blocks, starting with the one at index [`CheckpointReceiver::next`]. They
     /// are durable when this returns.
     ///
     /// # Errors
-    /// [`CheckpointError::Damaged`] if a block is not valid. The blocks before it are kept, and a
+    /// [`CheckpointError::Corrupt`] if a block is not valid. The blocks before it are kept, and a
     /// valid copy is accepted later. The same holds for [`CheckpointError::OtherImage`].
     /// [`CheckpointError::Full`] and [`CheckpointError::Failed`] are permanent.
     pub fn take(&mut self, mut blocks: &[u8]) -> Result<(), CheckpointError> {
         let slot = self.progress.id.slot;
         while !blocks.is_empty() {
-            let damaged = |what| CheckpointError::Damaged { slot, block: self.progress.next, what };
+            let corrupted =
+                |what| CheckpointError::Corrupt { slot, block: self.progress.next, what };
             let header = BlockHeader::decode(blocks);
-            let header = header.ok_or_else(|| damaged("its header does not match its checksum"))?;
-            let block = blocks.get(..header.bytes()).ok_or_else(|| damaged("it is cut off"))?;
+            let header =
+                header.ok_or_else(|| corrupted("the block header does not match its checksum"))?;
+            let block =
+                blocks.get(..header.bytes()).ok_or_else(|| corrupted("the block is truncated"))?;
             put(&mut self.parts, &mut self.progress, block, &mut self.poisoned)?;
             blocks = &blocks[header.bytes()..];
         }
@@ -167,7 +170,7 @@ impl CheckpointReceiver {
     /// Completes the checkpoint.
     ///
     /// # Errors
-    /// [`CheckpointError::Failed`] after an earlier failure, [`CheckpointError::Damaged`] if blocks
+    /// [`CheckpointError::Failed`] after an earlier failure, [`CheckpointError::Corrupt`] if blocks
     /// are missing.
     pub fn finish(mut self) -> Result<Finished, CheckpointError> {
         if let Some(error) = self.poisoned.take() {
@@ -176,7 +179,11 @@ impl CheckpointReceiver {
         if !self.progress.ended {
             let slot = self.progress.id.slot;
             let block = self.progress.next;
-            return Err(CheckpointError::Damaged { slot, block, what: "it has not come yet" });
+            return Err(CheckpointError::Corrupt {
+                slot,
+                block,
+                what: "the block has not been received",
+            });
         }
         self.parts.persist()?;
         Ok(Finished { checkpoint: self.progress.checkpoint() })
@@ -203,7 +210,7 @@ fn put(
     let index = progress.next;
     after.take(block).map_err(|what| match what {
         OTHER_IMAGE => CheckpointError::OtherImage { slot },
-        _ => CheckpointError::Damaged { slot, block: index, what },
+        _ => CheckpointError::Corrupt { slot, block: index, what },
     })?;
     let written = parts.write(index, block).and_then(|()| {
         if after.next.is_multiple_of(BLOCKS_PER_SYNC) { parts.persist() } else { Ok(()) }

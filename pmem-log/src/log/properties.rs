@@ -1,4 +1,4 @@
-//! What an open log reports about itself.
+//! Accessors for an open log's state and statistics.
 
 use super::Log;
 use crate::api::{Durability, LogStatistics, Lsn, MediumKind};
@@ -8,32 +8,32 @@ use quorate_consensus::Slot;
 use std::sync::Arc;
 
 impl Log {
-    /// The kind of medium.
+    /// The storage backend.
     #[must_use]
     pub fn medium(&self) -> MediumKind {
         self.medium.profile().kind
     }
 
-    /// The failure that an acknowledged record survives.
+    /// The worst failure that an acknowledged record survives.
     #[must_use]
     pub fn durability(&self) -> Durability {
         self.medium.durability()
     }
 
-    /// The medium, for a [`crate::CheckpointStore`] beside the log.
+    /// The log's medium, so that a [`crate::CheckpointStore`] can share it.
     #[must_use]
     pub fn shared_medium(&self) -> Arc<dyn Medium> {
         Arc::clone(&self.medium)
     }
 
-    /// The lowest slot from which every slot up to the last one can be read; the slot after the
-    /// last one if there is none.
+    /// The lowest slot from which every slot up to the last one can be read. If there is no such
+    /// slot, returns the slot after the last one.
     #[must_use]
     pub fn first_slot(&self) -> Slot {
         self.first_slot_through(self.last_slot)
     }
 
-    /// As [`Log::first_slot`], without regard to the slots above `last`.
+    /// Like [`Log::first_slot`], but ignores the slots above `last`.
     #[must_use]
     pub fn first_slot_through(&self, last: Slot) -> Slot {
         self.index.first_without_a_hole(last.min(self.last_slot))
@@ -53,11 +53,11 @@ impl Log {
         trimmed.map(|segment| segment.last_slot.next()).max().unwrap_or(Slot::ZERO)
     }
 
-    /// The lowest slot above `slot` whose newest record was found lost when the log was opened, and
-    /// was not written again.
+    /// The lowest slot above `slot` whose newest record was found to be lost when the log was
+    /// opened, and has not been rewritten since.
     #[must_use]
-    pub fn first_damaged_above(&self, slot: Slot) -> Option<Slot> {
-        self.index.first_damaged(slot.next())
+    pub fn first_corrupt_above(&self, slot: Slot) -> Option<Slot> {
+        self.index.first_corrupt(slot.next())
     }
 
     /// The size of one segment.
@@ -73,15 +73,16 @@ impl Log {
         (self.next_number() - first) * self.geometry.segment_bytes
     }
 
-    /// The bytes that can be appended even if the disk is full: the rest of the newest segment,
-    /// and the next one if its file exists already.
+    /// How many bytes can be appended even if the disk is full. This is the rest of the newest
+    /// segment, plus the next segment if its file already exists.
     #[must_use]
     pub fn preallocated_bytes(&self) -> u64 {
         let end = self.next_number() + u64::from(self.allocator.has_spare());
         self.geometry.position(end, 0).saturating_sub(self.end)
     }
 
-    /// The approximate size of the records above the first slot, up to the second one.
+    /// The approximate size of the records for the slots above `above`, up to and including
+    /// `through`.
     #[must_use]
     pub fn bytes_between(&self, above: Slot, through: Slot) -> u64 {
         let position = |slot| match self.index.find(slot).map(|run| run.place) {
@@ -100,28 +101,30 @@ impl Log {
         self.statistics
     }
 
-    /// Whether the last write found no space. [`Log::append`], [`Log::flush`] and [`Log::durable`]
-    /// retry it.
+    /// Whether the last write ran out of space. [`Log::append`], [`Log::flush`] and
+    /// [`Log::durable`] retry it.
     #[must_use]
     pub fn full(&self) -> bool {
         self.full.is_some()
     }
 
-    /// The system's error behind [`Log::full`].
+    /// The OS error that caused [`Log::full`].
     #[must_use]
     pub fn shortage(&self) -> Option<Arc<str>> {
         self.full.clone()
     }
 
-    /// The size of the records that wait for the sync thread, or that it is writing. `None` on a
-    /// medium without one, where [`Log::flush`] leaves nothing behind.
+    /// The size of the records that are waiting for the sync thread or being written by it. Returns
+    /// `None` if the backend has no sync thread, because [`Log::flush`] then leaves nothing
+    /// pending.
     #[must_use]
     pub fn unsynced_bytes(&self) -> Option<usize> {
         let super::Writer::Grouped(grouped) = &self.writer else { return None };
         Some(grouped.staged.len() + grouped.thread.unfinished().map_or(0, |group| group.len()))
     }
 
-    /// The size of the largest value: at least 64 MiB, whatever the size of a segment.
+    /// The size of the largest value that the log accepts. It is at least 64 MiB, whatever the
+    /// segment size.
     #[must_use]
     pub fn value_bytes_max(&self) -> usize {
         usize::try_from(self.geometry.payload_bytes_max()).unwrap_or(usize::MAX)

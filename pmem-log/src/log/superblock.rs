@@ -1,4 +1,4 @@
-//! What the replica records in the superblock.
+//! The state that a replica stores in its log's superblock.
 
 use super::Log;
 use crate::error::Failure;
@@ -13,7 +13,7 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError::OtherBootstrapRecord`] if a different record is stored,
-    /// [`LogError::BootstrapRecordTooLarge`], or as [`Log::append`].
+    /// [`LogError::BootstrapRecordTooLarge`], or any error of [`Log::append`].
     pub fn set_bootstrap_record(&mut self, record: Bytes) -> Result<(), LogError> {
         self.check()?;
         let bytes = record.len();
@@ -35,15 +35,15 @@ impl Log {
         written.map_err(|error| self.fail(&Failure::of_sync(&error)))
     }
 
-    /// Replaces the bootstrap record, so that the directory belongs to another cluster. Only for
-    /// recovery from permanent quorum loss.
+    /// Replaces the bootstrap record, so that the directory belongs to another cluster. Use this
+    /// only to recover from a permanent loss of quorum.
     ///
     /// # Errors
-    /// As [`Log::set_bootstrap_record`].
+    /// Same as [`Log::set_bootstrap_record`].
     pub fn replace_bootstrap_record(&mut self, record: Bytes) -> Result<(), LogError> {
         self.check()?;
         let former = self.allocator.superblock().current.bootstrap_record.take();
-        // After a refusal, the next write of the superblock must still have the former record.
+        // If this fails, the next write of the superblock must still contain the old record.
         self.set_bootstrap_record(record)
             .inspect_err(|_| self.allocator.superblock().current.bootstrap_record = former)
     }
@@ -71,8 +71,9 @@ impl Log {
         })
     }
 
-    /// Gives the log another storage incarnation, and returns it. The records remain. Durable when
-    /// this returns. It depends on `random`: a counter would be rolled back with the directory.
+    /// Gives the log a new storage incarnation and returns it. The records are kept, and the change
+    /// is durable when this returns. The incarnation is derived from `random`, because a counter
+    /// would be rolled back along with the directory.
     ///
     /// # Errors
     /// [`LogError::Poisoned`].
@@ -86,8 +87,8 @@ impl Log {
         written.map_err(|error| self.fail(&Failure::of_sync(&error)))
     }
 
-    /// Records whether the state that results from this log differs from that of a majority.
-    /// Durable when this returns.
+    /// Records whether the state built from this log has diverged from the majority's. The flag is
+    /// durable when this returns.
     ///
     /// # Errors
     /// [`LogError::Poisoned`].
@@ -101,12 +102,12 @@ impl Log {
         written.map_err(|error| self.fail(&Failure::of_sync(&error)))
     }
 
-    /// Records that nothing is missing that damage had destroyed: the next opening does not report
-    /// it again. Everything that replaces it must be durable. After a shortage of space the next
-    /// write of the superblock records it.
+    /// Records that everything lost to corruption has been restored, so that the next open does not
+    /// report it again. All replacement entries must already be durable. If the disk is full, the
+    /// next write of the superblock records it instead.
     ///
-    /// The log ends at `last_slot` from now on. Entries above it, lost or intact, are those that
-    /// the repair has found obsolete. They are gone for good when the next flush is durable.
+    /// From now on the log ends at `last_slot`. The repair has found all entries above it, lost or
+    /// intact, to be obsolete. They are gone for good once the next flush is durable.
     ///
     /// # Errors
     /// [`LogError::Poisoned`].
@@ -123,7 +124,11 @@ impl Log {
         };
         match written {
             Err(error) if is_shortage(&error) => {
-                tracing::warn!(%error, "the repair of the log is not recorded yet");
+                tracing::warn!(
+                    %error,
+                    "the log is repaired, but that could not be recorded on disk yet; if the \
+                     replica restarts first, it will repeat the repair"
+                );
                 Ok(())
             }
             written => written.map_err(|error| self.fail(&Failure::of_sync(&error))),

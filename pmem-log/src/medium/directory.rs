@@ -9,7 +9,7 @@ use std::io::{self, Read, Seek};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Access modes of what this module creates: only the user of the process can read the data.
+/// File modes for everything we create. Only the process's user can read the data.
 const PRIVATE_DIRECTORY: u32 = 0o700;
 const PRIVATE_FILE: u32 = 0o600;
 
@@ -26,8 +26,8 @@ pub(super) struct Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // Not by closing the file alone: until a process that another thread has just forked
-        // executes its program, it has the file open too (flock(2)).
+        // Closing the file is not enough to unlock it. If another thread has just forked, the child
+        // has the file open too until it calls `exec` (flock(2)).
         let _ = rustix::fs::flock(&self.handle, FlockOperation::Unlock);
     }
 }
@@ -103,14 +103,14 @@ impl Directory {
         Ok(file)
     }
 
-    /// Creates a file of `bytes` allocated zeros, which are also written if `zeros` is set. After
-    /// an error nothing remains.
+    /// Creates and allocates a file of `bytes` zeros. If `zeros` is set, the zeros are actually
+    /// written. On an error, nothing is left behind.
     pub(super) fn create_file(&self, name: &str, bytes: u64, zeros: bool) -> io::Result<File> {
         let path = self.path(name);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(PRIVATE_FILE);
         let file = match options.open(&path) {
-            // It may be mapped, and an access behind a truncated end would raise `SIGBUS`.
+            // The file may be mapped, and an access past a truncated end would raise `SIGBUS`.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 fs::remove_file(&path).and_then(|()| options.open(&path))?
             }
@@ -124,7 +124,7 @@ impl Directory {
         match made {
             Ok(()) => Ok(file),
             Err(error) => {
-                // Report the first error. The next opening removes a leftover.
+                // Report the first error. Any leftover is removed on the next open.
                 let _ = fs::remove_file(&path);
                 Err(error)
             }
@@ -146,8 +146,8 @@ impl Directory {
     }
 }
 
-/// Reserves the blocks of a file, so that a full disk is an error here, and not in a later write
-/// or, through a mapping, a signal.
+/// Reserves a file's blocks, so that a full disk fails here. Otherwise it would fail a later write,
+/// or raise a signal if the file is mapped.
 fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
         Ok(()) => Ok(()),
@@ -186,9 +186,9 @@ pub(super) fn io_error(action: &'static str, path: &Path, source: io::Error) -> 
     OpenError::Io { action, path: path.to_owned(), source }
 }
 
-/// File systems by their number in statfs(2), and whether data survives a power failure once
-/// `fdatasync` has returned. It does not on file systems in memory, and there is no guarantee where
-/// another machine or program decides.
+/// File systems by their statfs(2) magic number, and whether data on them survives a power failure
+/// once `fdatasync` has returned. It does not on in-memory file systems, and there is no guarantee
+/// if another machine or process handles the sync.
 const FILE_SYSTEMS: [(u32, &str, bool); 22] = [
     (0x0000_ef53, "ext2, ext3 or ext4", true),
     (0x5846_5342, "xfs", true),
@@ -210,8 +210,8 @@ const FILE_SYSTEMS: [(u32, &str, bool); 22] = [
     (0x6b41_4653, "AFS (network)", false),
     (0x0116_1970, "GFS2 (network)", false),
     (0x0102_1997, "9p (network or host share)", false),
-    (0x786f_4256, "a shared directory of VirtualBox (the host decides)", false),
-    (0x6573_5546, "FUSE (a program decides)", false),
+    (0x786f_4256, "a VirtualBox shared folder", false),
+    (0x6573_5546, "FUSE (a user-space file system)", false),
 ];
 
 const OVERLAY: u32 = 0x794c_7630;
@@ -244,8 +244,8 @@ fn weak_file_system(directory: &File) -> Option<String> {
 }
 
 /// An overlay forwards a sync to the file system of its upper directory, unless it is mounted
-/// `volatile`. If the upper directory is not visible, as often in a container, it is assumed to be
-/// on a disk.
+/// `volatile`. If the upper directory is not visible, as is common in containers, we assume that it
+/// is on a disk.
 fn weak_overlay(directory: &File) -> Option<String> {
     let device = directory.metadata().ok()?.dev();
     let major = rustix::fs::major(device);
@@ -253,11 +253,11 @@ fn weak_overlay(directory: &File) -> Option<String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let options = mount_options(&mounts, &format!("{major}:{minor}"))?;
     if options.split(',').any(|option| option == "volatile") {
-        return Some("overlayfs mounted `volatile` (it does not sync)".to_owned());
+        return Some("overlayfs mounted `volatile` (which ignores fsync)".to_owned());
     }
     let upper = options.split(',').find_map(|option| option.strip_prefix("upperdir="))?;
     let below = weak_file_system(&File::open(upper).ok()?)?;
-    Some(format!("overlayfs above {below}"))
+    Some(format!("overlayfs on top of {below}"))
 }
 
 /// The mount options of the file system with this device number: the last field of its line in
@@ -296,7 +296,7 @@ mod tests {
     fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
         let root = tempfile::tempdir().expect("a temporary directory");
         let held = Directory::open(root.path(), MediumKind::Emulated).expect("locks");
-        // As in a process that was forked meanwhile.
+        // This is what a concurrently forked process would hold.
         let _copy = held.handle.try_clone().expect("a copy");
 
         let second = Directory::open(root.path(), MediumKind::Emulated);

@@ -1,4 +1,4 @@
-//! Ordinary files: `pwrite` and `fdatasync`.
+//! The `file` storage backend, which uses `pwrite` and `fdatasync` on ordinary files.
 
 use super::directory::{Directory, io_error};
 use super::{Area, Medium, Profile};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The page size of the page cache. Each batch begins on a new page, so that no write-back touches
 /// acknowledged bytes.
 const PAGE_BYTES: u64 = 4096;
-/// Bytes that are loaded after a read has missed the page cache.
+/// How much to read ahead after a page cache miss.
 const READ_AHEAD_BYTES: u64 = 2 << 20;
 
 /// A locked directory of preallocated files. It survives power failures.
@@ -36,7 +36,7 @@ impl FileMedium {
         Ok(Self { directory: Directory::open(directory, MediumKind::File)?, writable: true })
     }
 
-    /// Opens the directory for reading. Every change fails.
+    /// Opens the directory read-only, so that any attempt to change it fails.
     ///
     /// # Errors
     /// If the directory cannot be read or is in use.
@@ -49,7 +49,8 @@ impl FileMedium {
         Ok(Self { directory: Directory::open_read_only(directory)?, writable: false })
     }
 
-    /// As [`FileMedium::open_read_only`], without the lock: a replica may change the files.
+    /// Like [`FileMedium::open_read_only`], but does not take the lock, so a replica may be
+    /// changing the files.
     pub(crate) fn open_unlocked(directory: &Path) -> Result<Self, OpenError> {
         Ok(Self { directory: Directory::open_unlocked(directory)?, writable: false })
     }
@@ -90,9 +91,10 @@ impl Medium for FileMedium {
     fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
         let file = self.directory.open_file(name, self.writable)?;
         if self.writable {
-            // An earlier process may have written bytes that are not on the disk yet: sync them
-            // before recovery relies on them. After a failed sync the page cache may also hold
-            // bytes that the disk does not have: drop it, so that recovery reads the disk.
+            // An earlier process may have written bytes that are not on disk yet, so sync them
+            // before recovery relies on them. After a failed sync, the page cache may also hold
+            // bytes that the disk does not have. Drop the cache, so that recovery reads from the
+            // disk.
             rustix::fs::fdatasync(&file)?;
             rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
         }

@@ -1,4 +1,5 @@
-//! Media that are written by stores to memory: persistent memory, mapped files and private memory.
+//! Storage backends that are written with memory stores: persistent memory, mapped files and
+//! private memory.
 
 use super::backing::BackingFile;
 use super::directory::{Directory, file_system, io_error};
@@ -22,9 +23,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The smallest page size of any supported processor.
+/// The smallest page size of any supported CPU.
 const PAGE_BYTES: usize = 4096;
-/// Writes of this size bypass the cache also in volatile memory, which saves reading the old bytes.
+/// Writes of at least this size bypass the cache even in volatile memory, which avoids reading the
+/// old bytes.
 const UNCACHED_BYTES_MIN: usize = 32 << 10;
 
 /// A medium that is written by non-temporal stores: persistent memory, mapped files or private
@@ -54,7 +56,7 @@ impl MappedMedium {
         Self::open_in(directory, Boot::current()?)
     }
 
-    /// As [`MappedMedium::open`], with the boot given by the caller. For tests.
+    /// Like [`MappedMedium::open`], but the caller supplies the boot ID. Meant for tests.
     ///
     /// # Errors
     /// If the directory cannot be created or is in use.
@@ -68,7 +70,7 @@ impl MappedMedium {
     ///
     /// # Errors
     /// If the directory cannot be created, is in use, or is not on a DAX file system that supports
-    /// `MAP_SYNC`, or if the processor cannot write cache lines back to persistent memory.
+    /// `MAP_SYNC`, or if the CPU cannot write cache lines back to persistent memory.
     pub fn dax(directory: &Path) -> Result<Self, OpenError> {
         let kind = MediumKind::Dax;
         let opened = Directory::open(directory, kind)?;
@@ -108,25 +110,23 @@ fn check_dax(path: &Path, directory: &Directory) -> Result<(), OpenError> {
 
     let instruction = cache::instruction();
     if !instruction.reaches_persistence() {
-        return not_dax(format!(
-            "this processor cannot flush to persistent memory ({instruction})"
-        ));
+        return not_dax(format!("this CPU cannot flush to persistent memory ({instruction})"));
     }
 
-    // Only an actual mapping is proof: the mount option may have no effect.
+    // The mount option may have no effect, so the only reliable test is to create a mapping.
     let mapped = directory.nameless_file(PROBE_BYTES).and_then(|file| Mapping::synchronous(&file));
     match mapped {
         Ok(_) => Ok(()),
-        // The probe only gives a better message. Every real mapping demands `MAP_SYNC` as well.
+        // The probe only improves the error message. Every real mapping requires `MAP_SYNC` too.
         Err(error) if is_shortage(&error) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-            not_dax("it does not support MAP_SYNC".to_owned())
+            not_dax("the file system does not support MAP_SYNC".to_owned())
         }
         // Kernels before 4.15.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             not_dax("the kernel does not support MAP_SYNC".to_owned())
         }
-        Err(source) => Err(io_error("try MAP_SYNC in", path, source)),
+        Err(source) => Err(io_error("test for MAP_SYNC support in", path, source)),
     }
 }
 
@@ -334,14 +334,15 @@ impl Area for MappedArea {
     }
 
     fn touch(&self, from: u64) {
-        // An error occurs again, and is reported, in `write`.
+        // Ignore errors: they recur, and are reported, in `write`.
         if self.has_bad_block() || self.prefill_to(self.bytes()).is_err() {
             return;
         }
         let first = from.next_multiple_of(PAGE_BYTES as u64) / WORD_BYTES;
         let words = self.map.words().iter().skip(first as usize);
         for word in words.step_by(PAGE_BYTES / size_of::<AtomicU64>()) {
-            // Unlike a store, this keeps the content. It takes one fault, for writing.
+            // Unlike a store, this preserves the contents. It causes a single page fault, for
+            // writing.
             let _ = word.compare_exchange(0, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
     }

@@ -1,6 +1,6 @@
-//! Memory mappings: the only unsafe code of the crate.
+//! Memory mappings. This is the crate's only unsafe code.
 //!
-//! Mapped memory is accessible only as atomic words. Concurrent access by other threads and
+//! Mapped memory can only be accessed as atomic words. Concurrent access by other threads and
 //! processes therefore yields old or new values, and is never undefined behavior.
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
@@ -75,7 +75,7 @@ impl Mapping {
     fn at(start: *mut AtomicU64, length: usize) -> io::Result<Self> {
         let start = NonNull::new(start).ok_or(io::ErrorKind::OutOfMemory)?;
         let mapping = Self { start, length };
-        // A system with 32 bits can map more than a slice may have.
+        // A 32-bit system can map more than fits into a slice.
         isize::try_from(length).map_err(|_| io::ErrorKind::OutOfMemory)?;
         Ok(mapping)
     }
@@ -89,7 +89,7 @@ impl Mapping {
         // page, so it is aligned, as is the dangling pointer of an empty slice. Every bit pattern
         // is a valid u64. The memory stays mapped until `self`, which the slice borrows, is
         // dropped. Atomics may be changed concurrently, also by other processes. The directory's
-        // lock keeps other processes from truncating the file, which would end this process by a
+        // lock keeps other processes from truncating the file, which would kill this process with a
         // signal.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), words) }
     }

@@ -1,4 +1,4 @@
-//! Large payloads that an area in private memory holds by reference, instead of a copy.
+//! Lets an in-memory area hold large payloads by reference instead of copying them.
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -69,7 +69,7 @@ impl Payloads {
     }
 }
 
-/// The payloads that begin before `end` and end behind `offset`, the last one first.
+/// The payloads that begin before `end` and end after `offset`, last one first.
 fn overlapping(
     held: &BTreeMap<u64, Bytes>,
     offset: u64,

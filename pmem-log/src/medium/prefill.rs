@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const STEP_BYTES: u64 = 256 << 10;
 static ZEROS: [u8; STEP_BYTES as usize] = [0; STEP_BYTES as usize];
 
-/// The state of filling a mapped file with zeros, from its beginning.
+/// Tracks how far a mapped file has been filled with zeros.
 ///
-/// A store to a page that was never written makes the kernel read the page first, together with the
-/// device's read-ahead (8 MiB on one machine), and zero all of it. That takes up to 25 ms, during
-/// which a kernel without preemption runs nothing else on that processor. A write affects only the
-/// pages that it covers, at half the cost per page.
+/// A store to a page that was never written makes the kernel read that page first, together with
+/// the device's read-ahead (8 MiB on one machine), and zero all of it. That takes up to 25 ms,
+/// during which a non-preemptive kernel runs nothing else on that CPU. A `write` call only affects
+/// the pages that it covers, at half the cost per page.
 #[derive(Debug)]
 pub(super) struct Prefill {
     bytes: u64,
@@ -73,7 +73,7 @@ mod tests {
         prefill.fill_to(&file, 1).expect("fills");
         file.write_all_at(&[7], STEP_BYTES - 1).expect("a store");
 
-        // Only bytes behind the filled range are overwritten.
+        // Only bytes after the filled range are overwritten.
         file.write_all_at(&[8], STEP_BYTES).expect("a store without a call");
         prefill.fill_to(&file, STEP_BYTES).expect("fills");
         assert_eq!((at(STEP_BYTES - 1), at(STEP_BYTES)), (7, 8));

@@ -5,7 +5,8 @@ use crate::error::is_lost;
 use std::io;
 use std::ops::Range;
 
-/// The unit of retries after a read error. The page cache and most devices lose at least this much.
+/// After a read error, we retry in pieces of this size. The page cache and most devices lose at
+/// least this much at a time.
 const PIECE_BYTES: usize = 4096;
 
 /// Fills `buffer` from the start of `area`, with zeros for missing and unreadable bytes. Returns
@@ -32,7 +33,8 @@ pub(crate) fn read_around_errors(
     Ok(lost)
 }
 
-/// As [`read_padded`]. If the device cannot read, fills `into` with zeros and returns `true`.
+/// Like [`read_padded`], but if the device cannot read the range, fills `into` with zeros and
+/// returns `true`.
 pub(crate) fn read_or_zero(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<bool> {
     match read_padded(area, offset, into) {
         Err(error) if is_lost(&error) => {
@@ -43,12 +45,12 @@ pub(crate) fn read_or_zero(area: &dyn Area, offset: u64, into: &mut [u8]) -> io:
     }
 }
 
-/// Reads from a file. Bytes behind the end of a short file are zero.
+/// Reads from a file. Bytes past the end of a short file read as zero.
 pub(crate) fn read_padded(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<()> {
     pad(area, offset, into).map_or(Ok(()), |into| area.read(offset, into))
 }
 
-/// Zeroes the part of `into` that lies behind the end of the file. Returns the rest, if any.
+/// Zeroes the part of `into` that is past the end of the file. Returns the rest, if any.
 pub(crate) fn pad<'a>(area: &dyn Area, offset: u64, into: &'a mut [u8]) -> Option<&'a mut [u8]> {
     let there = area.bytes().saturating_sub(offset).min(into.len() as u64) as usize;
     into[there..].fill(0);

@@ -1,14 +1,15 @@
-//! Sync workers on threads that the caller provides, for processes with many logs.
+//! Runs sync workers on threads that the caller provides. This is for processes with many logs.
 
 use super::worker::Worker;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Runs the sync workers of logs, instead of a thread for each. See [`crate::Log::open_with`].
+/// Runs the sync workers of several logs, so that each log does not need its own thread. See
+/// [`crate::Log::open_with`].
 pub trait SyncExecutor {
-    /// Takes the worker of a new log, which has a task already. The log calls the returned function
-    /// whenever it has given the worker another one. Closing the log blocks until the worker has
-    /// run them all.
+    /// Takes over a new log's worker, which already has a task to run. The log calls the returned
+    /// function whenever it gives the worker another task. Closing the log blocks until the worker
+    /// has run them all.
     fn adopt(&self, worker: SyncWorker) -> Box<dyn Fn() + Send + Sync>;
 }
 
@@ -22,8 +23,8 @@ impl fmt::Debug for SyncWorker {
 }
 
 impl SyncWorker {
-    /// Runs the next task, if there is one: it may block for an fsync. Returns whether another one
-    /// is due. A panic ends this worker only, and its log reports it as a failure.
+    /// Runs the next task, if there is one, which may block on an fsync. Returns whether another
+    /// task is due. A panic only stops this worker, and its log reports it as a failure.
     pub fn step(&mut self) -> bool {
         let Some(worker) = &mut self.0 else { return false };
         match catch_unwind(AssertUnwindSafe(|| worker.step().unwrap_or(true))) {

@@ -10,8 +10,8 @@ use crate::medium::Area;
 use quorate_consensus::Ballot;
 use std::sync::Arc;
 
-/// Staged bytes from which `append` accepts no more records. One record may exceed the
-/// limit, so that the largest value can always be staged.
+/// `append` refuses records once this many bytes are staged. A single record may exceed the limit,
+/// so that the largest value can always be staged.
 pub(crate) const STAGED_BYTES_MAX: usize = 16 << 20;
 
 /// Records on their way to the medium.
@@ -22,7 +22,7 @@ pub(crate) struct Group {
     pub(crate) pieces: Vec<Piece>,
     /// The last record of the group.
     pub(crate) lsn: Lsn,
-    /// The position behind the last record.
+    /// The position after the last record.
     pub(crate) end: u64,
     /// The promise in the last record.
     pub(crate) promised: Ballot,
@@ -41,7 +41,7 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
-    /// The offset in the segment behind it.
+    /// The segment offset just after this piece.
     pub(crate) fn end(&self) -> u64 {
         self.offset + (self.to - self.from) as u64
     }

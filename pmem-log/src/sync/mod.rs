@@ -1,9 +1,10 @@
-//! The way of records to a medium that is slow to persist: groups, and the worker that syncs them.
+//! The write path for storage backends with a slow sync. Records are collected into groups, which a
+//! worker writes and syncs.
 //!
 //! # Why a thread, and not `io_uring`
 //!
-//! On the medium `file`, a thread writes and syncs each group while the replica continues with the
-//! network. `io_uring` could do that with a write that is linked to an `fsync`. But the kernel
+//! With the `file` backend, a thread writes and syncs each group while the replica keeps serving
+//! the network. `io_uring` could do that with a write that is linked to an `fsync`. But the kernel
 //! cannot sync without blocking, so `io_uring` uses a kernel thread with the same cost. It would
 //! add unsafe code, a second code path for kernels and containers without it, and another way to
 //! fail. A kernel with an asynchronous flush, or direct access to an NVMe device, would change
@@ -12,7 +13,7 @@
 //! The table was measured on two cores with a virtio disk, ext4 and Linux 6.18, with a preallocated
 //! file of 64 MiB and the crate `io-uring` 0.7, in 300 interleaved rounds. The ratio is the median
 //! within a round. *Inline* is `pwrite` and `fdatasync` on the calling thread, which the log does
-//! not do: a slow disk would stop the replica.
+//! not do because a slow disk would stall the replica.
 //!
 //! | bytes | method | median | ratio | CPU time | context switches |
 //! | --- | --- | --- | --- | --- | --- |

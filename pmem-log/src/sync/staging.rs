@@ -1,12 +1,13 @@
-//! The staging buffer of a medium without a sync thread.
+//! The staging buffer for storage backends that have no sync thread.
 //!
 //! Small records are collected and stored together when they are flushed, so that the medium
-//! receives whole cache lines in order. Single non-temporal stores are slow: every locked
-//! instruction in between, such as an atomic reference count, waits for them.
+//! receives whole cache lines in order. Storing them one by one would be slow, because every locked
+//! instruction in between, such as an atomic reference count, waits for the pending non-temporal
+//! stores.
 //!
-//! With one store per record, 256 records of 64 bytes took 322 ns each. Assembled here first, they
-//! took 66 ns each. Payloads from 4 KiB on are stored at once. `ffi/src/cache.rs` explains why the
-//! stores are non-temporal.
+//! With one store per record, 256 records of 64 bytes took 322 ns each. Staging them here first
+//! brought that down to 66 ns. Payloads of 4 KiB or more are stored immediately. `ffi/src/cache.rs`
+//! explains why the stores are non-temporal.
 
 use crate::format::{HEADER_BYTES, WORD_BYTES};
 use crate::medium::Area;
@@ -31,7 +32,8 @@ impl Staging {
         self.bytes.is_empty()
     }
 
-    /// Adds a record at `offset`, directly behind the staged ones. After an error it is not staged.
+    /// Adds a record at `offset`, directly after the staged ones. On an error, the record is not
+    /// staged.
     pub(crate) fn put(
         &mut self,
         area: &dyn Area,

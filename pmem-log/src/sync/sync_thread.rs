@@ -1,4 +1,4 @@
-//! The log's handle of its sync worker, and the ways to run that worker.
+//! The log's handle to its sync worker, and the different ways to run that worker.
 
 use crate::error::Failure;
 use crate::medium::Area;
@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 /// The delay before a write to a full disk is retried.
 const FULL_RETRY: Duration = Duration::from_millis(20);
 
-/// Polling interval for the end of an executor's worker, in case its notification is missed.
+/// How often to check whether an executor's worker has exited, in case we miss its notification.
 const END_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The log's handle of its sync worker.
+/// The log's handle to its sync worker.
 pub(crate) struct SyncThread {
     mailbox: Arc<Mailbox>,
-    /// `None` after the stop.
+    /// `None` once stopped.
     running: Option<Running>,
     waiting: Option<DiskFull>,
     in_flight: Option<Arc<Group>>,
@@ -168,15 +168,19 @@ impl SyncThread {
         }
     }
 
-    /// Ends the worker after the group in flight and all retirements.
+    /// Stops the worker, after it has finished the group in flight and all retirements.
     pub(crate) fn stop(&mut self) {
         self.mailbox.lock().stop = true;
         self.notify_worker();
 
-        // No write of the worker may land in a log that has been opened again.
+        // Wait for the worker, so that none of its writes can land after the log has been reopened.
         match self.running.take() {
             Some(Running::Thread(thread)) => {
-                let _ = thread.join().inspect_err(|_| tracing::error!("the sync thread panicked"));
+                let _ = thread.join().inspect_err(|_| {
+                    tracing::error!(
+                        "the log's sync thread panicked; this is a bug, please report it"
+                    )
+                });
             }
             Some(Running::Steps(steps)) => while steps.step() {},
             Some(Running::Executor { alive, notify: _keeps_the_executor }) => {
@@ -201,7 +205,7 @@ impl Drop for SyncThread {
 #[derive(Clone, Default)]
 pub struct SyncSteps {
     worker: Arc<Mutex<Option<Worker>>>,
-    /// Fault injection into the log that is opened with these steps.
+    /// Fault injection for the log that is opened with these steps.
     pub buggify: Buggify,
 }
 
@@ -244,7 +248,7 @@ impl SyncSteps {
 /// What runs the sync worker of a log.
 #[derive(Clone, Copy)]
 pub(crate) enum Driver<'a> {
-    /// A thread of the log.
+    /// The log's own thread.
     Thread,
     /// The caller, step by step.
     Steps(&'a SyncSteps),

@@ -1,4 +1,4 @@
-//! The sync worker of a log: writes groups, retires segments and prepares the next one.
+//! A log's sync worker, which writes groups, retires segments and prepares the next segment.
 
 use crate::error::Failure;
 use crate::medium::Area;
@@ -10,21 +10,22 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-/// The largest mean size of groups at which the next segment is filled with zeros.
+/// The next segment is only filled with zeros while the mean group size is at most this.
 ///
-/// One group in [`PREPARE_EVERY`] is followed by a step of filling, so that the next segment is
-/// ready when one of 64 MiB is full. Filling doubles the bytes that are written. For large groups
-/// that costs more than it saves: the first write to reserved blocks is 5 to 7 percent slower at
-/// 256 KiB and 1 MiB, but 50 percent slower at 4 KiB (ext4).
+/// One in every [`PREPARE_EVERY`] groups is followed by a fill step, so that the next segment is
+/// ready by the time a 64 MiB segment is full. Filling doubles the bytes written, and for large
+/// groups that costs more than it saves. On ext4, the first write to reserved blocks is 50 percent
+/// slower at 4 KiB, but only 5 to 7 percent slower at 256 KiB and 1 MiB.
 const PREPARE_AFTER_BYTES_MAX: usize = 32 << 10;
 const PREPARE_EVERY: u64 = 4;
-/// A group has a weight of one in this number in the mean size.
+/// Each group contributes one part in this many to the mean size.
 const RECENT_GROUPS: usize = 16;
 
-/// Callback of the sync thread for a finished sync.
+/// Called by the sync thread when a sync finishes.
 pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
 
-/// The worker's state. A thread of the log, a [`crate::SyncExecutor`] or a simulator runs it.
+/// The worker's state. It runs on the log's own thread, on a [`crate::SyncExecutor`], or in a
+/// simulator.
 pub(crate) struct Worker {
     mailbox: Arc<Mailbox>,
     allocator: Arc<SegmentAllocator>,
@@ -78,7 +79,7 @@ impl Worker {
         self.mailbox.lock().group.as_ref().map_or(0, |group| group.len())
     }
 
-    /// Large groups need the bandwidth of the disk, also if there are short pauses between them.
+    /// Large groups need all of the disk's bandwidth, even if there are short pauses between them.
     fn should_prepare(&self) -> bool {
         self.prepare && self.mean_group_bytes <= PREPARE_AFTER_BYTES_MAX
     }
@@ -97,7 +98,8 @@ impl Worker {
     /// Reports a panic as a failure of the log.
     pub(crate) fn report_panic(&self) {
         // Without an outcome the log would wait forever for the group in flight.
-        let result = Err(Failure::Fatal("the sync thread panicked".into()));
+        let result =
+            Err(Failure::Fatal("the sync thread panicked; this is a bug, please report it".into()));
         self.report(Outcome { made: Vec::new(), syncs: 0, nanos: 0, result });
     }
 
@@ -162,18 +164,22 @@ impl Worker {
         true
     }
 
-    /// Runs one step of preparing the next segment; returns whether more steps are needed. An error
-    /// is only logged: it occurs again, and is reported, when the segment is needed.
+    /// Runs one step of preparing the next segment, and returns whether more steps are needed.
+    /// Errors are only logged, because they recur, and are reported, when the segment is needed.
     fn prepare_step(&self) -> bool {
         self.allocator.prepare().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot prepare the next log segment");
+            tracing::warn!(
+                %error,
+                "cannot preallocate the next log segment; will try again when it is needed. Check \
+                 the disk and its free space"
+            );
             false
         })
     }
 
     fn retire(&self, first_segment: u64, retired: Vec<Retired>) {
         if let Err(error) = self.allocator.retire(first_segment, retired) {
-            tracing::error!(%error, "cannot retire log segments");
+            tracing::error!(%error, "cannot recycle or remove old log segments. Check the disk");
             let reason = || error.to_string().into();
             self.mailbox.lock().retire_failure.get_or_insert_with(reason);
             (self.wake)();

@@ -1,14 +1,14 @@
-//! Tells a peer which shards have written to it, over transports that do not report writes.
+//! Tells a peer which shards have written to it, for transports that don't report incoming writes.
 //!
 //! A one-sided write raises no event, so a host would have to poll the rings and rows of all its
 //! shards, and every idle shard would slow down the active ones. Instead, the sender follows each
-//! flush with an *activity list*: a small block that names the shards that wrote most recently. The
+//! flush with an activity list, a small block that lists the shards that wrote most recently. The
 //! receiver polls one word per peer, and wakes only the shards that are new in the list. Writes
-//! take effect in order (contract TC1), so the shards' data is already there.
+//! take effect in order (contract TC1), so those shards' data has already arrived.
 //!
-//! Like a row, each list overwrites the previous one. It therefore needs no flow control, and the
-//! next list repairs one that was torn or overwritten. If more shards have written than a list
-//! holds, the receiver wakes all of them.
+//! Like a row, each list overwrites the previous one. It therefore needs no flow control, and if a
+//! list is torn or missed, the next one makes up for it. If more shards have written than fit in a
+//! list, the receiver wakes all shards.
 //!
 //! ```text
 //! list  = checksum u64, evicted u64, entry u64 × 30      the checksum is seeded with the epoch
@@ -16,8 +16,8 @@
 //! ```
 //!
 //! Lists are numbered from 1 in each epoch of the data channel. An entry holds the number of the
-//! list that announced the shard's latest write, and `evicted` the highest number in an entry that
-//! had to make room for another.
+//! list that announced the shard's latest write. `evicted` is the highest list number of any entry
+//! that was evicted to make space for another.
 
 use super::ShardId;
 use quorate_consensus::{Incarnation, NodeId, checksum};
@@ -28,7 +28,7 @@ const HEADER_WORDS: usize = 2;
 const LIST_BYTES: usize = 8 * (HEADER_WORDS + ENTRIES);
 const SHARD_BITS: u32 = u16::BITS;
 
-/// The region for the lists of `writer`. Rings and rows use the two ranges of IDs below it.
+/// Returns the region for `writer`'s lists. Rings and rows use the two ID ranges below it.
 fn region(writer: NodeId) -> RegionId {
     RegionId(0x3_0000 | u32::from(writer.0))
 }
@@ -49,7 +49,7 @@ pub(super) fn close(transport: &mut dyn Transport, peer: NodeId) {
     let _ = transport.unregister(region(peer));
 }
 
-/// The lists for one peer, in one epoch of the data channel.
+/// Writes the lists for one peer during one epoch of the data channel.
 #[derive(Default)]
 pub(super) struct ActivityWriter {
     /// The number of the last list that was sent.
@@ -60,7 +60,7 @@ pub(super) struct ActivityWriter {
 }
 
 impl ActivityWriter {
-    /// Puts `shard` in the next list, in place of its own entry or else the oldest one.
+    /// Adds `shard` to the next list, replacing its existing entry or else the oldest one.
     pub(super) fn on_write(&mut self, shard: ShardId) {
         let own = self.entries.iter().position(|entry| *entry != 0 && *entry as u16 == shard.0);
         let index = own.unwrap_or_else(|| {
@@ -72,8 +72,8 @@ impl ActivityWriter {
         self.is_due = true;
     }
 
-    /// Sends a list if a shard has written since the last one. If the send queue is full, the list
-    /// stays due, and the transport wakes the host when there is room.
+    /// Sends a list if any shard has written since the last one. If the send queue is full, the
+    /// list stays pending, and the transport wakes the host once there is space.
     pub(super) fn send(&mut self, transport: &mut dyn Transport, peer: NodeId, epoch: Incarnation) {
         if !self.is_due {
             return;
@@ -95,11 +95,11 @@ impl ActivityWriter {
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Written<I> {
     These(I),
-    /// Too many for a list.
+    /// More shards than fit in a list, so all of them must be checked.
     Any,
 }
 
-/// The lists from one peer, in one epoch of the data channel.
+/// Reads the lists from one peer during one epoch of the data channel.
 #[derive(Default)]
 pub(super) struct ActivityReader {
     /// The number and the checksum of the last valid list.
@@ -217,7 +217,7 @@ mod tests {
         writer.on_write(ShardId(5));
         writer.send(&mut sender, RECEIVER, EPOCH);
 
-        // No further write of a shard prompts the next attempt.
+        // The list must be retried even though no shard writes again.
         network.heal(SENDER, RECEIVER);
         let mut reader = ActivityReader::default();
         let woken = (0..10_000).find_map(|_| {

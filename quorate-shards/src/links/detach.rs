@@ -1,10 +1,10 @@
-//! Detaching a shard from a peer while other shards still use the links to that peer.
+//! Detaches one shard from a peer while other shards keep using the connections to that peer.
 //!
-//! Writes that the peer posted before it learned of the detachment are still in flight. A rejected
-//! write would fail the data channel of all shards. So the grants and the memory remain until the
-//! peer answers `detach` with `clear`: all of its writes have arrived, and no more will follow. A
-//! random token matches answers to requests. Both messages are repeated in each epoch of the
-//! control channel.
+//! The peer may still have writes in flight that it posted before it heard about the detachment,
+//! and rejecting one would break the data channel for all shards. We therefore keep the grants and
+//! the memory until the peer answers our `detach` with `clear`, which means that all its writes
+//! have arrived and no more will follow. A random token matches each answer to its request. Both
+//! messages are resent whenever the control channel reconnects.
 //!
 //! ```text
 //! message to the shard 0xffff = kind u8, body
@@ -69,8 +69,8 @@ impl Inner {
         }
     }
 
-    /// Announces a shard to a peer. If it was being detached, that ends: regions that the shard has
-    /// not registered again are released.
+    /// Announces a shard to a peer. This cancels any detachment in progress, and releases the
+    /// regions that the shard has not registered again.
     pub(super) fn announce(&mut self, peer: NodeId, id: ShardId) {
         self.finish_detachment(peer, id);
         let attachment = self.shards.get(&id).and_then(|shard| shard.attachments.get(&peer));
@@ -106,7 +106,7 @@ impl Inner {
         if let Some(kept_length) = kept
             && kept_length != length
         {
-            // The memory cannot be reused. A peer that still writes to it loses its channel.
+            // The memory cannot be reused. If a peer still writes to it, that peer's channel fails.
             for ((of, peer), detachment) in &mut self.detachments.pending {
                 if *of == id && detachment.held.remove(&name) {
                     self.transport.revoke(name, *peer)?;
@@ -135,7 +135,7 @@ impl Inner {
         self.release(name, length)
     }
 
-    /// Releases the memory of a region, now or when no detached peer can write to it.
+    /// Releases a region's memory, either now or once no detached peer can write to it.
     fn release(&mut self, region: RegionId, length: usize) -> Result<(), RegionError> {
         if self.detachments.hold(region) {
             self.detachments.unregistered.insert(region, length);
@@ -184,7 +184,7 @@ impl Inner {
         }
     }
 
-    /// Sends requests and answers, as far as the control channels accept them.
+    /// Sends as many requests and answers as the control channels accept.
     pub(super) fn send_detach_messages(&mut self) {
         self.send_requests();
         self.send_answers();
@@ -216,7 +216,8 @@ impl Inner {
             while !link.detach_messages.answers.is_empty() {
                 let answers = &mut link.detach_messages.answers;
 
-                // Writes of an ended epoch of the data channel have arrived or never will.
+                // Writes from an earlier epoch of the data channel have either arrived or never
+                // will.
                 let accepted = link.last_accepted;
                 let up = link.data.is_some();
                 let due = answers.iter().filter(|(_, (_, write))| *write <= accepted || !up);
@@ -243,7 +244,7 @@ impl Inner {
 
         let kind = message.get_u8();
         if kind > CLEAR {
-            // From a newer version, which expects no answer.
+            // An unknown message from a newer version, which doesn't expect an answer.
             return Some(());
         }
 
@@ -273,7 +274,7 @@ impl Inner {
     }
 }
 
-/// The underlying transport's ID of a shard's region, and the peers that may write to it.
+/// Returns the underlying transport's ID for a shard's region, and the peers that may write to it.
 fn granted(
     shards: &mut BTreeMap<ShardId, Shard>,
     id: ShardId,

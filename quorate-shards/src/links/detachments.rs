@@ -1,12 +1,12 @@
-//! The state of the protocol in `detach.rs`.
+//! The bookkeeping for the detach protocol in `detach.rs`.
 
 use super::{ShardId, shard_of};
 use quorate_consensus::NodeId;
 use quorate_transport::{OpNumber, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Detached peers that may still write, and the memory that waits for them. Region IDs are those of
-/// the underlying transport.
+/// Detached peers that may still write, and the memory that we keep until they stop. Region IDs
+/// refer to the underlying transport.
 #[derive(Default)]
 pub(super) struct Detachments {
     pub(super) pending: BTreeMap<(ShardId, NodeId), Detachment>,
@@ -24,7 +24,7 @@ pub(super) struct Detachment {
 /// Messages about detachments that are still to be sent in this epoch of the control channel.
 #[derive(Default)]
 pub(super) struct DetachMessages {
-    /// Detachments of this process.
+    /// Detachments that this host has requested.
     pub(super) requests: BTreeSet<ShardId>,
     /// Answers to the peer: the token, and the write that must complete first.
     pub(super) answers: BTreeMap<ShardId, (u64, OpNumber)>,
@@ -50,7 +50,7 @@ impl Detachments {
 }
 
 impl DetachMessages {
-    /// Repeats all requests in a new epoch of the control channel.
+    /// Queues all requests again after the control channel has reconnected.
     pub(super) fn restart(&mut self, detached: impl Iterator<Item = ShardId>) {
         *self = Self { requests: detached.collect(), answers: BTreeMap::new() };
     }

@@ -1,4 +1,4 @@
-//! [`ShardTransport`]: the transport of one shard.
+//! [`ShardTransport`], a single shard's view of the shared transport.
 
 use super::multiplexer::{MESSAGE, MESSAGE_HEADER_BYTES, Multiplexer};
 use super::{ShardId, region_of, shard_of};
@@ -11,9 +11,11 @@ use quorate_transport::{
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The transport of one shard over the shared links. See [`Multiplexer::shard`].
+/// One shard's transport, which runs over the host's shared connections. Create one with
+/// [`Multiplexer::shard`].
 ///
-/// Dropping it closes the shard. Its memory is released when its peers have stopped writing.
+/// Dropping it closes the shard. The shard's memory is released once its peers have stopped
+/// writing.
 #[derive(Debug)]
 pub struct ShardTransport {
     multiplexer: Multiplexer,
@@ -57,13 +59,13 @@ impl Transport for ShardTransport {
         attachments.unwrap_or_default()
     }
 
-    /// Adds the peer to the links if no other shard has it. If shards have different addresses for
-    /// a peer, the newest one is used. The others are tried when the peer is unreachable.
+    /// Connects to the peer unless another shard already has. If shards disagree about a peer's
+    /// address, we use the newest one, and try the others when the peer is unreachable.
     fn add_peer(&mut self, peer: NodeId, address: &str) -> Result<(), PeerError> {
         self.multiplexer.lock().add_peer(self.id, peer, address)
     }
 
-    /// Removes the peer from the links if no other shard has it.
+    /// Disconnects from the peer unless another shard still needs it.
     fn remove_peer(&mut self, peer: NodeId) {
         self.multiplexer.lock().remove_peer(self.id, peer);
     }
@@ -72,8 +74,9 @@ impl Transport for ShardTransport {
         self.multiplexer.lock().transport.advertise(address);
     }
 
-    /// Reuses memory that was unregistered but not released yet, because a detached peer may still
-    /// write to it. If the length is the same, the result is then [`RegionError::Exists`].
+    /// A region may have been unregistered but not released yet, because a detached peer can still
+    /// write to it. If the length is the same, we reuse that memory and return
+    /// [`RegionError::Exists`].
     fn register(&mut self, region: RegionId, length: usize) -> Result<(), RegionError> {
         self.multiplexer.lock().register(self.id, region, length).map_err(with_shard_region)
     }
@@ -86,8 +89,8 @@ impl Transport for ShardTransport {
         self.multiplexer.lock().grant(self.id, region, peer).map_err(with_shard_region)
     }
 
-    /// A grant of a detached peer is revoked only after the peer has stopped writing: a rejected
-    /// write would fail the channels of all shards.
+    /// A detached peer's grant is only revoked once the peer has stopped writing, because a
+    /// rejected write would break the channels for all shards.
     fn revoke(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError> {
         self.multiplexer.lock().revoke(self.id, region, peer).map_err(with_shard_region)
     }
@@ -123,7 +126,7 @@ impl Transport for ShardTransport {
             // The channel was full, and the shard's `hello` must be sent first.
             return Err(PostError::Full(peer));
         }
-        // This copies the message once: the links need it in one buffer.
+        // This copies the message once, because the underlying transport needs a single buffer.
         let mut framed = BytesMut::with_capacity(MESSAGE_HEADER_BYTES + message.len());
         framed.put_u8(MESSAGE);
         framed.put_u16_le(self.id.0);
@@ -187,7 +190,7 @@ impl Drop for ShardTransport {
     }
 }
 
-/// Replaces the region ID in the error by that of the shard.
+/// Translates the region ID in the error back to the shard's own ID.
 fn with_shard_region(error: RegionError) -> RegionError {
     match error {
         RegionError::Exists(region) => RegionError::Exists(shard_of(region).1),

@@ -329,7 +329,7 @@ fn the_newest_address_of_a_peer_is_used_while_the_peer_is_reachable() {
     pair.a[0].shard.add_peer(B, "elsewhere").unwrap();
     assert_eq!(address(&pair), "elsewhere");
 
-    // Neither an address that the other shard had before nor an empty one is new information.
+    // An empty address, or one that the other shard already had, must not count as a change.
     pair.a[1].shard.add_peer(B, "at 2").unwrap();
     pair.a[0].shard.add_peer(B, "").unwrap();
     pair.turn();

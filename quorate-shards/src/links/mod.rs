@@ -1,14 +1,14 @@
-//! Shards: many state machines over one transport.
+//! Multiplexes many shards over one transport.
 //!
-//! A [`Multiplexer`] shares the links of a process among *shards*. Each shard uses a
+//! A [`Multiplexer`] shares a host's connections (its links) among shards. Each shard gets a
 //! [`ShardTransport`], which implements [`Transport`](quorate_transport::Transport).
 //!
-//! Each end chooses a random *epoch ID* for each shard and peer, and sends it in a `hello`. The
-//! incarnation of a shard's channel is a hash of the link's incarnations and both epoch IDs. So one
-//! shard can reset its channels to a peer
-//! ([`Transport::reset`](quorate_transport::Transport::reset)) without an effect on the link and
-//! other shards. Contract TC5 holds, since ring records and rows contain the incarnation, and
-//! control messages a part of it.
+//! Each host picks a random epoch ID for every pair of shard and peer, and sends it in a `hello`
+//! message. The incarnation of a shard's channel is a hash of the link's incarnations and both
+//! epoch IDs. This lets a shard reset its channels to a peer
+//! ([`Transport::reset`](quorate_transport::Transport::reset)) just by picking a new epoch ID,
+//! without disturbing the link or other shards. Stale data is still rejected (contract TC5),
+//! because ring records and rows include the incarnation, and control messages include part of it.
 //!
 //! ```text
 //! control message = kind u8, body
@@ -18,9 +18,9 @@
 //! region          = shard << 18 | region       region IDs of a shard are below 2^18
 //! ```
 //!
-//! Shards are not isolated in one case: if a peer writes to a region after
-//! [`Transport::revoke`](quorate_transport::Transport::revoke), the data channel fails for all
-//! shards. Replicas do not revoke grants of current members.
+//! There is one case in which shards are not isolated from each other. If a peer writes to a region
+//! after [`Transport::revoke`](quorate_transport::Transport::revoke), the data channel fails for
+//! all shards. Replicas avoid this by never revoking a current member's grants.
 
 mod activity;
 mod detach;
@@ -39,12 +39,12 @@ pub use multiplexer::Multiplexer;
 
 use quorate_transport::{PeerError, RegionId};
 
-/// The largest number of shards in one process.
+/// The maximum number of shards in one process.
 pub const SHARDS_MAX: u16 = 1 << 14;
 
 const REGION_BITS: u32 = 18;
 
-/// The number of a shard, below [`SHARDS_MAX`].
+/// A shard's ID, which must be less than [`SHARDS_MAX`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ShardId(pub u16);
 
@@ -54,16 +54,19 @@ impl std::fmt::Display for ShardId {
     }
 }
 
-/// An error of opening a shard.
+/// The error returned when a shard cannot be opened.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ShardError {
     /// The shard is already open in this process.
-    #[error("shard {0} is open in this process already")]
+    #[error(
+        "shard {0} is already open in this process: use its existing handle, or close it and wait \
+         until it has stopped"
+    )]
     Exists(ShardId),
-    /// The number is too high.
-    #[error("shard {0} is above the limit: numbers go from 0 to {max}", max = SHARDS_MAX - 1)]
+    /// The shard ID is too large.
+    #[error("shard ID {0} is too large: IDs range from 0 to {max}", max = SHARDS_MAX - 1)]
     TooHigh(ShardId),
-    /// A peer was rejected.
+    /// The transport rejected one of the shard's peers.
     #[error(transparent)]
     Peer(PeerError),
 }

@@ -1,4 +1,4 @@
-//! [`Multiplexer`]: the links of one process, shared by its shards.
+//! [`Multiplexer`], which shares a host's connections among its shards.
 
 use super::activity::{ActivityReader, ActivityWriter, Written};
 use super::detachments::{DetachMessages, Detachments};
@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 const RESET_PAUSE: Nanos = Nanos::from_millis(50);
 /// The number of accepted writes to remember until they are visible.
 const ACCEPTED_MAX: usize = 4096;
-/// Replaces a shard's write number after the end of the epoch of its channel.
+/// Replaces a shard's write number once the epoch that the write belongs to has ended.
 const STALE: OpNumber = OpNumber(0);
 /// The largest number of shards in one control message.
 pub(super) const SHARDS_PER_MESSAGE_MAX: usize = 4096;
-/// The shard number of messages to the multiplexer itself. Versions without such messages ignore
-/// them, as they do for any unknown shard.
+/// The shard ID for messages addressed to the multiplexer itself. Versions that don't know these
+/// messages ignore them, as they would for any unknown shard.
 pub(super) const MULTIPLEXER: ShardId = ShardId(u16::MAX);
 
 pub(super) const MESSAGE: u8 = 0;
@@ -32,11 +32,11 @@ const BYE: u8 = 2;
 /// The size of the header before a shard's message.
 pub(super) const MESSAGE_HEADER_BYTES: usize = 7;
 
-/// The links of one process, shared by its shards. Clones are handles of the same links.
+/// Shares one transport among all the shards in a process. Clones refer to the same transport.
 #[derive(Clone)]
 pub struct Multiplexer {
     inner: Arc<Mutex<Inner>>,
-    /// The number of threads that wait for the lock while the driving thread may be parked with it.
+    /// Number of threads waiting for the lock, which the driving thread holds while it is parked.
     waiting_threads: Arc<AtomicUsize>,
     waker: Arc<dyn Wake>,
 }
@@ -50,16 +50,16 @@ pub(super) struct Inner {
     /// The peers that the transport was created with. Used by shards without a list of their own.
     pub(super) initial_peers: Vec<NodeId>,
     pub(super) detachments: Detachments,
-    /// Peers with a channel that is down, and when their current address was first tried. The next
-    /// poll sets a missing time.
+    /// Peers with a channel that is down, and when we first tried their current address. The next
+    /// poll fills in a missing time.
     pub(super) unreachable: BTreeMap<NodeId, Option<Nanos>>,
-    /// Start of the clock while each shard polls and flushes. `None` once one thread does that for
-    /// all shards, and passes the time.
+    /// The clock's origin, while each shard polls and flushes for itself. `None` once a single
+    /// thread drives all shards and passes in the time.
     undriven_since: Option<Instant>,
     /// Time of the last poll.
     pub(super) now: Nanos,
     pub(super) random: Randomness,
-    /// Shards that were reset, in order of the end of their pause.
+    /// Shards that were reset, ordered by when they may reconnect.
     pauses: VecDeque<(Nanos, NodeId, ShardId)>,
     events: Vec<Event>,
 }
@@ -79,13 +79,13 @@ pub(super) struct Link {
     /// Writes that are not known to be visible: the link's number, the shard, and the shard's
     /// number.
     writes: VecDeque<(OpNumber, ShardId, OpNumber)>,
-    /// How many of them, from the front, are accepted.
+    /// How many entries at the front of `writes` have been accepted.
     accepted: usize,
     /// The last write of this epoch, and the last accepted one.
     pub(super) last_posted: OpNumber,
     pub(super) last_accepted: OpNumber,
     activity_writer: ActivityWriter,
-    /// `None` until a shard has this peer, since only then does the list have a region.
+    /// `None` until a shard has this peer, because the list has no region before that.
     pub(super) activity_reader: Option<ActivityReader>,
 }
 
@@ -93,9 +93,9 @@ pub(super) struct Link {
 pub(super) struct Shard {
     /// One for each peer of the shard.
     pub(super) attachments: BTreeMap<NodeId, Attachment>,
-    /// By the shard's own region IDs: length, and the peers that may write.
+    /// Each region's length and the peers that may write to it, keyed by the shard's own region ID.
     pub(super) regions: BTreeMap<RegionId, (usize, Vec<NodeId>)>,
-    /// For the next poll of the shard.
+    /// Events for the shard's next poll.
     pub(super) events: Vec<Event>,
     ready: Arc<dyn Wake>,
     /// Whether the regions are registered, so that the shard can be announced to its peers.
@@ -109,8 +109,8 @@ pub(super) struct Attachment {
     pub(super) remote_epoch: Option<u64>,
     /// The peer's address, according to this shard.
     pub(super) address: String,
-    /// Whether the local epoch ID was sent in this epoch of the link. If the shard did not exist at
-    /// the peer then, the peer sends its own `hello` later, and ours is repeated.
+    /// Whether we have sent our epoch ID in the link's current epoch. If the shard was not open on
+    /// the peer at that point, the peer sends its own `hello` later, and we resend ours.
     pub(super) announced: bool,
     /// Whether the shard was reset, and waits before it reconnects.
     pub(super) paused: bool,
@@ -122,7 +122,8 @@ pub(super) struct Attachment {
 }
 
 impl Multiplexer {
-    /// Shares the links of `transport`. `seed` is a random number, for the epoch IDs of the shards.
+    /// Creates a multiplexer over `transport`. `seed` must be random, because the shards' epoch IDs
+    /// are derived from it.
     #[must_use]
     pub fn new(transport: Box<dyn Transport>, seed: u64) -> Self {
         let waker = transport.waker();
@@ -148,25 +149,27 @@ impl Multiplexer {
         Self { inner: Arc::new(Mutex::new(inner)), waiting_threads: Arc::default(), waker }
     }
 
-    /// Creates the local end of a shard, with the peers that the transport was created with.
+    /// Creates the transport for a shard whose peers are the underlying transport's initial peers.
     ///
-    /// `ready` is woken when the shard has events. It must not call this multiplexer. The shard is
-    /// announced to its peers at its first poll, when its regions must be registered. Dropping the
-    /// result closes the shard, which can then be created again.
+    /// `ready` is woken whenever the shard has events, and must not call back into this
+    /// multiplexer. The shard is announced to its peers on its first poll, so register its regions
+    /// before that. Dropping the returned transport closes the shard, after which you can create it
+    /// again.
     ///
     /// # Errors
-    /// [`ShardError`].
+    /// Returns a [`ShardError`] if the shard is already open or its ID is too large.
     pub fn shard(&self, id: ShardId, ready: Arc<dyn Wake>) -> Result<ShardTransport, ShardError> {
         let initial_peers = self.lock().initial_peers.clone();
         let peers: Vec<_> = initial_peers.into_iter().map(|peer| (peer, String::new())).collect();
         self.shard_with_peers(id, &peers, ready)
     }
 
-    /// As [`Multiplexer::shard`], with the given peers and their addresses (see
+    /// Like [`Multiplexer::shard`], but with the given peers and addresses (see
     /// [`Transport::add_peer`]).
     ///
     /// # Errors
-    /// [`ShardError`].
+    /// Returns a [`ShardError`] if the shard is already open, its ID is too large, or a peer is
+    /// rejected.
     pub fn shard_with_peers(
         &self,
         id: ShardId,
@@ -201,13 +204,13 @@ impl Multiplexer {
         Ok(ShardTransport::new(self.clone(), id, inner.transport.local(), ready))
     }
 
-    /// From now on the caller polls, flushes and parks for all shards.
+    /// Makes the caller responsible for polling, flushing and parking on behalf of all shards.
     pub fn drive(&self) {
         self.lock().undriven_since = None;
     }
 
-    /// Receives events and distributes them to the shards. Returns whether there were any. `now`
-    /// is the monotonic time of the caller.
+    /// Receives events and dispatches them to the shards. Returns `true` if there were any. `now`
+    /// is the caller's monotonic time.
     pub fn poll(&self, now: Nanos) -> bool {
         self.lock().poll(now)
     }
@@ -270,7 +273,7 @@ impl Inner {
             shard.open = true;
             for (&peer, link) in &mut self.links {
                 if link.unopened.remove(&id) {
-                    shard.report_stranger(peer, Some(&link.address));
+                    shard.report_unknown_peer(peer, Some(&link.address));
                 }
             }
             let peers: Vec<NodeId> = shard.attachments.keys().copied().collect();
@@ -314,7 +317,8 @@ impl Inner {
             self.on_event(event);
         }
         self.events = events;
-        // A list that found the send queue full goes first, before the shards fill it again.
+        // Send any list that was blocked by a full queue before the shards can fill the queue
+        // again.
         self.send_activity_lists();
         came |= self.read_activity_lists();
         self.end_pauses();
@@ -352,7 +356,8 @@ impl Inner {
             Event::LinkDown { peer, channel, reason } => self.on_link_down(peer, channel, &reason),
             Event::Control { peer, message } => {
                 if self.on_message(peer, message).is_none() {
-                    self.transport.reset(peer, "malformed message to a shard");
+                    self.transport
+                        .reset(peer, "protocol violation: received a malformed shard message");
                 }
             }
             Event::Written { peer, region } => {
@@ -364,7 +369,7 @@ impl Inner {
                 }
             }
             Event::Receiving { peer, channel } => {
-                // The heartbeats of all shards wait behind it.
+                // Every shard's heartbeats are queued behind this transfer.
                 let shards = self.shards.values_mut();
                 for shard in shards.filter(|shard| shard.attachments.contains_key(&peer)) {
                     shard.note_receiving(peer, channel);
@@ -376,10 +381,10 @@ impl Inner {
                     self.push_event(id, Event::Completed { peer, through, level });
                 }
             }
-            // Only a link could show which shards the stranger has.
-            Event::Stranger { peer, address } => {
+            // Without a link we cannot know which shards the unknown peer has, so tell all of them.
+            Event::UnknownPeer { peer, address } => {
                 for shard in self.shards.values_mut() {
-                    shard.report_stranger(peer, address.as_deref());
+                    shard.report_unknown_peer(peer, address.as_deref());
                 }
             }
         }
@@ -424,7 +429,7 @@ impl Inner {
                 link.announcements.clear();
                 link.unopened.clear();
                 link.detach_messages = DetachMessages::default();
-                // The peer may have been restarted: its shards send `hello` again.
+                // The peer may have restarted, so wait for its shards to send `hello` again.
                 for shard in self.shards.values_mut() {
                     if let Some(attachment) = shard.attachments.get_mut(&peer) {
                         attachment.remote_epoch = None;
@@ -458,7 +463,8 @@ impl Inner {
                 if id == MULTIPLEXER {
                     return self.on_detach_message(peer, message);
                 }
-                // Drop messages for a shard or peer that is gone, and of an earlier epoch.
+                // Drop messages for a shard or peer that is gone, and messages from an earlier
+                // epoch.
                 let Some(shard) = self.shards.get_mut(&id) else { return Some(()) };
                 let link_epoch =
                     shard.attachments.get(&peer).and_then(|attachment| attachment.control);
@@ -485,7 +491,7 @@ impl Inner {
         Some(())
     }
 
-    /// Handles the epoch ID of a shard at the peer; `None` if the shard is not there.
+    /// Handles the peer's epoch ID for a shard. `None` means that the shard is not open there.
     pub(super) fn on_epoch(&mut self, peer: NodeId, id: ShardId, epoch: Option<u64>) {
         // If the shard is opened later, or adds the peer, both ends exchange their epoch IDs again.
         let Some(link) = self.links.get_mut(&peer) else { return };
@@ -494,14 +500,14 @@ impl Inner {
             return link.unopened.extend(epoch.map(|_| id));
         };
         if epoch.is_some() {
-            shard.report_stranger(peer, Some(&link.address));
+            shard.report_unknown_peer(peer, Some(&link.address));
         }
         let Some(attachment) = shard.attachments.get_mut(&peer) else { return };
         let is_new_epoch = epoch.is_some() && attachment.remote_epoch != epoch;
         attachment.remote_epoch = epoch;
 
-        // The peer may have missed our `hello`, so it is repeated before anything else. If the peer
-        // has it already, the repetition has no effect.
+        // The peer may have missed our `hello`, so resend it before anything else. A duplicate is
+        // harmless.
         if is_new_epoch
             && shard.open
             && attachment.is_active()
@@ -510,7 +516,11 @@ impl Inner {
             link.announcements.insert(id, Some(attachment.local_epoch));
         }
 
-        self.update_channels(peer, id, "the shard at the peer was reset or detached");
+        self.update_channels(
+            peer,
+            id,
+            "the peer reset or closed this shard, or removed this replica from it",
+        );
     }
 
     /// Resets the channels of a shard to a peer.
@@ -546,8 +556,8 @@ impl Inner {
         }
     }
 
-    /// Sends `hello` and `bye`, as far as the control channels accept them. `bye` goes first. A
-    /// peer that missed one detects the new epoch ID.
+    /// Sends as many `hello` and `bye` messages as the control channels accept, `bye` first. A peer
+    /// that misses a `bye` still notices the new epoch ID.
     fn send_announcements(&mut self) {
         let mut announced = Vec::new();
         for (peer, link) in &mut self.links {
@@ -619,8 +629,8 @@ impl Inner {
         };
 
         let control = link_epoch(link.control);
-        // The shard's data channel also ends with the link's control channel, and needs a new
-        // incarnation then. Otherwise the old records in its rings would be valid again (TC5).
+        // A shard's data channel also goes down with the link's control channel, and then needs a
+        // new incarnation. Otherwise the old records in its rings would become valid again (TC5).
         let both = link.data.zip(link.control);
         let data = link_epoch(both.map(|(data, control)| Incarnation(mix(data.0, control.0, 0))));
         let ended = attachment.data.is_some() && attachment.data != data;
@@ -712,7 +722,7 @@ impl Link {
         reached
     }
 
-    /// Drops completions of the shard's writes, since the epoch of its channel has ended.
+    /// Discards the completions for a shard's writes after its channel's epoch has ended.
     pub(super) fn drop_writes_of(&mut self, id: ShardId) {
         for (_, of, own) in &mut self.writes {
             if *of == id {
@@ -723,14 +733,15 @@ impl Link {
 }
 
 impl Shard {
-    /// Reports a host that tries to reach this shard, unless it is one of its peers.
-    fn report_stranger(&mut self, peer: NodeId, address: Option<&str>) {
+    /// Reports a host that is trying to reach this shard but is not one of its peers.
+    fn report_unknown_peer(&mut self, peer: NodeId, address: Option<&str>) {
         if !self.attachments.contains_key(&peer) {
-            self.push_event(Event::Stranger { peer, address: address.map(str::to_owned) });
+            self.push_event(Event::UnknownPeer { peer, address: address.map(str::to_owned) });
         }
     }
 
-    /// Does not wake the shard: its timers do, and it takes its events before it runs them.
+    /// This doesn't wake the shard. Its timers will, and it processes its events before it runs
+    /// them.
     fn note_receiving(&mut self, peer: NodeId, channel: Channel) {
         let event = Event::Receiving { peer, channel };
         if !self.events.iter().rev().take(16).any(|earlier| *earlier == event) {
@@ -738,7 +749,8 @@ impl Shard {
         }
     }
 
-    /// An activity list does not name the region, so the shard checks all that `peer` may write.
+    /// Activity lists don't say which region was written, so the shard checks every region that
+    /// `peer` can write to.
     fn on_written(&mut self, peer: NodeId) {
         if self.attachments.contains_key(&peer) {
             let granted = self.regions.iter().filter(|(_, (_, writers))| writers.contains(&peer));

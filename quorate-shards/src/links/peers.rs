@@ -1,11 +1,11 @@
-//! The peers of shards. The links keep a peer as long as one shard has it.
+//! Tracks each shard's peers. We stay connected to a peer as long as any shard needs it.
 
 use super::multiplexer::{Attachment, Inner, Link};
 use super::{ShardId, activity};
 use quorate_consensus::{Nanos, NodeId};
 use quorate_transport::PeerError;
 
-/// How long a peer may be unreachable before the address of another shard is tried.
+/// How long a peer may be unreachable before we try the address that another shard has for it.
 const ADDRESS_PATIENCE: Nanos = Nanos::from_millis(2_000);
 
 impl Inner {
@@ -17,15 +17,15 @@ impl Inner {
         address: &str,
     ) -> Result<(), PeerError> {
         if peer == self.transport.local() {
-            let why = "a replica is not its own peer".to_owned();
+            let why = "a replica must not be listed as its own peer".to_owned();
             return Err(PeerError::Unusable(peer, address.to_owned(), why));
         }
 
         let Some(shard) = self.shards.get(&id) else { return Ok(()) };
         let attachment = shard.attachments.get(&peer);
 
-        // A shard repeats its peers' addresses when its configuration changes. Only a changed
-        // address is new information, and replaces that of another shard.
+        // A shard passes all its peers' addresses again whenever its configuration changes. Only an
+        // address that actually changed may override another shard's.
         let is_new_address = !address.is_empty()
             && attachment.is_none_or(|attachment| attachment.address != address);
 
@@ -39,7 +39,7 @@ impl Inner {
             });
             if is_new_address {
                 address.clone_into(&mut link.address);
-                // The new address gets the full time.
+                // Restart the timer for the new address.
                 unreachable.entry(peer).and_modify(|since| *since = None);
             }
         }
@@ -104,10 +104,10 @@ impl Inner {
         true
     }
 
-    /// Tries the addresses that shards have for an unreachable peer, one after the other.
+    /// Cycles through the addresses that different shards have for an unreachable peer.
     ///
-    /// Shards may have different addresses: one that missed a move has the old one, and after a
-    /// restart it is not known which address is newer.
+    /// Shards can disagree if one of them missed an address change, and after a restart we cannot
+    /// tell which address is newer.
     pub(super) fn try_other_addresses(&mut self) {
         for (&peer, since) in &mut self.unreachable {
             if self.now.since(*since.get_or_insert(self.now)) < ADDRESS_PATIENCE {

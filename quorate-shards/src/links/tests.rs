@@ -1,4 +1,4 @@
-//! Shards fulfil the transport contract, and do not affect each other.
+//! Tests that shards satisfy the transport contract and don't affect each other.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -143,7 +143,7 @@ fn long_a_shard_with_peers_of_its_own_passes_the_conformance_suite() {
 
 #[test]
 #[ignore = "very slow"]
-fn long_a_shard_beside_another_passes_the_conformance_suite() {
+fn long_a_shard_that_shares_links_passes_the_conformance_suite() {
     run_conformance_suite(Peers::Shared);
 }
 
@@ -295,8 +295,8 @@ fn only_the_shard_with_events_is_woken() {
     assert!(matches!(a1.events[..], [Event::Control { .. }]), "{:?}", a1.events);
 }
 
-/// The test is the host of replica 2. It answers with the bytes that it has received, so the
-/// recording covers the decoder too.
+/// The test plays the host of replica 2. It echoes the bytes that it receives, so the recording
+/// covers the decoder too.
 #[test]
 fn a_conversation_of_two_hosts_has_the_recorded_bytes() {
     let (host, peer) = (NodeId(1), NodeId(2));
@@ -334,7 +334,7 @@ fn a_conversation_of_two_hosts_has_the_recorded_bytes() {
     quorate_support::assert_recorded("shards.hex", recording);
 }
 
-/// The incarnation of the data channel is never sent, but enters the checksums of rings and rows.
+/// The data channel's incarnation is never sent, but it is part of the ring and row checksums.
 #[test]
 fn both_hosts_derive_the_recorded_incarnations() {
     let [left, right] = multiplexers(1);

@@ -1,4 +1,4 @@
-//! [`Call`]: what a replica does with a message of a client, without I/O.
+//! The replica's side of the client protocol, without any I/O. See [`Call`].
 
 use super::wire::{ClientMessage, Cluster, ReplicaMessage, StreamOffer, VERSION};
 use quorate_replica::{Failure, GroupOutcome, Handle, Pending};
@@ -6,10 +6,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// A request of a remote client that a replica works on. Dropping it gives the request up.
+/// A remote client's request that the replica is working on. Dropping it cancels the request.
 #[derive(Debug)]
 pub struct Call {
-    /// The ID of its message, and of its outcome.
+    /// The request's message ID, which the reply echoes.
     pub id: u64,
     pending: Kind,
 }
@@ -21,10 +21,10 @@ enum Kind {
 }
 
 impl Call {
-    /// Submits a request to the replica of `handle`. `None` if the message is no request.
+    /// Submits a request to `handle`'s replica. Returns `None` if the message is not a request.
     #[must_use]
     pub fn submit(handle: &Handle, message: ClientMessage) -> Option<Self> {
-        // The client turns to another replica if this one cannot serve.
+        // Fail fast if this replica is unavailable, so that the client can try another one.
         let handle = handle.for_relay();
         match message {
             ClientMessage::Group { id, group } => {
@@ -40,8 +40,9 @@ impl Call {
         }
     }
 
-    /// Whether it ends with its connection. A group does not: the last one of a client closes its
-    /// session, and the client does not wait for that.
+    /// Whether this is a query, which is cancelled when its connection closes. Command groups are
+    /// not cancelled, because a client's last group closes its session and the client disconnects
+    /// without waiting for the reply.
     #[must_use]
     pub fn is_query(&self) -> bool {
         matches!(self.pending, Kind::Query(_))
@@ -60,8 +61,8 @@ impl Future for Call {
 }
 
 impl ReplicaMessage {
-    /// The last message of a greeting. It is sent again when the members or the command size
-    /// limit change, and as a sign of life during a long query.
+    /// Builds the welcome message that completes the handshake. The replica sends it again when the
+    /// members or the command size limit change, and as a heartbeat during a long query.
     #[must_use]
     pub fn welcome(handle: &Handle, streams: Option<StreamOffer>) -> Self {
         let status = handle.status();

@@ -1,4 +1,4 @@
-//! [`Client`]: access to a cluster from another process.
+//! [`Client`], which talks to a cluster from another process.
 
 use super::driver::Driver;
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
@@ -10,78 +10,83 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Sender, channel, error::TrySendError};
 
-/// Maximum payload bytes of all requests.
+/// Maximum total payload of all outstanding requests, in bytes.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
-/// Why a client could not be created.
+/// The error returned when a client cannot be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
     /// `addresses` is empty.
-    #[error("a client needs the client address of at least one replica")]
+    #[error("no addresses were given: pass the client address of at least one replica")]
     NoAddress,
-    /// The system could not create a thread or its event queue.
-    #[error("cannot start the client's thread")]
+    /// The operating system could not create the client's thread or its event queue.
+    #[error("cannot start the client's thread; check the limits on threads and open files")]
     Thread(#[from] std::io::Error),
 }
 
-/// A client for a cluster of other processes. Clones share one connection and one session.
+/// A client for a cluster that runs in other processes. Clones share one connection and one
+/// session.
 ///
-/// It finds the leader, switches to another replica if one fails, and retries without executing a
-/// command twice. A command fails as *unknown* only if it may have been executed.
+/// The client finds the leader, fails over to another replica when necessary, and retries requests
+/// without ever executing a command twice. Commands are applied in the order in which you propose
+/// them. A command fails with an unknown outcome only if it may actually have been executed.
 ///
-/// It follows membership changes, and ignores replicas of any other
-/// [cluster](ClientOptions::cluster), even at an address that it was given.
+/// The client also follows membership changes. It ignores replicas that belong to a different
+/// [cluster](ClientOptions::cluster), even at one of the addresses that you gave it.
 ///
-/// Commands are applied in the order in which they were proposed. When the last clone is dropped,
-/// the client completes its requests, closes the session and ends its thread.
+/// When you drop the last clone, the client finishes its outstanding requests, closes its session
+/// and stops its background thread.
 #[derive(Clone, Debug)]
 pub struct Client {
     requests: Sender<Request>,
     /// A permit for each byte of [`REQUEST_BYTES_MAX`].
     bytes: Arc<Semaphore>,
-    /// Time 0 of the deadlines.
+    /// The instant that deadlines are measured from.
     start: Instant,
     timeout: Duration,
-    carrier: Arc<Mutex<Option<&'static str>>>,
-    /// Over an RDMA stream, a caller can do the work of the client's thread. Clones share the outer
-    /// `Arc`, so that the inner one counts requests.
+    transport: Arc<Mutex<Option<&'static str>>>,
+    /// Lets a waiting caller do the client thread's work when the connection is an RDMA stream.
+    /// Clones share the outer `Arc`, so the inner one's reference count tracks outstanding
+    /// requests.
     work: Arc<Option<Arc<dyn WaitingWork>>>,
 }
 
-/// The future of the client's thread, and the part of its work that callers can do.
+/// The future that the client's thread runs, and the work that waiting callers can take over.
 type Threads = (Pin<Box<dyn Future<Output = ()> + Send>>, Option<Arc<dyn WaitingWork>>);
 
 fn divide_work(driver: Driver) -> Threads {
     #[cfg(feature = "rdma")]
     if let Some(tasks) = driver.dialer.as_ref().map(|dialer| dialer.tasks.clone()) {
-        let guest = super::guests::CallerGuest::new(tasks.clone());
+        let borrower = super::stream_tasks::CallerBorrower::new(tasks.clone());
         let run = async move {
             tokio::select! {
                 () = tasks.run() => {}
                 () = tasks.executor().spawn(driver.run()) => {}
             }
         };
-        return (Box::pin(run), Some(guest));
+        return (Box::pin(run), Some(borrower));
     }
     (Box::pin(driver.run()), None)
 }
 
 impl Client {
-    /// Creates a client with default options. Does not wait for a connection.
+    /// Creates a client with the default options. This returns immediately and connects in the
+    /// background.
     ///
     /// # Errors
-    /// [`ConnectError`].
+    /// Fails if there are no addresses, or if the client's thread cannot be started.
     pub fn connect(
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<Self, ConnectError> {
         Self::with_options(ClientOptions::new(addresses))
     }
 
-    /// Creates a client. Does not wait for a connection.
+    /// Creates a client with the given options. This returns immediately and connects in the
+    /// background.
     ///
     /// # Errors
-    /// [`ConnectError`].
+    /// Fails if there are no addresses, or if the client's thread cannot be started.
     pub fn with_options(options: ClientOptions) -> Result<Self, ConnectError> {
         if options.addresses.is_empty() {
             return Err(ConnectError::NoAddress);
@@ -92,33 +97,35 @@ impl Client {
         let start = Instant::now();
         let timeout = options.timeout;
         let driver = Driver::new(options, receiver, start);
-        let carrier = Arc::clone(&driver.carrier);
+        let transport = Arc::clone(&driver.transport);
         let (run, work) = divide_work(driver);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         quorate_ffi::thread::spawn("quorate-client", move || runtime.block_on(run))?;
-        Ok(Self { requests, bytes, start, timeout, carrier, work: Arc::new(work) })
+        Ok(Self { requests, bytes, start, timeout, transport, work: Arc::new(work) })
     }
 
-    /// A clone whose requests have this timeout instead of [`ClientOptions::timeout`]. Each request
-    /// can have its own: `client.with_timeout(left).propose(command)`.
+    /// Returns a clone whose requests use `timeout` instead of [`ClientOptions::timeout`]. You can
+    /// use this for a single request: `client.with_timeout(left).propose(command)`.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// What carries the current connection: `tcp`, `rdma` or `shm`. `None` without a connection.
+    /// Returns the transport of the current connection (`tcp`, `rdma` or `shm`), or `None` if the
+    /// client is not connected.
     #[must_use]
-    pub fn carrier(&self) -> Option<&'static str> {
-        *self.carrier.lock()
+    pub fn transport(&self) -> Option<&'static str> {
+        *self.transport.lock()
     }
 
-    /// Proposes a command. Resolves to its reply when the command is committed and applied.
+    /// Proposes a command. The returned future resolves to the state machine's reply once the
+    /// command has been committed and applied.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
         self.request(command, None)
     }
 
-    /// Executes a read-only query.
+    /// Runs a read-only query with the given consistency.
     #[must_use]
     pub fn query(&self, query: &[u8], consistency: Consistency) -> Pending {
         self.request(query, Some(consistency))
@@ -141,7 +148,7 @@ impl Client {
         }
 
         match self.requests.try_send(request) {
-            // The caller may never wait, so the request is sent now.
+            // Send the request now, because the caller may never wait for it.
             Ok(()) => self.work.iter().for_each(|work| _ = work.advance()),
             Err(TrySendError::Full(request)) => request.end(Err(Failure::Rejected(Reason::Busy))),
             Err(TrySendError::Closed(request)) => {

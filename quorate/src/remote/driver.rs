@@ -1,4 +1,5 @@
-//! The thread of a [`super::Client`]: it connects its [`ClientState`] to sockets and to a clock.
+//! The background thread of a [`super::Client`], which drives [`ClientState`] with real sockets and
+//! a real clock.
 
 use super::handshake::{Duplex, Greeting};
 use super::request::{ClientOptions, Request, nanos};
@@ -21,10 +22,10 @@ use tokio::time::{interval, sleep, timeout};
 
 /// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between checks of deadlines.
+/// How often we check deadlines.
 const TICK: Duration = Duration::from_millis(10);
 
-/// A connection that has passed its greeting, and the name of its carrier.
+/// A connection that has completed its handshake, and the name of its transport.
 type Link = (Box<dyn Duplex>, &'static str);
 /// Resolves to a faster connection to the same replica.
 type Upgrade = Pin<Box<dyn Future<Output = Link> + Send>>;
@@ -34,12 +35,12 @@ pub(super) struct Driver {
     options: ClientOptions,
     /// `None` once all clones of the client are dropped.
     requests: Option<Receiver<Request>>,
-    /// Time 0 of `state` and of the deadlines.
+    /// The instant that `state` and all deadlines measure time from.
     start: Instant,
     #[cfg(feature = "rdma")]
     pub(super) dialer: Option<Dialer>,
-    /// See [`super::Client::carrier`].
-    pub(super) carrier: Arc<Mutex<Option<&'static str>>>,
+    /// See [`super::Client::transport`].
+    pub(super) transport: Arc<Mutex<Option<&'static str>>>,
 }
 
 impl Driver {
@@ -50,7 +51,7 @@ impl Driver {
             start,
             #[cfg(feature = "rdma")]
             dialer: Dialer::new(&options),
-            carrier: Arc::default(),
+            transport: Arc::default(),
             options,
         }
     }
@@ -62,16 +63,16 @@ impl Driver {
     pub(super) async fn run(mut self) {
         let mut upgraded = None;
         loop {
-            let ((socket, carrier), offer) = match upgraded.take() {
+            let ((socket, transport), offer) = match upgraded.take() {
                 Some(link) => (link, None),
                 None => match self.connect().await {
                     Some((socket, offer)) => ((socket, "tcp"), offer),
                     None => return,
                 },
             };
-            self.set_carrier(Some(carrier));
+            self.set_transport_name(Some(transport));
             let disconnect = self.serve(socket, self.upgrade(offer), &mut upgraded).await;
-            self.set_carrier(None);
+            self.set_transport_name(None);
             if disconnect == Disconnect::Close {
                 return;
             }
@@ -79,11 +80,11 @@ impl Driver {
         }
     }
 
-    fn set_carrier(&self, carrier: Option<&'static str>) {
-        *self.carrier.lock() = carrier;
+    fn set_transport_name(&self, transport: Option<&'static str>) {
+        *self.transport.lock() = transport;
     }
 
-    /// It never resolves unless both ends have another network than TCP.
+    /// Never resolves unless both ends support a transport other than TCP.
     fn upgrade(&self, _offer: Option<(IpAddr, StreamOffer)>) -> Upgrade {
         #[cfg(feature = "rdma")]
         if let (Some(dialer), Some(offer)) = (&self.dialer, _offer) {
@@ -93,7 +94,8 @@ impl Driver {
         Box::pin(std::future::pending())
     }
 
-    /// Tries the addresses in turn until one replies. None if the client is done.
+    /// Tries each address in turn until a replica answers. Returns `None` if the client has been
+    /// closed and has nothing left to do.
     async fn connect(&mut self) -> Option<(Box<dyn Duplex>, Option<(IpAddr, StreamOffer)>)> {
         while !self.state.is_done() {
             let address = self.state.address().to_owned();
@@ -112,7 +114,7 @@ impl Driver {
         None
     }
 
-    /// Awaits `future`, and meanwhile accepts requests and enforces deadlines.
+    /// Awaits `future` while still accepting requests and enforcing deadlines.
     async fn while_serving_callers<T>(&mut self, future: impl Future<Output = T>) -> T {
         tokio::pin!(future);
         let mut tick = interval(TICK);
@@ -125,7 +127,7 @@ impl Driver {
         }
     }
 
-    /// Waits for requests, and takes all that have arrived, so that they are sent in one group.
+    /// Waits for a request, then drains the channel so that queued requests are sent as one group.
     async fn take_requests(&mut self) {
         let Some(requests) = &mut self.requests else { return std::future::pending().await };
         let Some(first) = requests.recv().await else {
@@ -139,7 +141,8 @@ impl Driver {
         }
     }
 
-    /// Serves one connection. If it ends for a faster one, that is put into `upgraded`.
+    /// Serves one connection until it closes. If a faster connection replaces it, the new one is
+    /// stored in `upgraded`.
     async fn serve(
         &mut self,
         socket: Box<dyn Duplex>,
@@ -188,7 +191,8 @@ impl Driver {
     }
 }
 
-/// Writes some of `out`, or flushes what TLS has kept. Returns whether nothing is left.
+/// Writes part of `out`, or flushes data that TLS has buffered. Returns `true` if nothing is left
+/// to send.
 async fn write_some(
     writer: &mut (impl AsyncWrite + Unpin),
     out: &mut BytesMut,

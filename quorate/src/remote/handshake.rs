@@ -1,23 +1,23 @@
-//! The start of a client's connection: TLS, the greeting, and the proofs of the secret.
+//! The handshake that opens a client connection: TLS, version check and mutual authentication.
 //!
 //! ```text
 //! client                          replica
-//! hello: a shard, if any     ->
-//!                            <-   challenge: its nonce        (only with a secret)
-//! proof: its nonce, a code   ->
-//!                            <-   proof: a code
+//! hello: optional shard      ->
+//!                            <-   challenge: nonce            (only with a secret)
+//! proof: nonce, MAC          ->
+//!                            <-   proof: MAC
 //!                            <-   welcome
 //! ```
 //!
-//! Each code covers both nonces and its sender. The client proves first, so that a stranger gets
-//! nothing against which to test guesses.
+//! Each MAC covers both nonces and the sender's role. The client sends its proof first, so an
+//! unauthenticated connection never receives a MAC that it could use to guess the secret offline.
 //!
-//! # Why a code names its destination
+//! # Why the MAC covers the destination
 //!
-//! A client proves its secret to whatever listens at one of its addresses. That may be a stranger
-//! on the free port of a stopped replica, which passes on the challenge of a running one. So each
-//! code also covers the [`Destination`] that the client has reached, and a replica accepts only its
-//! own.
+//! A client authenticates to whoever is listening at one of its addresses. An attacker could take
+//! over a stopped replica's port and relay the challenge from a running replica. To prevent that,
+//! each MAC also covers the [`Destination`] that the client connected to, and a replica accepts
+//! only its own.
 
 use super::request::ClientOptions;
 use super::wire::{
@@ -39,7 +39,7 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
-/// What the port of a replica requires of its clients.
+/// The authentication that a replica's client port requires.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Guard {
     pub(crate) secret: Option<Secret>,
@@ -58,31 +58,31 @@ impl Guard {
     }
 }
 
-/// The replica's end of a connection, as both ends know it.
+/// Identifies the replica's end of a connection in a way that both ends agree on.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Destination {
     Socket(SocketAddr),
-    /// The port for RDMA streams with this token, which the client has learned over TCP.
+    /// The RDMA stream port with this token, which the client learned over TCP.
     #[cfg_attr(
         not(any(test, feature = "rdma")),
         expect(dead_code, reason = "there are no streams")
     )]
     Stream(u64),
-    /// With TLS the client has checked a certificate, and no stranger sees its proof.
+    /// With TLS, the client has verified the replica's certificate, so nobody else sees its proof.
     Certified,
 }
 
-/// A new connection at a replica.
+/// A connection that a replica has just accepted.
 pub(super) struct Accepted {
     pub(super) stream: Box<dyn Duplex>,
     pub(super) peer: SocketAddr,
     pub(super) local: Destination,
 }
 
-/// What the code of one end covers.
+/// Returns the bytes that one end's MAC covers.
 fn transcript(is_client: bool, [client, replica]: [u64; 2], destination: Destination) -> Vec<u8> {
     let destination = match destination {
-        // A socket that listens on IPv6 sees the IPv4 address of a client in another form.
+        // An IPv6 listener sees IPv4 addresses in their mapped form, so we canonicalize them.
         Destination::Socket(at) => format!("socket {} {}", at.ip().to_canonical(), at.port()),
         Destination::Stream(token) => format!("stream {token}"),
         Destination::Certified => "tls".into(),
@@ -91,24 +91,24 @@ fn transcript(is_client: bool, [client, replica]: [u64; 2], destination: Destina
     [numbers.as_flattened(), destination.as_bytes()].concat()
 }
 
-/// Why a proof fails. Neither end can tell which of the two it is.
-const OTHER_SECRET: &str = "the replica has another secret for clients, or is reached through a \
-                            translated address (see `Builder::client_alias`)";
+/// The error for a failed proof. Neither end can tell which of the two causes applies.
+const OTHER_SECRET: &str = "authentication failed: the replica has a different client secret, or the connection goes \
+     through NAT or a proxy (see `Builder::client_alias`)";
 
 fn refused(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
-/// A connection before the welcome, and what has arrived on it.
+/// A connection that is still in its handshake, and the bytes received so far.
 pub(super) struct Greeting {
     pub(super) stream: Box<dyn Duplex>,
     pub(super) incoming: BytesMut,
-    /// The shard that the client addresses.
+    /// The shard that the client asked for.
     pub(super) shard: Option<u16>,
 }
 
 impl Greeting {
-    /// The replica's end, up to the welcome.
+    /// Runs the replica's side of the handshake, except for sending the welcome.
     pub(super) async fn accept(
         stream: Box<dyn Duplex>,
         local: Destination,
@@ -120,7 +120,10 @@ impl Greeting {
                 let acceptor = tokio_rustls::TlsAcceptor::from(tls.config().server);
                 let stream = acceptor.accept(stream).await?;
                 if guard.secret.is_none() && stream.get_ref().1.peer_certificates().is_none() {
-                    return Err(refused("the client has neither a certificate nor a secret"));
+                    return Err(refused(
+                        "the client is not authenticated: configure it with a TLS certificate or \
+                         the client secret",
+                    ));
                 }
                 Box::new(stream)
             }
@@ -141,7 +144,7 @@ impl Greeting {
             let local = if guard.has_tls() { Destination::Certified } else { local };
             let aliases = guard.aliases.iter().copied().map(Destination::Socket);
             let mut destinations = std::iter::once(local).chain(aliases);
-            // The answer has the secret that this client knows, if the replica accepts several.
+            // If the replica accepts several secrets, answer with the one that this client used.
             let answer = destinations.find_map(|destination| {
                 let proved = secret.signer(&transcript(true, [nonce, own], destination), &code)?;
                 Some(proved.sign(&transcript(false, [nonce, own], destination)))
@@ -155,14 +158,14 @@ impl Greeting {
         Err(refused(OTHER_SECRET))
     }
 
-    /// Sends the client the reason why it is not served.
+    /// Tells the client why it was refused.
     pub(super) async fn refuse(&mut self, text: &str) -> io::Result<()> {
         let outcome = Err(Failure::Rejected(Reason::Remote(text.into())));
         let refusal = ReplicaMessage::Outcome { id: 0, leader: None, stamp_ms: 0, outcome };
         self.send(|out| refusal.encode(out)).await
     }
 
-    /// [`Greeting::open`] over TCP. Also returns the IP address of the replica.
+    /// Connects over TCP and runs [`Greeting::open`]. Also returns the replica's IP address.
     pub(super) async fn connect(
         address: &str,
         options: &ClientOptions,
@@ -175,7 +178,8 @@ impl Greeting {
         Ok((stream, welcome, peer.ip()))
     }
 
-    /// The client's end. Returns the message that should be the welcome.
+    /// Runs the client's side of the handshake. Returns the final message, which should be the
+    /// welcome.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS needs a name"))]
     pub(super) async fn open(
         stream: Box<dyn Duplex>,
@@ -207,12 +211,15 @@ impl Greeting {
             (ReplicaMessage::Challenge { .. }, None) => {
                 Err(refused("the replica requires a secret: set `ClientOptions::secret`"))
             }
-            (_, Some(_)) => Err(refused("the client has a secret, and the replica has none")),
+            (_, Some(_)) => Err(refused(
+                "the client has a secret, but the replica has none: set `Builder::client_secret` \
+                 on the replica, or remove `ClientOptions::secret`",
+            )),
             (welcome, None) => Ok((greeting.stream, welcome)),
         }
     }
 
-    /// Answers the challenge of a replica, and checks its proof.
+    /// Answers the replica's challenge and verifies the replica's proof.
     async fn prove(
         &mut self,
         secret: &Secret,
@@ -247,7 +254,8 @@ impl Greeting {
                 return Ok(message);
             }
             if self.stream.read_buf(&mut self.incoming).await? == 0 {
-                let text = "the connection ended in the greeting: do both ends use TLS?";
+                let text = "the connection closed during the handshake: check that either both ends use \
+                     TLS or neither does";
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
             }
         }

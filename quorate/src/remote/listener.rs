@@ -1,15 +1,15 @@
-//! The port of a replica for [`super::Client`]s.
+//! The port on which a replica serves [`super::Client`]s.
 
 use super::call::Call;
-#[cfg(feature = "rdma")]
-use super::guests::StreamTasks;
 use super::handshake::{Accepted, Destination, Greeting, Guard};
+#[cfg(feature = "rdma")]
+use super::stream_tasks::StreamTasks;
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
 use super::wire::{
     ClientMessage, FRAME_BYTES_MAX, ReplicaMessage, StreamOffer, take_client_message,
 };
-use crate::sockets::Strangers;
+use crate::sockets::PendingLogins;
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
 use quorate_replica::{
@@ -29,31 +29,34 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum number of connections. Further ones are closed after their greeting.
+/// The maximum number of client connections to a port. Additional connections are closed after
+/// their handshake.
 pub const CLIENTS_MAX: usize = 4096;
-/// Maximum number of connections in their greeting. A further one displaces the oldest.
+/// Maximum number of connections that are still in their handshake. Beyond that, each new
+/// connection evicts the oldest.
 const GREETINGS_MAX: usize = 256;
-/// Maximum number of requests of one connection in flight. The replica stops reading its socket at
-/// this limit.
+/// The maximum number of in-flight requests per connection. At this limit, the replica stops
+/// reading from the socket until a request completes.
 pub const IN_FLIGHT_MAX: usize = 1024;
 
-/// Size of the replies that wait for one connection, and for all, from which on long ones are
-/// answered with [`Reason::Busy`]. Nothing is lost by that: a query is repeated, and the retry of a
-/// group finds its replies in the session table.
+/// Limits on unsent reply bytes, per connection and for the whole port. Above them, large replies
+/// are replaced with [`Reason::Busy`]. Nothing is lost, because the client retries: a query runs
+/// again, and a command group finds its replies in the session table.
 const CONNECTION_REPLY_BYTES_MAX: usize = 16 << 20;
 const PORT_REPLY_BYTES_MAX: usize = 128 << 20;
-/// A reply of up to this size always passes, unless its own connection is at its limit.
+/// Replies up to this size are always sent, unless their own connection is at its limit.
 const SHORT_REPLY_BYTES: usize = 16 << 10;
-/// Size of the long requests that all connections may be receiving. Further ones are not read.
+/// Limit on the total size of the large requests being received. Further ones wait in their
+/// sockets.
 const PORT_REQUEST_BYTES_MAX: usize = 64 << 20;
-/// Size of a read, and of the longest request that needs no share of that.
+/// The read buffer size. Requests up to this size don't count towards the limit above.
 const READ_BYTES: usize = 16 << 10;
-/// What a frame adds to its commands, at most.
+/// The most that a frame adds to the size of its commands.
 const FRAME_OVERHEAD_BYTES: usize = 64;
 
-/// Timeout for writing replies, and for receiving a long request.
+/// Timeout for writing replies, and for receiving a large request.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Far below the default of `ClientOptions::response_timeout`.
+/// Interval between heartbeats, well below the default `ClientOptions::response_timeout`.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Twice the interval at which a replica publishes its status.
@@ -61,7 +64,7 @@ const STATUS_DELAY: Duration = Duration::from_millis(100);
 
 /// Selects the replica that serves a connection.
 pub trait Router: Send + Sync + 'static {
-    /// `shard` is what the client addresses. An error is sent to the client.
+    /// Returns the replica for the shard that the client asked for. Errors are sent to the client.
     fn route(&self, shard: Option<u16>) -> Result<Handle, RouteError>;
 }
 
@@ -70,11 +73,17 @@ pub trait Router: Send + Sync + 'static {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum RouteError {
-    #[error("this replica has no shards: omit `ClientOptions::shard`")]
+    #[error(
+        "the client asked for a shard, but this replica is not sharded: remove \
+         `ClientOptions::shard`"
+    )]
     NotSharded,
-    #[error("this is a host of shards: set `ClientOptions::shard`")]
+    #[error("this host runs shards, but the client did not select one: set `ClientOptions::shard`")]
     NoShard,
-    #[error("shard {id} is not open on this host")]
+    #[error(
+        "shard {id} is not open on this host: check the shard ID, or connect to a host that runs \
+         it"
+    )]
     NotOpen { id: u16 },
 }
 
@@ -87,7 +96,7 @@ impl Router for Handle {
     }
 }
 
-/// This build has no port for RDMA streams.
+/// A placeholder for builds without RDMA streams.
 #[cfg(not(feature = "rdma"))]
 #[derive(Debug)]
 pub(crate) enum StreamPort {}
@@ -103,7 +112,7 @@ impl StreamPort {
     }
 }
 
-/// Runs the tasks of a connection: the runtime, or for an RDMA stream the executor of its port.
+/// Spawns a connection's tasks on the tokio runtime or, for RDMA streams, on the port's executor.
 #[derive(Clone, Debug, Default)]
 struct Spawner {
     #[cfg(feature = "rdma")]
@@ -118,7 +127,7 @@ impl Spawner {
         }
     }
 
-    /// Never ends.
+    /// Never returns.
     async fn run(self) {
         #[cfg(feature = "rdma")]
         if let Some(tasks) = &self.tasks {
@@ -127,7 +136,7 @@ impl Spawner {
         std::future::pending().await
     }
 
-    /// The task ends with the runtime.
+    /// Spawns a task that is cancelled when the runtime shuts down.
     fn spawn_connection(&self, connection: impl Future<Output = ()> + Send + 'static) {
         #[cfg(feature = "rdma")]
         if let Some(tasks) = &self.tasks {
@@ -136,7 +145,7 @@ impl Spawner {
         tokio::spawn(connection);
     }
 
-    /// The task ends with the outcome of the request.
+    /// Spawns a task that runs until the request completes.
     fn spawn_request(&self, request: impl Future<Output = ()> + Send + 'static) {
         #[cfg(feature = "rdma")]
         if let Some(tasks) = &self.tasks {
@@ -157,10 +166,10 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Listens on `address` and `streams` for clients of the replicas of `router`.
+    /// Listens on `address` and `streams`, and routes each client to a replica through `router`.
     ///
     /// # Errors
-    /// When the address is in use, or a thread cannot be created.
+    /// Fails if the address is in use or the thread cannot be created.
     pub(crate) fn bind(
         address: SocketAddr,
         streams: Option<StreamPort>,
@@ -181,11 +190,11 @@ impl Listener {
         let stream_tasks = spawner.clone().run();
         let (stop, stopped) = oneshot::channel();
         let thread = quorate_ffi::thread::spawn("quorate-clients", move || {
-            let strangers = Strangers::default();
+            let pending_logins = PendingLogins::default();
             runtime.block_on(async {
                 tokio::select! {
-                    () = accept(listener, streams, port, &strangers) => {}
-                    () = strangers.expire() => {}
+                    () = accept(listener, streams, port, &pending_logins) => {}
+                    () = pending_logins.expire() => {}
                     () = stream_tasks => {}
                     _ = stopped => {}
                 }
@@ -200,17 +209,17 @@ impl Listener {
         })
     }
 
-    /// The front end with which a replica's thread serves the RDMA streams of this port, if it has
-    /// any.
+    /// Returns the front end that lets the replica's thread serve this port's RDMA streams, if the
+    /// port has any.
     pub(crate) fn front_end(&self) -> Option<Box<dyn FrontEnd>> {
         #[cfg(feature = "rdma")]
         if let Some(tasks) = &self.spawner.tasks {
-            return Some(Box::new(super::guests::PortGuest(tasks.clone())));
+            return Some(Box::new(super::stream_tasks::ReplicaBorrower(tasks.clone())));
         }
         None
     }
 
-    /// The address of the port.
+    /// Returns the address that the port listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -220,13 +229,13 @@ impl Drop for Listener {
     fn drop(&mut self) {
         self.stop.take();
         if let Some(thread) = self.thread.take() {
-            // The panic hook has reported a panic of this thread.
+            // If the thread panicked, the panic hook has already reported it.
             let _ = thread.join();
         }
     }
 }
 
-/// What the connections of a port share.
+/// State shared by all of a port's connections.
 struct Port {
     router: Box<dyn Router>,
     guard: Guard,
@@ -236,7 +245,7 @@ struct Port {
     reply_bytes: AtomicUsize,
     /// A permit for each of [`CLIENTS_MAX`].
     places: Arc<Semaphore>,
-    /// Number of failed greetings.
+    /// Number of failed handshakes.
     refused: AtomicUsize,
 }
 
@@ -262,7 +271,7 @@ struct Answers {
     bytes: AtomicUsize,
 }
 
-/// A reply that waits for its socket. It counts for the limits until it is dropped.
+/// A reply that is waiting to be written. It counts towards the limits until it is dropped.
 struct Answer {
     frame: BytesMut,
     owner: Arc<Answers>,
@@ -270,7 +279,7 @@ struct Answer {
 }
 
 impl Answers {
-    /// `outcome`, or what the client gets instead if it cannot be sent.
+    /// Returns `outcome` if it fits within the limits, or else the error to send instead.
     fn limit(&self, outcome: Result<GroupOutcome, Failure>) -> Result<GroupOutcome, Failure> {
         let Ok(GroupOutcome::Applied(items)) = &outcome else { return outcome };
         if items.len() + FRAME_OVERHEAD_BYTES > FRAME_BYTES_MAX {
@@ -309,13 +318,13 @@ impl Drop for Answer {
     }
 }
 
-/// Accepts connections. Only a client that has passed the greeting takes one of the places, so that
-/// strangers cannot occupy them.
+/// Accepts connections. A connection counts towards `CLIENTS_MAX` only after its handshake, so
+/// unauthenticated connections cannot fill up the port.
 async fn accept(
     listener: TcpListener,
     mut streams: Option<StreamPort>,
     port: Arc<Port>,
-    strangers: &Strangers,
+    pending_logins: &PendingLogins,
 ) {
     loop {
         let (accepted, spawner) = match &mut streams {
@@ -326,11 +335,11 @@ async fn accept(
             },
         };
         let Ok(accepted) = accepted else {
-            // Usually a lack of memory or of file descriptors, which is temporary.
+            // We are probably out of memory or file descriptors, which is usually temporary.
             sleep(Duration::from_millis(50)).await;
             continue;
         };
-        strangers.greet(GREETINGS_MAX, greet(accepted, Arc::clone(&port), spawner)).await;
+        pending_logins.greet(GREETINGS_MAX, greet(accepted, Arc::clone(&port), spawner)).await;
     }
 }
 
@@ -345,7 +354,7 @@ async fn accept_socket(listener: &TcpListener) -> io::Result<Accepted> {
     }
 }
 
-/// Starts to serve a connection, if it passes the greeting and there is a place for it.
+/// Runs the handshake, then starts serving the connection if the port has capacity for it.
 async fn greet(Accepted { stream, peer, local }: Accepted, port: Arc<Port>, spawner: Spawner) {
     match Greeting::accept(stream, local, &port.guard).await {
         Ok(greeting) => {
@@ -359,14 +368,14 @@ async fn greet(Accepted { stream, peer, local }: Accepted, port: Arc<Port>, spaw
         Err(error) => {
             let total = port.refused.fetch_add(1, Ordering::Relaxed) + 1;
             if total.is_power_of_two() {
-                tracing::warn!(%peer, %error, total, "a client has failed its greeting");
+                tracing::warn!(%peer, %error, total, "rejected a client connection because its handshake failed");
             }
         }
     }
 }
 
 async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io::Result<()> {
-    // Only now: a stranger must not learn which shards exist.
+    // Route only after authentication, so that outsiders cannot find out which shards exist.
     let handle = match port.router.route(greeting.shard) {
         Ok(handle) => handle,
         Err(error) => {
@@ -377,7 +386,7 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
     let (reader, writer) = tokio::io::split(stream);
     let notifications = handle.subscribe();
 
-    // The places of `IN_FLIGHT_MAX` bound this queue.
+    // `IN_FLIGHT_MAX` bounds this queue.
     let (sender, queue) = unbounded_channel();
     let answers = Arc::new(Answers { port, handle, bytes: AtomicUsize::new(0) });
     let configuration = welcome(&answers, &sender);
@@ -398,7 +407,7 @@ fn welcome(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) -> u64 {
     if let ReplicaMessage::Welcome { cluster, .. } = welcome { cluster.configuration } else { 0 }
 }
 
-/// Tells the client about new members and a new command size limit. Never ends.
+/// Notifies the client whenever the members or the command size limit change. Never returns.
 async fn announce_changes(
     mut notifications: Subscription,
     mut announced: u64,
@@ -407,7 +416,8 @@ async fn announce_changes(
 ) {
     while let Some(notification) = notifications.recv().await {
         match notification {
-            // The members come from the status, which follows a little later.
+            // We read the members from the status, which is updated slightly after the
+            // notification.
             Notification::Configured { id, .. } if id > announced => sleep(STATUS_DELAY).await,
             Notification::ClientAddresses
             | Notification::CommandBytesMax(_)
@@ -419,7 +429,7 @@ async fn announce_changes(
     std::future::pending().await
 }
 
-/// Submits the requests of a connection, until its end.
+/// Reads and submits a connection's requests until it closes.
 async fn read(
     mut reader: impl AsyncRead + Unpin,
     mut incoming: BytesMut,
@@ -427,12 +437,13 @@ async fn read(
     sender: UnboundedSender<Answer>,
     spawner: Spawner,
 ) -> io::Result<()> {
-    let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    // A query is given up when its entry is dropped: by its client, or with the connection.
+    let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+    // Dropping an entry cancels its query, either at the client's request or on disconnect.
     let mut queries = BTreeMap::<u64, oneshot::Sender<()>>::new();
     loop {
-        // First the place: a long request that waited for it would count for no limit.
-        let place = Arc::clone(&room).acquire_owned().await.map_err(io::Error::other)?;
+        // Acquire the permit before reading. A large request that was read first would wait for its
+        // permit without counting towards any limit.
+        let place = Arc::clone(&in_flight).acquire_owned().await.map_err(io::Error::other)?;
         let Some(request) = next_request(&mut reader, &mut incoming, &answers, &sender).await?
         else {
             return Ok(());
@@ -471,8 +482,9 @@ async fn read(
     }
 }
 
-/// Sends signs of life while the state machine runs a long query. After a silence the client would
-/// take that query to the next replica, and keep that one from its commands, too. Never ends.
+/// Sends heartbeats while the state machine runs a long query. Otherwise the client would time out
+/// and retry the query on the next replica, which would stall that replica's commands too. Never
+/// returns.
 async fn show_progress(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) {
     loop {
         sleep(PROGRESS_INTERVAL).await;
@@ -482,15 +494,16 @@ async fn show_progress(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>)
     }
 }
 
-/// The next request; `None` at the end of the stream.
+/// Reads the next request, or returns `None` at the end of the stream.
 async fn next_request(
     reader: &mut (impl AsyncRead + Unpin),
     incoming: &mut BytesMut,
     answers: &Arc<Answers>,
     sender: &UnboundedSender<Answer>,
 ) -> io::Result<Option<ClientMessage>> {
-    // A request may have crossed a lower limit. It then gets a rejection, which the client can
-    // pass on; after a broken connection its outcome would be unknown.
+    // Accept frames up to the absolute limit, because the cluster's limit may have been lowered
+    // while this request was in flight. The client then gets a clean rejection, whereas closing the
+    // connection would leave the outcome unknown.
     let bytes_max = quorate_replica::COMMAND_BYTES_LIMIT + FRAME_OVERHEAD_BYTES;
     loop {
         if let Some(request) = take_client_message(incoming, bytes_max)? {
@@ -514,8 +527,9 @@ async fn next_request(
     }
 }
 
-/// Fills `into`, and sends signs of life while that makes progress. The client sees only that its
-/// socket has taken the bytes, and after a silence would send them all again to the next replica.
+/// Fills `into`, and sends heartbeats as long as data keeps arriving. The client only knows that
+/// its socket accepted the bytes, so without heartbeats it would time out and resend everything to
+/// the next replica.
 async fn read_long(
     reader: &mut (impl AsyncRead + Unpin),
     mut into: &mut [u8],
@@ -535,7 +549,7 @@ async fn read_long(
     Ok(())
 }
 
-/// Writes replies. Ends with the last sender, or with a write error or timeout.
+/// Writes replies until the last sender is dropped, or until a write fails or times out.
 async fn write(
     writer: impl AsyncWrite + Unpin,
     mut queue: UnboundedReceiver<Answer>,

@@ -1,34 +1,39 @@
-//! Access from other processes: [`Client`], and the replica's listener for it.
+//! Remote access to a cluster: [`Client`], and the listener that serves it on each replica.
 //!
-//! A client has a session with a random ID and numbers its commands. It can send a command to any
-//! replica and retry it at another one: the session table is replicated state, which applies each
-//! command once and stores its first outcome. There are three outcomes: the reply, *rejected* (the
-//! command was not and will not be executed) and *unknown*.
+//! Each client opens a session with a random ID and numbers its commands. The session table is part
+//! of the replicated state, and it applies each command once and remembers the reply. A client can
+//! therefore send a command to any replica and safely retry it on another. Connections are secured
+//! with the client secret and the replica's TLS settings (see `handshake.rs`).
 //!
-//! Connections use the clients' secret and the TLS of the replica: see `handshake.rs`.
+//! # Outcomes
 //!
-//! The outcome is *unknown* only if an attempt may still take effect when the deadline passes. Each
-//! copy of the command has that deadline, too, and the next group skips its number (rules S4 and
-//! S15). It is *rejected* if every attempt was certainly refused. Replicated time closes an idle
-//! session (rule S8), so the client continues in a new one if it has been idle for half of the
-//! limit, unless its last command is unknown.
+//! A command ends in one of three ways:
 //!
-//! # Why a client has its own session
+//! * It is applied, and the caller gets the reply.
+//! * It is *rejected*, which means that it was not executed and never will be. We report this only
+//!   if every attempt was definitely refused.
+//! * Its outcome is *unknown*, because an attempt could still take effect when the deadline passed.
+//!   Every copy of the command carries that deadline, and the client's next group skips the
+//!   command's number (rules S4 and S15).
 //!
-//! When the connection between a client and its replica breaks, the outcome of the last commands is
-//! unknown. If they belonged to the session of that replica, no other replica could determine it.
-//! With its own session, the client sends the same group to the next replica, whose session proxy
-//! (`replica/src/node/requests/sessions/proxy.rs`) replies with the first outcome.
+//! The cluster closes idle sessions based on replicated time (rule S8). To stay clear of that, a
+//! client that has been idle for half the limit switches to a new session, unless the outcome of
+//! its last command is unknown.
 //!
-//! Two alternatives were rejected. If only the leader replied, a client that cannot reach the
-//! leader would get no service. One session per command would give no order between commands, and
-//! no bound on the session table.
+//! # Why each client has its own session
+//!
+//! When a connection breaks, the client doesn't know what happened to its last commands. If they
+//! had been sent in the replica's session, no other replica could tell it. With its own session,
+//! the client simply resends the same group to the next replica, whose session proxy
+//! (`replica/src/node/requests/sessions/proxy.rs`) returns the original outcome.
+//!
+//! We rejected two alternatives. If only the leader answered clients, a client that cannot reach
+//! the leader would get no service. With one session per command, commands would be unordered and
+//! the session table would grow without bound.
 
 mod call;
 mod client;
 mod driver;
-#[cfg(feature = "rdma")]
-mod guests;
 mod handshake;
 mod listener;
 mod port;
@@ -36,10 +41,12 @@ mod request;
 mod session;
 mod state;
 #[cfg(feature = "rdma")]
+mod stream_tasks;
+#[cfg(feature = "rdma")]
 mod upgrade;
 mod wire;
 
-/// Both ends of the protocol without their sockets, for the simulator.
+/// Both ends of the protocol without any sockets, for use in the simulator.
 pub mod protocol {
     pub use super::call::Call;
     pub use super::request::Request;

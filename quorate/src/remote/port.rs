@@ -1,4 +1,4 @@
-//! The settings of a [`Builder`] for its port for clients.
+//! The [`Builder`] methods that configure the client port.
 
 use super::{Guard, Listener, Router};
 use crate::builder::resolve;
@@ -7,19 +7,25 @@ use crate::{Builder, Secret, StartError};
 use std::net::SocketAddr;
 
 impl Builder {
-    /// Sets the secret that [`crate::Client`]s must prove, with at least 16 random bytes. It must
-    /// not be that of the replicas, or each application could act as one. To change it, restart the
-    /// replicas with `new.or(old)`, move the clients, and restart them with `new`.
+    /// Sets the secret that [`crate::Client`]s must authenticate with.
+    ///
+    /// The secret must contain at least 16 random bytes. It must differ from the replicas' secret,
+    /// or any client could impersonate a replica.
+    ///
+    /// To rotate it, restart the replicas with `new.or(old)`, switch the clients to `new`, and then
+    /// restart the replicas with `new` alone.
     #[must_use]
     pub fn client_secret(mut self, secret: impl Into<Secret>) -> Self {
         self.guard.secret = Some(secret.into());
         self
     }
 
-    /// Adds an address at which clients reach this replica through a translation, such as a
-    /// published port of a container. Without TLS, a client's proof of its secret is valid only for
-    /// the address that it has connected to, and the replica must recognize that as its own.
-    /// An address that several replicas share, as behind a load balancer, is valid at all of them.
+    /// Adds an address through which clients reach this replica via NAT or a proxy, such as a
+    /// container's published port.
+    ///
+    /// Without TLS, a client's authentication is tied to the address that it connected to, so the
+    /// replica has to recognize that address as its own. If several replicas share an alias, as
+    /// they do behind a load balancer, authentication for that address is valid on all of them.
     #[must_use]
     pub fn client_alias(mut self, address: SocketAddr) -> Self {
         self.guard.aliases.push(address);
@@ -41,7 +47,7 @@ impl Builder {
         options
     }
 
-    /// What the port at `address` requires of its clients.
+    /// Returns the authentication that the client port at `address` requires.
     fn guard(&self, address: SocketAddr) -> Result<Guard, StartError> {
         let guard = Guard {
             #[cfg(feature = "tls")]
@@ -54,18 +60,20 @@ impl Builder {
         match &guard.secret {
             None if guard.has_tls() || may_be_open => Ok(guard),
             None => invalid(format!(
-                "anything that reaches {address} could change the replicated state: set \
-                 `Builder::client_secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, \
-                 or call `Builder::trusted_network`"
+                "refusing to accept unauthenticated clients on {address}, because anyone who can \
+                 connect could change the replicated state: set `Builder::client_secret` \
+                 (generate one with `openssl rand -hex 32`) or `Builder::tls`, or call \
+                 `Builder::trusted_network`"
             )),
             Some(own) if !own.is_long_enough() => invalid(
-                "the clients' secret has fewer than 16 bytes: `openssl rand -hex 32` creates one"
-                    .into(),
+                "the client secret has fewer than 16 bytes: generate one with `openssl rand -hex \
+                 32`"
+                .into(),
             ),
             Some(own) if self.secret.as_ref().is_some_and(|secret| secret.overlaps(own)) => {
                 invalid(
-                    "with the secret of the replicas a client could act as one: give \
-                 `Builder::client_secret` another one"
+                    "the client secret is the same as the replicas' secret, so any client could \
+                     impersonate a replica: pass a different secret to `Builder::client_secret`"
                         .into(),
                 )
             }

@@ -1,4 +1,4 @@
-//! What a [`Client`](super::client::Client) passes to its thread.
+//! A [`Client`](super::client::Client)'s options, and the requests that it passes to its thread.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
@@ -7,67 +7,75 @@ use quorate_replica::{Consistency, Failure, Pending, Responder};
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of requests without an outcome. Further ones are rejected as busy.
+/// Maximum number of outstanding requests. Further ones are rejected as busy.
 pub(super) const REQUESTS_MAX: usize = 32_768;
 
-/// What carries the requests of a [`Client`](crate::Client). Each connection starts over TCP, and
-/// stays there if the replica or this process lacks the network, or as long as it fails.
+/// The transport that a [`Client`](crate::Client) prefers.
+///
+/// Every connection starts over TCP and is then upgraded. It stays on TCP if the replica or the
+/// client doesn't support the faster transport, and for as long as the upgrade keeps failing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum ClientNetwork {
-    /// Only TCP.
+    /// Use TCP only.
     #[default]
     Tcp,
-    /// RDMA, to replicas with `Builder::rdma`. iWARP devices without writes with immediate use
-    /// TCP.
+    /// Use RDMA with replicas that enable `Builder::rdma`. iWARP devices that don't support RDMA
+    /// write with immediate data fall back to TCP.
     #[cfg(feature = "rdma")]
     Rdma,
-    /// Shared memory, to replicas of this machine and user that pass the same file to
-    /// `Builder::shared_memory`. These processes can then access each other's memory.
+    /// Use shared memory with replicas that run on the same host, as the same user, and pass the
+    /// same file to `Builder::shared_memory`. This allows the processes to access each other's
+    /// memory.
     #[cfg(feature = "shm")]
     SharedMemory(std::path::PathBuf),
 }
 
-/// Options of a [`Client`](crate::Client).
+/// Options for a [`Client`](crate::Client).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// Client addresses ([`crate::Builder::clients`]) of some or all replicas. The client
-    /// adds the addresses that members publish.
+    /// The client addresses ([`crate::Builder::clients`]) of some or all replicas. The client also
+    /// discovers the addresses that members publish.
     pub addresses: Vec<String>,
     /// The ID of the only cluster to talk to ([`crate::status::Status::cluster`]). By default this
     /// is the first cluster that the client reaches. A restore or a recovery creates a new ID,
     /// because acknowledged writes may be missing, so create a new client afterwards.
     pub cluster: Option<u64>,
-    /// The shard to use, if the addresses are those of hosts (`Builder::host`). Hosts on which it
-    /// is not open are skipped. `None`, the default, for single replicas.
+    /// The shard to use, if the addresses belong to `quorate-shards` hosts. The client skips hosts
+    /// on which the shard is not open. The default is `None`, for unsharded replicas.
     pub shard: Option<u16>,
-    /// Timeout of a request: it fails as rejected if it certainly was not executed, and as unknown
-    /// otherwise. 10 s by default; [`Client::with_timeout`](crate::Client::with_timeout) overrides
-    /// it.
+    /// The timeout for each request, including retries. A request that times out is reported as
+    /// rejected if it definitely was not executed, and as unknown otherwise. The default is 10 s,
+    /// and [`Client::with_timeout`](crate::Client::with_timeout) overrides it.
     pub timeout: Duration,
-    /// Switch to the next replica when a reply is due and nothing arrives for this long. 1.5 s by
-    /// default. It doubles with each such switch, until a reply arrives in time.
+    /// How long a replica may stay silent while it owes a reply, before the client fails over to
+    /// the next one. The default is 1.5 s. The timeout doubles with each such failover, until a
+    /// reply arrives in time.
     pub response_timeout: Duration,
-    /// The cluster closes the session after this long without a command, and the client opens
-    /// another. A command that is retried later has an unknown outcome. 10 min by default.
+    /// How long a session may go without a command before the cluster closes it. The client then
+    /// opens a new one automatically. A command that is retried after its session was closed has an
+    /// unknown outcome. The default is 10 minutes.
     pub session_idle: Duration,
-    /// RDMA or shared memory in place of TCP, the default. The secret and TLS still apply.
+    /// The transport to use. The default is TCP. The secret and TLS also apply over RDMA and shared
+    /// memory.
     pub network: ClientNetwork,
-    /// Over RDMA and shared memory, the client's thread polls for this long after each request and
-    /// reply, which saves a wake-up. 100 µs by default.
+    /// How long the client's thread busy-polls after each request and reply over RDMA or shared
+    /// memory, to avoid the cost of a wake-up. The default is 100 µs.
     pub spin: Duration,
-    /// Traffic class of the packets over RDMA, in both directions. By default that of the host.
+    /// The traffic class for RDMA packets in both directions. By default, the host's setting
+    /// applies.
     pub traffic_class: Option<u8>,
-    /// The secret for clients ([`crate::Builder::client_secret`]), if the replicas have one.
+    /// The client secret ([`crate::Builder::client_secret`]), if the replicas require one.
     pub secret: Option<crate::Secret>,
-    /// TLS, if the replicas use it. Their certificates must name the hosts in `addresses`.
+    /// The TLS configuration, if the replicas use TLS. Their certificates must be valid for the
+    /// hosts in `addresses`.
     #[cfg(feature = "tls")]
     pub tls: Option<std::sync::Arc<crate::tls::rustls::ClientConfig>>,
 }
 
 impl ClientOptions {
-    /// The default options.
+    /// Returns the default options for a client that connects to `addresses`.
     #[must_use]
     pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
@@ -87,21 +95,22 @@ impl ClientOptions {
     }
 }
 
-/// A request of a caller to the client's thread.
+/// A request that a caller passes to the client's thread.
 #[derive(Debug)]
 pub struct Request {
-    /// The command or query, behind its length.
+    /// The command or query, prefixed with its length.
     pub(super) item: Bytes,
-    /// None for a command.
+    /// The query's consistency, or `None` for a command.
     pub(super) query: Option<Consistency>,
     pub(super) deadline: Nanos,
-    /// Its share of the bytes that the requests of a client may have.
+    /// This request's share of the client's limit on outstanding bytes.
     pub(super) share: Option<OwnedSemaphorePermit>,
     reply: Responder,
 }
 
 impl Request {
-    /// A command, or with a consistency a query, and its outcome.
+    /// Creates a request and the future for its outcome. The request is a query if `query` is set,
+    /// and a command otherwise.
     #[must_use]
     pub fn new(content: &[u8], query: Option<Consistency>, deadline: Nanos) -> (Self, Pending) {
         let mut item = BytesMut::with_capacity(content.len() + 5);
@@ -114,9 +123,9 @@ impl Request {
         self.reply.is_closed()
     }
 
-    /// Sends the outcome: the reply as an item, or a failure.
+    /// Completes the request with a length-prefixed reply or a failure.
     pub(super) fn end(self, outcome: Result<Bytes, Failure>) {
-        // First, since the caller may send its next request at once.
+        // Release the permit first, because the caller may send its next request immediately.
         drop(self.share);
         self.reply.send(outcome);
     }

@@ -1,5 +1,5 @@
-//! The session of a client: numbering, grouping, retries and outcomes of its commands. Without I/O
-//! and clocks.
+//! A client's session, which numbers commands, batches them into groups, retries them and decides
+//! their outcomes. It does no I/O and reads no clock.
 
 use super::request::Request;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -16,18 +16,18 @@ const GROUPS_MAX: usize = 64;
 const GROUP_BYTES: usize = 256 << 10;
 /// Maximum number of commands in a group.
 const GROUP_COMMANDS: u64 = 1024;
-/// Commands share a group, and with it the earliest deadline, if theirs are this close.
+/// Commands whose deadlines are this close can share a group, which uses the earliest of them.
 const SHARED_DEADLINE: Nanos = Nanos::from_millis(16);
-/// Pause before a rejected group or query is retried.
+/// Delay before a rejected group or query is retried.
 pub(super) const RETRY_AFTER: Nanos = Nanos::from_millis(20);
 
-/// A command whose caller waits.
+/// A command whose caller is still waiting.
 #[derive(Debug)]
 struct Submission {
     request: Request,
-    /// Its sequence number, from the first attempt on. No other command ever gets that number.
+    /// The sequence number, assigned at the first attempt and never reused for another command.
     number: Option<u64>,
-    /// An attempt without a reply may have been executed, or may still be.
+    /// Whether an unanswered attempt may have been executed, or still could be.
     is_uncertain: bool,
 }
 
@@ -40,13 +40,13 @@ enum Flight {
     Group(Range<u64>),
 }
 
-/// The life of a session. It is opened once: the cluster remembers closed sessions only for a time,
-/// and would open a forgotten one anew, with other numbers than the client's.
+/// The session's life cycle. We never reopen a session. The cluster only remembers closed sessions
+/// for a while, and would restart a forgotten one with sequence numbers that don't match ours.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Opening,
     Open,
-    /// A new session begins when nothing is in flight.
+    /// The session is closed. We start a new one once nothing is in flight.
     Closed,
 }
 
@@ -58,22 +58,23 @@ pub(super) struct ClientSession {
     phase: Phase,
     /// Next sequence number.
     next: u64,
-    /// The highest number of a command that has ended as unknown, until a later one is applied.
+    /// The highest sequence number that ended with an unknown outcome. Cleared when a later command
+    /// is applied.
     unsettled: Option<u64>,
-    /// Commands below this number are sent one per group, to find the one that is privileged.
+    /// Commands below this number are sent one per group, to find out which of them is privileged.
     isolated_below: u64,
     submissions: VecDeque<Submission>,
-    /// Number of submissions, from the front, that need not be sent now.
+    /// How many submissions at the front of the queue don't need to be sent right now.
     sent: usize,
-    /// By the ID of the message.
+    /// Messages in flight, by message ID.
     flights: BTreeMap<u64, Flight>,
-    /// Limit of `flights`. It restarts low when commands were deferred.
+    /// The current limit on `flights`. It drops and grows again after commands were deferred.
     groups_max: usize,
     /// After a rejection: send nothing until this time, and until nothing is in flight.
     pause: Option<Nanos>,
     /// When the session was opened, or the last group was sent.
     active_at: Nanos,
-    /// Replicated time according to the last outcome, and when that arrived.
+    /// The replicated time in the last outcome, and when that outcome arrived.
     stamp_ms: u64,
     stamped_at: Nanos,
 }
@@ -85,7 +86,8 @@ impl Submission {
 }
 
 impl ClientSession {
-    /// `idle` is the time after which the cluster closes the session; 0 for never.
+    /// Creates a session that the cluster closes after `idle` without a command, or never if `idle`
+    /// is 0.
     pub(super) fn new(id: u64, idle: Nanos) -> Self {
         Self {
             id: id | 1,
@@ -118,8 +120,8 @@ impl ClientSession {
         self.submissions.push_back(Submission { request, number: None, is_uncertain: false });
     }
 
-    /// The next group to send, as message `id`; none if nothing is due. The replica accepts `limit`
-    /// bytes of commands in a group.
+    /// Returns the next group to send as message `id`, or `None` if nothing is due. `limit` is the
+    /// number of command bytes that the replica accepts per group.
     pub(super) fn next_group(&mut self, id: u64, limit: usize, now: Nanos) -> Option<Bytes> {
         if let Some(at) = self.pause {
             if self.is_in_flight() || now < at {
@@ -130,12 +132,14 @@ impl ClientSession {
         }
         self.reject_above(limit);
 
-        // In a session that may have expired, a lost connection would leave the outcome unknown.
+        // Avoid a session that may have expired, because losing the connection would then leave the
+        // outcome unknown.
         let is_old = self.idle.0 > 0 && now.since(self.active_at).0 >= self.idle.0 / 2;
         let has_only_new = self.submissions.front().is_some_and(|oldest| oldest.number.is_none());
-        // But only the old session keeps a late copy of an unknown command from passing the next
-        // ones: once a higher number is applied there, the copy counts as a duplicate (rule S4).
-        // Its deadline stops it only if the clocks of the replicas are right.
+        // But stay in the old session while a command's outcome is unknown. Only that session can
+        // stop a late copy from overtaking later commands, by treating it as a duplicate once a
+        // higher number is applied (rule S4). The copy's deadline only stops it if the replicas'
+        // clocks are correct.
         let is_settled = self.unsettled.is_none() && !self.is_in_flight();
         if self.phase == Phase::Open && is_old && has_only_new && is_settled {
             self.replace_session();
@@ -145,8 +149,7 @@ impl ClientSession {
             Phase::Open if self.flights.len() < self.groups_max => self.group(id, limit, now)?,
             Phase::Opening if !self.is_in_flight() => {
                 self.flights.insert(id, Flight::Open);
-                // The highest value marks the session of a leadership, which a new leader would
-                // end.
+                // The maximum value is reserved for leadership sessions, which a new leader closes.
                 let idle_ms = (self.idle.0 / 1_000_000).min(EPOCH_IDLE_MS - 1);
                 SessionCommand::Open { session: self.id, owner: 0, idle_ms }.to_group()
             }
@@ -156,10 +159,11 @@ impl ClientSession {
         Some(group)
     }
 
-    /// Rejects the next commands to send for as long as they are above `limit`.
+    /// Rejects commands from the front of the send queue while they are larger than `limit`.
     ///
-    /// The limit may have been lowered after an attempt that took effect. Such a command has to
-    /// wait for its deadline, and those behind it cannot pass it.
+    /// The limit may have been lowered after an earlier attempt took effect, so we cannot reject a
+    /// command that has such an attempt. It has to wait for its deadline, and blocks the commands
+    /// after it.
     fn reject_above(&mut self, limit: usize) {
         while let Some(next) = self.submissions.get(self.sent)
             && let length = next.request.item.len()
@@ -182,7 +186,8 @@ impl ClientSession {
         for Submission { request, number, .. } in self.submissions.range_mut(from..) {
             let more = length + request.item.len();
             let is_full = more > GROUP_BYTES.min(limit) || count == GROUP_COMMANDS;
-            // A group has consecutive numbers, and a command in between may have ended already.
+            // A group needs consecutive numbers, but a command in between may already have timed
+            // out.
             let is_next = number.unwrap_or(self.next) == first + count;
             let shares_deadline =
                 (deadline..=deadline + SHARED_DEADLINE).contains(&request.deadline);
@@ -199,12 +204,12 @@ impl ClientSession {
             self.sent += 1;
         }
 
-        // Replicated time may have run a tenth slower since the last outcome (rule T4). To be
-        // behind it is safe: a copy that is void costs a round trip, and its outcome brings the
-        // time.
+        // Replicated time may have run 10% slower than our clock since the last outcome (rule T4),
+        // so the divisor converts nanoseconds to milliseconds times 0.9.
         //
-        // A copy is void if it reaches the log after its deadline (rule S15). It then counts as
-        // deferred, and is sent again. The divisor turns nanoseconds into 0.9 times milliseconds.
+        // Underestimating is safe. A copy that reaches the log after its deadline is ignored (rule
+        // S15) and reported as deferred. That costs a round trip, but tells us the current time,
+        // and we resend the command.
         let stamp_ms = self.stamp_ms.saturating_add(now.since(self.stamped_at).0 / 1_111_111);
         let header = GroupHeader {
             acknowledged_below: self.submissions[0].number.unwrap_or(first),
@@ -221,8 +226,8 @@ impl ClientSession {
         Some(out.freeze())
     }
 
-    /// Handles the outcome of message `id`, from a replica whose time was `stamp_ms`. Returns the
-    /// reason if the replica has failed it.
+    /// Handles the outcome of message `id`. `stamp_ms` is the replica's replicated time. Returns
+    /// the reason if the request failed.
     pub(super) fn on_outcome(
         &mut self,
         id: u64,
@@ -231,7 +236,7 @@ impl ClientSession {
         now: Nanos,
     ) -> Option<Reason> {
         let flight = self.flights.remove(&id)?;
-        // Only a replica that has just applied the group certainly has the current time.
+        // We can only trust the time from a replica that has just applied the group.
         if outcome.is_ok() {
             self.stamp_ms = stamp_ms;
             self.stamped_at = now;
@@ -243,11 +248,12 @@ impl ClientSession {
                 self.phase = Phase::Open;
                 self.active_at = now;
             }
-            // No copy of this attempt was applied: the replica applies the log in order, and would
-            // have answered with that copy's replies. Earlier attempts are marked already.
+            // No copy of this attempt was applied. The replica applies the log in order, so it
+            // would have sent us that copy's replies. Earlier attempts are already marked as
+            // uncertain.
             (_, Ok(GroupOutcome::NoSession)) => self.phase = Phase::Closed,
-            // The other outcomes concern sequence numbers, which this command does not have.
-            // Opening again is harmless.
+            // The other outcomes are about sequence numbers, which the open command doesn't have.
+            // It is harmless to send it again.
             (Flight::Open, Ok(_)) => self.pause = Some(now),
             (Flight::Group(numbers), Ok(GroupOutcome::Applied(items))) => {
                 let mut rest = &items[..];
@@ -263,7 +269,8 @@ impl ClientSession {
                 self.complete(numbers, std::iter::repeat_n(dropped, count as usize), now);
             }
             (Flight::Group(numbers), Ok(GroupOutcome::Gap { .. })) => {
-                // The replica may have sent further copies, which a filled gap lets pass.
+                // The replica may have sent more copies, which could be applied once the gap is
+                // filled.
                 self.mark_uncertain(&numbers);
                 self.pause = Some(now + RETRY_AFTER);
             }
@@ -284,7 +291,8 @@ impl ClientSession {
         failed
     }
 
-    /// Passes `outcomes` to the callers of the first commands of a group. The others were deferred.
+    /// Delivers `outcomes` to the callers of a group's first commands. The remaining commands were
+    /// deferred.
     fn complete(
         &mut self,
         mut numbers: Range<u64>,
@@ -295,7 +303,8 @@ impl ClientSession {
         let index = self.submissions.partition_point(is_before);
         for (outcome, number) in outcomes.zip(numbers.by_ref()) {
             self.unsettled.take_if(|unsettled| *unsettled <= number);
-            // A command that has timed out is gone, and its reply is for no other one.
+            // A command that timed out is no longer queued, and its reply must not go to another
+            // one.
             if self.submissions.get(index).is_some_and(|next| next.number == Some(number))
                 && let Some(Submission { request, .. }) = self.submissions.remove(index)
             {
@@ -308,13 +317,14 @@ impl ClientSession {
             self.groups_max = GROUPS_MAX.min(self.groups_max + 1);
             return;
         }
-        // A copy that the replica has sent again may still be applied.
+        // The replica may have resent a copy that could still be applied.
         self.mark_uncertain(&numbers);
         self.groups_max = 1;
         self.pause = Some(now);
     }
 
-    /// A group contains a command that every replica would refuse. Only that command fails.
+    /// Handles a group with a privileged command, which every replica would refuse. Only that
+    /// command fails.
     fn on_privileged(&mut self, numbers: &Range<u64>) {
         if numbers.end - numbers.start > 1 {
             self.isolated_below = self.isolated_below.max(numbers.end);
@@ -329,7 +339,7 @@ impl ClientSession {
         }
     }
 
-    /// The connection is lost. The groups in flight may have arrived.
+    /// Handles a lost connection. The groups that were in flight may or may not have arrived.
     pub(super) fn on_connection_lost(&mut self) {
         for flight in std::mem::take(&mut self.flights).into_values() {
             if let Flight::Group(numbers) = flight {
@@ -362,8 +372,8 @@ impl ClientSession {
                 self.submit(request);
             }
         }
-        // A step of a linear congruential generator: the ID stays as random as the first, without
-        // a source of randomness here. An odd ID is never 0, which is the control session.
+        // Derive the next ID with a linear congruential generator, so that it is as random as the
+        // first without needing a random source here. Making it odd avoids 0, the control session.
         self.id = self.id.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(12) | 1;
         self.phase = Phase::Opening;
         self.next = 1;
@@ -372,8 +382,8 @@ impl ClientSession {
         self.sent = 0;
     }
 
-    /// Gives up the commands whose deadline has come: as *rejected* if they cannot have been
-    /// executed, else as *unknown*. The next group skips their numbers (rule S4).
+    /// Fails the commands whose deadline has passed. They are *rejected* if they cannot have been
+    /// executed, and *unknown* otherwise. The next group skips their numbers (rule S4).
     pub(super) fn expire(&mut self, now: Nanos, why: &Reason) {
         if self.submissions.iter().all(|submission| now < submission.request.deadline) {
             return;
@@ -395,11 +405,12 @@ impl ClientSession {
         }
     }
 
-    /// Rejects the commands with a deadline before `time` whose attempts were all refused. Nothing
-    /// is rejected while an outcome is outstanding.
+    /// Rejects commands whose deadline is before `time` and whose attempts were all refused. Does
+    /// nothing while an outcome is outstanding.
     ///
-    /// Another attempt might be in flight at such a deadline, and make the command *unknown*. One
-    /// without a number has had no attempt yet, and still gets its first.
+    /// We give up early because another attempt could still be in flight at the deadline, which
+    /// would make the outcome *unknown*. A command without a sequence number has not been tried
+    /// yet, and still gets its first attempt.
     pub(super) fn reject_refused(&mut self, time: Nanos, why: &Reason) {
         let is_refused =
             |it: &Submission| it.number.is_some() && !it.is_uncertain && it.request.deadline < time;
@@ -428,7 +439,7 @@ mod tests {
     const IDLE: Nanos = Nanos::from_millis(600_000);
     const START: Nanos = Nanos(0);
 
-    /// A session whose messages are numbered for it.
+    /// A session under test, with a counter for its message IDs.
     struct Tested {
         session: ClientSession,
         last_id: u64,
@@ -436,7 +447,7 @@ mod tests {
     }
 
     impl Tested {
-        /// It was opened when replicated time was 1,000 ms.
+        /// Returns a session that was opened at a replicated time of 1,000 ms.
         fn opened() -> Self {
             let session = ClientSession::new(7, IDLE);
             let mut tested = Self { session, last_id: 0, limit: usize::MAX };

@@ -1,8 +1,9 @@
-//! [`ClientState`]: all decisions of a [`super::Client`], without I/O and clocks.
+//! The logic of a [`super::Client`], as a state machine without I/O or clocks.
 //!
-//! Requests, bytes and time go in; bytes, outcomes and the choice of a replica come out. The thread
-//! of a client (`driver.rs`) only moves these between it and a socket. The simulator moves them
-//! over its own network, so it runs the retries and the failover of production.
+//! [`ClientState`] takes requests, received bytes and the current time. It produces bytes to send,
+//! request outcomes and the choice of replica. The client's thread (`driver.rs`) only connects it
+//! to a socket. The simulator connects it to a simulated network instead, so it tests the same
+//! retry and failover code that runs in production.
 
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
 use super::session::{ClientSession, RETRY_AFTER};
@@ -13,18 +14,18 @@ use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
 use std::collections::BTreeMap;
 
-/// Pause after all addresses have failed.
+/// Delay before starting over after all addresses have failed.
 const ROUND_PAUSE: Nanos = Nanos::from_millis(50);
-/// Minimum time between two switches to the leader. It grows with each that fails: the leader may
-/// be out of this client's reach, and requests wait for as long as an attempt takes.
+/// Minimum time between two attempts to switch to the leader. It grows with each failed attempt,
+/// because the leader may be unreachable from this client and requests stall during every attempt.
 const MOVE_INTERVAL: Nanos = Nanos::from_millis(1_000);
 const MOVE_INTERVAL_MAX: Nanos = Nanos::from_millis(300_000);
-/// How long a client waits for the other outcomes of a replica that has refused a request. Whatever
-/// is in flight when it leaves may have been executed, for all that it knows. A replica holds each
-/// request for 200 ms before it refuses.
+/// How long we wait for a replica's remaining outcomes after it has refused a request. Any request
+/// still in flight when we disconnect has to be treated as possibly executed. A replica holds each
+/// request for 200 ms before refusing it.
 const LEAVING_TIME: Nanos = Nanos::from_millis(300);
-/// After all replicas have refused, a command with less time than this is not sent again. It might
-/// be in flight at its deadline, and would then be *unknown*.
+/// Once all replicas have refused a command, we don't retry it with less than this much time left.
+/// If it were in flight at its deadline, a clean rejection would turn into an unknown outcome.
 const LAST_ATTEMPT: Nanos = Nanos::from_millis(400);
 /// Maximum number of queries in flight.
 const QUERIES_IN_FLIGHT_MAX: usize = 512;
@@ -38,10 +39,10 @@ struct Query {
     is_sent: bool,
 }
 
-/// Why a connection ends.
+/// Why the client is closing a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Disconnect {
-    /// The connection broke or the replica cannot serve: the next address follows.
+    /// The connection broke or the replica is unavailable, so try the next address.
     Next(Reason),
     /// The leader is, or may be, at the address with this index.
     To(usize),
@@ -51,11 +52,12 @@ pub enum Disconnect {
     Close,
 }
 
-/// A client of a cluster. It has at most one connection, to the leader if that is known.
+/// The state of a cluster client. It has at most one connection, to the leader if it knows the
+/// leader.
 ///
-/// Its owner connects to [`ClientState::address`], and passes the greeting of the replica to
-/// [`ClientState::on_greeting`]. It then exchanges bytes until a method returns a [`Disconnect`],
-/// and calls [`ClientState::on_time`] every few milliseconds throughout.
+/// To drive it, connect to [`ClientState::address`] and pass the replica's final handshake message
+/// to [`ClientState::on_greeting`]. Then exchange bytes until a method returns a [`Disconnect`].
+/// Call [`ClientState::on_time`] every few milliseconds, whether connected or not.
 #[derive(Debug)]
 pub struct ClientState {
     /// The addresses from the options, followed by those learned from replicas.
@@ -65,44 +67,47 @@ pub struct ClientState {
     /// The newest configuration from which addresses were learned.
     configuration: u64,
     session: ClientSession,
-    /// By the ID of their message.
+    /// Queries in flight, by message ID.
     queries: BTreeMap<u64, Query>,
-    /// Limit of the queries in flight. It is halved by each that a replica rejects.
+    /// The current limit on queries in flight. It is halved whenever a replica rejects a query.
     queries_max: usize,
-    /// No query is sent before this time. Every replica may reject them at once.
+    /// No query is sent before this time. Without a delay we could spin while every replica rejects
+    /// queries immediately.
     queries_from: Nanos,
-    /// Queries in flight whose callers have gone. The replica is yet to be told.
+    /// In-flight queries whose callers have given up, and which we still have to cancel on the
+    /// replica.
     cancelled: Vec<u64>,
     next_id: u64,
     /// Replica ID at each address, once known.
     nodes: Vec<Option<NodeId>>,
     /// Index of the current address.
     address: usize,
-    /// Number of connections in a row that have failed before their greeting.
+    /// Number of consecutive connections that failed before completing their handshake.
     failed_greetings: usize,
     /// Number of replicas in a row that have refused a request.
     refusals: usize,
-    /// Why the connection is about to end, and when at the latest.
+    /// Why we are about to disconnect, and the latest time to do so.
     leaving: Option<(Reason, Nanos)>,
     leader: Option<NodeId>,
     moved_at: Option<Nanos>,
     move_interval: Nanos,
-    /// The leader that the last switch was meant to reach. Only that one is tried less often.
+    /// The leader that we last tried to switch to. The backoff only applies to this leader.
     sought: Option<NodeId>,
-    /// Whether the next greeting is that of a switch to the leader.
+    /// Whether the next handshake is an attempt to switch to the leader.
     is_moving: bool,
     command_bytes_max: usize,
     last_error: Reason,
-    /// The last input, or the first message in flight after it.
+    /// When we last received data, or sent the first message after that.
     received_at: Nanos,
-    /// How long requests have been in flight since the last input, also those that have ended.
+    /// How long requests have been in flight since we last received data, including requests that
+    /// have since timed out.
     waited: Nanos,
     response_timeout: RetryTimeout,
     is_closing: bool,
 }
 
 impl ClientState {
-    /// `session` is random. `options` must have an address.
+    /// Creates a client. `session` must be random, and `options` must contain at least one address.
     #[must_use]
     pub fn new(options: &ClientOptions, session: u64) -> Self {
         let count = options.addresses.len();
@@ -136,7 +141,7 @@ impl ClientState {
         }
     }
 
-    /// Takes a request, or rejects it if too many wait.
+    /// Queues a request, or rejects it if too many are outstanding.
     pub fn submit(&mut self, request: Request) {
         if self.session.len() + self.queries.len() >= REQUESTS_MAX {
             return request.end(Err(Failure::Rejected(Reason::Busy)));
@@ -150,7 +155,7 @@ impl ClientState {
         }
     }
 
-    /// No further request will come.
+    /// Signals that no more requests will be submitted.
     pub fn close(&mut self) {
         self.is_closing = true;
     }
@@ -167,10 +172,10 @@ impl ClientState {
         &self.addresses[self.address]
     }
 
-    /// Takes the last message of a greeting, or the error in its place.
+    /// Handles the final handshake message, or the error that occurred instead.
     ///
     /// # Errors
-    /// The connection is useless. The next one is due after this pause.
+    /// If the connection is unusable, returns how long to wait before opening the next one.
     pub fn on_greeting(
         &mut self,
         greeting: Result<&ReplicaMessage, impl std::fmt::Display>,
@@ -203,7 +208,10 @@ impl ClientState {
             Ok(ReplicaMessage::Outcome { outcome: Err(Failure::Rejected(why)), .. }) => {
                 unusable(why)
             }
-            Ok(_) => unusable(&"it has another version of the client protocol"),
+            Ok(_) => unusable(
+                &"the replica uses a different version of the client protocol: use matching \
+                 versions of Quorate",
+            ),
             Err(error) => unusable(&error),
         };
         if was_moving {
@@ -233,8 +241,8 @@ impl ClientState {
         if is_member { Ok(()) } else { Err(Reason::NotMember(node)) }
     }
 
-    /// Replaces the learned addresses. The given ones stay, because a DNS name or a load balancer
-    /// can outlive every member. The address of the current connection stays too.
+    /// Replaces the learned addresses. We keep the configured ones, because a DNS name or a load
+    /// balancer can outlive every member. We also keep the current connection's address.
     fn learn_addresses(&mut self, cluster: &Cluster) {
         let published = || cluster.members.iter().map(|(_, address)| address);
         // A replica that has just restarted may not have heard from its peers yet. Its incomplete
@@ -256,11 +264,12 @@ impl ClientState {
         }
     }
 
-    /// Appends the messages that are due to `out`, which holds the bytes that are not sent yet.
-    /// Returns whether the connection should end. With [`Disconnect::Close`], `out` is sent first.
+    /// Appends any messages that are due to `out`, the buffer of unsent bytes. Returns a
+    /// [`Disconnect`] if the connection should close. For [`Disconnect::Close`], send `out` before
+    /// closing.
     pub fn poll_transmit(&mut self, out: &mut BytesMut, now: Nanos) -> Option<Disconnect> {
         if self.is_done() {
-            // If this is lost, the session expires.
+            // If this message is lost, the session eventually expires.
             ClientMessage::Group { id: self.next_id, group: self.session.close() }.encode(out);
             return Some(Disconnect::Close);
         }
@@ -271,8 +280,8 @@ impl ClientState {
             self.session.reject_refused(now + LAST_ATTEMPT, &self.last_error);
         }
         if !self.is_in_flight() {
-            // The response timeout pauses. If it began again, callers with shorter timeouts would
-            // keep the client at a dead replica.
+            // Pause the response timeout instead of resetting it. Otherwise, requests with shorter
+            // timeouts would keep the client on a dead replica forever.
             self.received_at = Nanos(now.0.saturating_sub(self.waited.0));
         }
         self.waited = now.since(self.received_at);
@@ -296,7 +305,8 @@ impl ClientState {
         if now.since(self.received_at) < self.response_timeout.get() {
             return None;
         }
-        // The next replica gets all requests again. If the cluster is slow, that makes it slower.
+        // Back off, because we resend every request to the next replica, which would make a slow
+        // cluster even slower.
         self.response_timeout.back_off();
         Some(Disconnect::Next(Reason::TimedOut))
     }
@@ -317,7 +327,7 @@ impl ClientState {
         }
     }
 
-    /// Where an idle client should look for the leader; `None` if it should stay.
+    /// Returns the address at which an idle client should look for the leader, or `None` to stay.
     fn leader_address(&self, now: Nanos) -> Option<usize> {
         let leader = self.leader?;
         let interval = if self.sought == Some(leader) { self.move_interval } else { MOVE_INTERVAL };
@@ -326,8 +336,8 @@ impl ClientState {
             return None;
         }
         let known = self.nodes.iter().position(|node| *node == Some(leader));
-        // Otherwise the leader may be at an address that has not replied yet. The search continues
-        // behind the current one, since some never reply: hosts without the shard, for example.
+        // Otherwise the leader may be at an address that has not replied yet. Continue the search
+        // after the current address, because some never reply, such as hosts without our shard.
         let mut others = (self.address..self.nodes.len()).chain(0..self.address);
         known.or_else(|| others.find(|other| self.nodes[*other].is_none()))
     }
@@ -336,8 +346,8 @@ impl ClientState {
         self.session.is_in_flight() || self.queries.values().any(|query| query.is_sent)
     }
 
-    /// Further bytes have arrived. Takes the whole messages off `incoming`, and returns whether the
-    /// connection should end.
+    /// Handles received data by consuming all complete messages from `incoming`. Returns a
+    /// [`Disconnect`] if the connection should close.
     pub fn on_input(&mut self, incoming: &mut BytesMut, now: Nanos) -> Option<Disconnect> {
         self.response_timeout.on_reply(now.since(self.received_at));
         self.received_at = now;
@@ -366,7 +376,7 @@ impl ClientState {
             };
             match failed {
                 None => {}
-                // Another replica would not help: all commands share the window of one leader.
+                // Failing over would not help, because all commands share the same leader's window.
                 Some(Reason::Busy) => self.last_error = Reason::Busy,
                 Some(reason) if self.leaving.is_none() => {
                     self.refusals += 1;
@@ -377,8 +387,8 @@ impl ClientState {
         }
     }
 
-    /// Queries have no side effects: one that this replica could not run is retried until its
-    /// deadline. Returns the reason for that.
+    /// Handles a query's outcome. Queries have no side effects, so if this replica could not run
+    /// one, we retry it until its deadline and return the reason.
     fn on_query_outcome(
         &mut self,
         id: u64,
@@ -393,9 +403,10 @@ impl ClientState {
                 self.queries_max = QUERIES_IN_FLIGHT_MAX.min(self.queries_max + 1);
                 Ok(items)
             }
-            // The reply is too long for a frame, and would be again.
+            // The reply is too large for a frame, and a retry would not change that.
             Ok(_) => Err(Failure::Rejected(Reason::ReplyDropped)),
-            // It would fail at each other replica, too, and cost each the same work.
+            // Don't retry. The query would fail on every other replica too, at the same cost to
+            // each.
             Err(failure @ Failure::Rejected(Reason::QueryFailed(_))) => Err(failure),
             Err(_) if length > limit => Err(Failure::Rejected(Reason::TooLarge { length, limit })),
             Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
@@ -409,7 +420,7 @@ impl ClientState {
         None
     }
 
-    /// The connection has ended. What was in flight is sent again over the next one.
+    /// Handles a closed connection. Requests that were in flight are resent on the next one.
     pub fn on_disconnect(&mut self, disconnect: Disconnect, now: Nanos) {
         self.session.on_connection_lost();
         self.cancelled.clear();
@@ -435,7 +446,7 @@ impl ClientState {
         }
     }
 
-    /// Fails the requests whose deadline has come, and forgets queries without a caller.
+    /// Fails requests whose deadline has passed, and drops queries whose callers have given up.
     pub fn on_time(&mut self, now: Nanos) {
         let why = match &self.last_error {
             Reason::Busy | Reason::TimedOut => Reason::TimedOut,
@@ -458,7 +469,7 @@ mod tests {
     use super::*;
     use crate::remote::wire::take_client_message;
 
-    /// Exchanges the messages that are due at `now_ms`, with a replica that answers each group so.
+    /// Sends the messages that are due at `now_ms`, and answers each group with `outcome`.
     fn exchange(state: &mut ClientState, now_ms: u64, outcome: Result<GroupOutcome, Failure>) {
         let mut out = BytesMut::new();
         let now = Nanos::from_millis(now_ms);

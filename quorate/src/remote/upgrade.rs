@@ -1,13 +1,14 @@
-//! Moves the connection of a client from TCP to RDMA or shared memory.
+//! Upgrades a client's connection from TCP to RDMA or shared memory.
 //!
-//! The welcome over TCP names the replica's port for RDMA streams. The client keeps using TCP while
-//! it opens a stream and repeats the whole greeting on it, with TLS and the secret. Only then does
-//! it switch, as after a broken connection. A device that fails therefore delays no command until a
-//! stream exists, and nothing is less protected than over TCP.
+//! The welcome message on the TCP connection tells the client the replica's RDMA stream port. The
+//! client keeps using TCP while it opens a stream and repeats the full handshake on it, including
+//! TLS and the secret. Only then does it switch over, the same way it would after a broken
+//! connection. As a result, a faulty device doesn't delay any command before a stream exists, and
+//! the stream is as secure as the TCP connection.
 
-use super::guests::StreamTasks;
 use super::handshake::{Accepted, Destination, Duplex, Greeting};
 use super::request::{ClientNetwork, ClientOptions};
+use super::stream_tasks::StreamTasks;
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
@@ -18,7 +19,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Pause after the first failed attempt. It doubles up to [`RETRY_MAX`].
+/// Delay after the first failed attempt. It doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
@@ -31,13 +32,14 @@ pub(crate) struct StreamPort {
 }
 
 impl StreamPort {
-    /// Listens on a free port of `ip`. After an error clients use TCP; one of RDMA is logged.
+    /// Listens on a free port of `ip`. On failure this returns `None` and clients stay on TCP. RDMA
+    /// errors are logged.
     pub(crate) fn bind(library: &Library, ip: IpAddr, spin: Duration) -> Option<Self> {
         let options =
             EndpointOptions { descriptors_max: descriptors_for_clients(), ..Default::default() };
         let acceptor = Endpoint::start(library, options)
             .and_then(|endpoint| endpoint.listen((ip, 0).into()).map_err(io::Error::other))
-            .inspect_err(|error| tracing::warn!(%error, "clients can use only TCP"));
+            .inspect_err(|error| tracing::warn!(%error, "cannot open the RDMA port for clients, so they will use TCP"));
         Some(Self {
             acceptor: acceptor.ok()?,
             token: quorate_transport_tcp::nonce().ok()?,
@@ -50,8 +52,8 @@ impl StreamPort {
     }
 
     pub(super) async fn accept(&mut self) -> io::Result<Accepted> {
-        // For the connection manager, a loopback address stands for all devices. The token admits
-        // only clients that have reached the TCP port.
+        // The RDMA connection manager treats a loopback address as all devices. We use the token to
+        // admit only clients that were able to reach the TCP port.
         let stream = loop {
             let stream = std::future::poll_fn(|context| self.acceptor.poll_accept(context)).await;
             if stream.private_data().starts_with(&self.token.to_le_bytes()) {
@@ -68,16 +70,16 @@ impl StreamPort {
 #[derive(Clone, Debug)]
 pub(super) struct Dialer {
     endpoint: Endpoint,
-    carrier: &'static str,
+    transport: &'static str,
     pub(super) tasks: StreamTasks,
 }
 
 impl Dialer {
-    /// `None` if the client uses only TCP: by its options, or after an error, which is logged.
+    /// Returns `None` if the client is configured for TCP only, or if setup fails, which is logged.
     pub(super) fn new(options: &ClientOptions) -> Option<Self> {
         let device = match &options.network {
             ClientNetwork::Tcp => return None,
-            ClientNetwork::Rdma => Device::Card,
+            ClientNetwork::Rdma => Device::Nic,
             #[cfg(feature = "shm")]
             ClientNetwork::SharedMemory(file) => Device::SharedMemory(file.clone()),
         };
@@ -85,13 +87,17 @@ impl Dialer {
             let mut endpoint = EndpointOptions::default();
             endpoint.connect.traffic_class = options.traffic_class;
             let endpoint = Endpoint::start(&library, endpoint)?;
-            Ok(Self { endpoint, carrier: library.medium(), tasks: StreamTasks::new(options.spin) })
+            Ok(Self {
+                endpoint,
+                transport: library.transport_name(),
+                tasks: StreamTasks::new(options.spin),
+            })
         };
         let dialer = device.verbs().map_err(io::Error::other).and_then(start);
-        dialer.inspect_err(|error| tracing::warn!(%error, "this client uses only TCP")).ok()
+        dialer.inspect_err(|error| tracing::warn!(%error, "cannot set up RDMA or shared memory, so this client will use TCP")).ok()
     }
 
-    /// Tries until it has a stream that has passed the greeting. Returns it with its carrier.
+    /// Retries until a stream completes its handshake. Returns the stream and its transport's name.
     pub(super) async fn upgrade(
         self,
         address: String,
@@ -100,13 +106,13 @@ impl Dialer {
     ) -> (Box<dyn Duplex>, &'static str) {
         let mut pause = RETRY_MIN;
         loop {
-            // Later attempts get more time, so that a slow host does not stay on TCP for good. No
-            // request waits for them.
+            // Give later attempts more time, so that a slow host isn't stuck on TCP forever.
+            // Requests never wait for an attempt.
             let limit = 2 * pause;
             match self.open(&address, (ip, offer), &options, limit).await {
-                Ok(stream) => return (stream, self.carrier),
+                Ok(stream) => return (stream, self.transport),
                 Err(error) if pause == RETRY_MIN => {
-                    tracing::warn!(%error, address, "the client stays on TCP, and will retry");
+                    tracing::warn!(%error, address, "cannot upgrade the connection, so the client stays on TCP and will retry");
                 }
                 Err(_) => {}
             }
@@ -115,7 +121,7 @@ impl Dialer {
         }
     }
 
-    /// `limit` is the time for opening the stream, and again for its greeting.
+    /// Opens a stream. `limit` applies separately to connecting and to the handshake.
     async fn open(
         &self,
         address: &str,
@@ -131,7 +137,9 @@ impl Dialer {
             (stream, ReplicaMessage::Welcome { streams, .. }) if streams == Some(offer) => {
                 Ok(stream)
             }
-            _ => Err(io::Error::other("the stream leads to another replica than TCP")),
+            _ => Err(io::Error::other(
+                "the RDMA stream reached a different replica than the TCP connection did",
+            )),
         }
     }
 }

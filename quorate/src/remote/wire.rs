@@ -1,4 +1,4 @@
-//! The frames between a client and a replica.
+//! The wire format between a client and a replica.
 //!
 //! ```text
 //! frame    = length u32 (of what follows), kind u8, id u64, body
@@ -16,10 +16,10 @@
 //! status:    0 applied (items)  1 forgotten (count u32)  2 gap (expected u64)      3 no session
 //!            4 rejected (code u8, text)              5 unknown (code u8, text)
 //! ```
-//! All integers are little endian; node 0 means none. An outcome has the ID of its group or query.
-//! Outcomes arrive in any order. A replica that refuses a connection sends an outcome with ID 0 in
-//! place of its proof or welcome. `stamp_ms` is replicated time at the replica, from which the
-//! client derives the deadlines of its groups (rule S15).
+//! All integers are little endian, and node 0 means none. Outcomes can arrive in any order, so each
+//! carries the ID of its group or query. A replica that refuses a connection sends an outcome with
+//! ID 0 instead of its proof or welcome. `stamp_ms` is the replica's replicated time, which the
+//! client uses to compute its groups' deadlines (rule S15).
 #![allow(missing_docs, reason = "the grammar above describes the messages and their fields")]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -28,7 +28,8 @@ use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
 
 /// Protocol version.
 pub(crate) const VERSION: u16 = 1;
-/// Maximum size of a frame of a replica: a full budget of replies, and a longest one behind them.
+/// Maximum size of a frame from a replica: a full budget of replies, plus one more reply of the
+/// maximum size.
 pub(crate) const FRAME_BYTES_MAX: usize = 81 << 20;
 
 const MAGIC: &[u8; 7] = b"quorate";
@@ -69,7 +70,7 @@ pub enum ReplicaMessage {
     },
 }
 
-/// A replica's cluster, as far as it knows.
+/// What a replica knows about its cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Cluster {
     /// 0 if the replica has not joined one yet.
@@ -110,14 +111,17 @@ impl Cluster {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StreamOffer {
     pub(crate) port: u16,
-    /// Random. The client presents it when it connects. The welcome on a stream repeats it, since
-    /// the port could belong to another replica.
+    /// A random token that the client presents when it connects. The welcome on the stream repeats
+    /// it, so that the client can tell whether the port belongs to the same replica.
     pub(crate) token: u64,
 }
 
-/// A frame is malformed: the peer uses another protocol.
+/// A frame could not be parsed, which usually means that the peer speaks a different protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("malformed frame, not the client protocol of quorate: check the port")]
+#[error(
+    "received a malformed frame, so the other end does not speak Quorate's client protocol: check \
+     the port number"
+)]
 pub struct Malformed;
 
 impl From<Malformed> for std::io::Error {
@@ -271,7 +275,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
     Some(NodeId(body.get_u16_le())).filter(|node| node.0 != 0)
 }
 
-/// Reasons with a code, by position. Other reasons are sent as text.
+/// Reasons that are encoded by their position in this table. All others are sent as text.
 const REASONS: [Reason; 11] = [
     Reason::Busy,
     Reason::NoLeader,
@@ -286,7 +290,7 @@ const REASONS: [Reason; 11] = [
     Reason::Unavailable,
 ];
 
-/// The codes of the reasons that are followed by a text.
+/// The codes for reasons that are followed by text.
 const OTHER_REASON: u8 = 0;
 const QUERY_FAILED: u8 = u8::MAX;
 const TEXT_BYTES_MAX: usize = 4 << 10;
@@ -298,7 +302,7 @@ fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {
         (_, None) => (OTHER_REASON, reason.to_string()),
     };
     out.put_slice(&[status, code]);
-    // The message of a panic may quote a query of any length.
+    // Truncate the text, because a panic message may quote a query of any length.
     out.put_slice(&text.as_bytes()[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
 }
 
@@ -334,10 +338,10 @@ fn take_frame(
     Ok(Some((kind, id, frame)))
 }
 
-/// Removes the next message from `buffer`; none if it is incomplete.
+/// Removes the next message from `buffer`, or returns `None` if it is incomplete.
 ///
 /// # Errors
-/// If a frame is malformed: close the connection.
+/// Fails if the frame is malformed. The caller must then close the connection.
 pub fn take_client_message(
     buffer: &mut BytesMut,
     bytes_max: usize,
@@ -346,10 +350,10 @@ pub fn take_client_message(
     ClientMessage::decode(kind, id, body).map(Some).ok_or(Malformed)
 }
 
-/// Removes the next message from `buffer`; none if it is incomplete.
+/// Removes the next message from `buffer`, or returns `None` if it is incomplete.
 ///
 /// # Errors
-/// If a frame is malformed: close the connection.
+/// Fails if the frame is malformed. The caller must then close the connection.
 pub(crate) fn take_replica_message(
     buffer: &mut BytesMut,
 ) -> Result<Option<ReplicaMessage>, Malformed> {
@@ -433,7 +437,7 @@ mod tests {
         assert_recorded("client-requests.hex", requests);
         let replies = replica_messages().into_iter().map(|it| encoded(|out| it.encode(out)));
         assert_recorded("client-replies.hex", replies);
-        // The code of a reason is its place in the table.
+        // A reason's code is its position in the table.
         assert_recorded("client-reasons.hex", REASONS.map(|reason| format!("{reason:?}")));
     }
 

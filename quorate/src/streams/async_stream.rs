@@ -1,4 +1,4 @@
-//! [`AsyncStream`]: a stream of tokio as a [`ByteStream`].
+//! [`AsyncStream`], which adapts a tokio stream to [`ByteStream`].
 
 use super::{ByteStream, Readiness};
 use std::io::{self, IoSlice, Read, Write};
@@ -6,11 +6,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Adapts an async stream, such as one of QUIC or an upgraded HTTP connection, to [`ByteStream`].
+/// Adapts an async stream, such as a QUIC stream or an upgraded HTTP connection, to [`ByteStream`].
 ///
-/// The replica's thread polls the stream outside of any runtime. The runtime that drives the stream
-/// must keep running, and wakes the replica: that costs a thread switch per received message.
-/// The stream needs its own keepalive or idle timeout.
+/// The replica's thread polls the stream from outside any runtime, so the runtime that drives the
+/// stream must keep running. That runtime wakes the replica when data arrives, which costs one
+/// thread switch per received message. The stream needs its own keepalive or idle timeout.
 #[derive(Debug)]
 pub struct AsyncStream<S> {
     stream: Pin<Box<S>>,
@@ -18,7 +18,8 @@ pub struct AsyncStream<S> {
 }
 
 impl<S> AsyncStream<S> {
-    /// Wraps a connected stream. `tokio::io::join` makes one of a receiving and a sending half.
+    /// Wraps a connected stream. If you have separate read and write halves, combine them with
+    /// `tokio::io::join` first.
     pub fn new(stream: S) -> Self {
         Self { stream: Box::pin(stream), waker: Waker::noop().clone() }
     }

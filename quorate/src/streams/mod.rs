@@ -1,24 +1,26 @@
-//! Replication over any byte stream: Unix sockets, QUIC, or a port of the application.
+//! Replication over any byte stream, such as Unix sockets, QUIC or your application's own port.
 //!
-//! Implement the two methods of [`Connector`] and pass it to [`Builder::connector`]. Its streams
-//! get the framing, the secret, the TLS and the reconnection of TCP, which is a connector itself.
+//! Implement the two required methods of [`Connector`] and pass it to [`Builder::connector`].
+//! Quorate adds framing, authentication, TLS and reconnection on top of your streams, exactly as it
+//! does for TCP, which is just another connector.
 //!
-//! This connector is that of the example `unix_sockets`:
+//! Here is the connector from the `unix_sockets` example:
 //!
 //! ```
 #![doc = include_str!("unix_connector.rs")]
 //! # fn main() {}
 //! ```
 //!
-//! [`TcpStream`] and [`UnixStream`] are [`ByteStream`]s already. They are the non-blocking types of
-//! mio, because `connect` of the standard library can block the replica; `from_std` converts a
-//! connected socket. `AsyncStream` (feature `tokio`) adapts an async stream, such as QUIC's. Any
-//! other stream implements the trait with [`Readiness::waker`].
+//! [`TcpStream`] and [`UnixStream`] already implement [`ByteStream`]. They are mio's non-blocking
+//! types, because the standard library's `connect` could block the replica. Use `from_std` to
+//! convert a socket that is already connected. For async streams such as QUIC's, use `AsyncStream`
+//! (with the `tokio` feature). For anything else, implement the trait with [`Readiness::waker`].
 
 #[cfg(feature = "tokio")]
 mod async_stream;
 
-use crate::builder::{Builder, Network, StartError};
+use crate::StartError;
+use crate::builder::{Builder, Network};
 use parking_lot::Mutex;
 use quorate_transport::Transport;
 use quorate_transport_tcp::{StreamOptions, StreamTransport};
@@ -29,29 +31,31 @@ pub use quorate_transport_tcp::net::{TcpListener, TcpStream, UnixListener, UnixS
 pub use quorate_transport_tcp::{ByteStream, Connector, Readiness, Target};
 
 impl Builder {
-    /// Connects the replicas through the streams of `connector` instead of TCP. It receives the
-    /// addresses of the members unchanged. Of this method, `transport`, `rdma` and `shared_memory`,
-    /// the last call counts.
+    /// Connects to other replicas through `connector` instead of TCP. Member addresses are passed
+    /// to the connector unchanged.
     ///
-    /// The library cannot determine which processes reach a connector. [`Builder::start`] therefore
-    /// requires [`Builder::secret`], TLS or [`Builder::trusted_network`]. With TLS, an address has
-    /// the form `HOST` or `HOST:PORT`, and the member's certificate names that host.
+    /// Quorate cannot tell who is able to reach a connector, so [`Builder::start`] requires
+    /// [`Builder::secret`], TLS or [`Builder::trusted_network`]. With TLS, each address must have
+    /// the form `HOST` or `HOST:PORT`, and the member's certificate must be valid for that host.
+    ///
+    /// If you call more than one of `connector`, `transport`, `rdma` and `shared_memory`, the last
+    /// call wins.
     #[must_use]
     pub fn connector(mut self, connector: impl Connector) -> Self {
         self.network = Network::Streams(Mutex::new(Box::new(connector)));
         self
     }
 
-    /// Refuses a connector that anything might use.
+    /// Fails if the connector would accept unauthenticated connections.
     pub(crate) fn check_connector_exposure(&self) -> Result<(), StartError> {
         if self.is_authenticated() || self.is_network_trusted {
             return Ok(());
         }
         Err(StartError::option(
             "secret",
-            "anything that reaches the connector could change the replicated state: set \
-             `Builder::secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, or call \
-             `Builder::trusted_network`",
+            "refusing to use a connector without authentication, because anyone who can connect \
+             could change the replicated state: set `Builder::secret` (generate one with `openssl \
+             rand -hex 32`) or `Builder::tls`, or call `Builder::trusted_network`",
         ))
     }
 
@@ -62,7 +66,8 @@ impl Builder {
         if self.listen.is_some() {
             return Err(StartError::option(
                 "listen",
-                "`listen` has no effect on a connector, which listens itself: omit `listen`",
+                "`listen` has no effect with a connector, which does its own listening: remove \
+                 `listen`",
             ));
         }
         let connector = connector.into_inner();
@@ -75,13 +80,16 @@ impl Builder {
     /// The options for TCP or a connector.
     pub(crate) fn stream_options<L>(&self, listen: L) -> Result<StreamOptions<L>, StartError> {
         if !self.members.iter().any(|(node, _)| *node == self.node) && self.listen.is_none() {
-            let text = format!("replica {} is not among the members", self.node);
+            let text = format!(
+                "replica {} is not among the members: add it to the member list, or correct its ID",
+                self.node
+            );
             return Err(StartError::option("members", text));
         }
         if self.secret.as_ref().is_some_and(|secret| !secret.is_long_enough()) {
             return Err(StartError::option(
                 "secret",
-                "the secret has fewer than 16 bytes: `openssl rand -hex 32` creates one",
+                "the secret has fewer than 16 bytes: generate one with `openssl rand -hex 32`",
             ));
         }
 

@@ -28,7 +28,8 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     value.ok().filter(|_| input.finalize().is_ok_and(<[u8]>::is_empty))
 }
 
-/// The remaining levels below the current value, and the remaining values in the whole input.
+/// How many more levels may be nested below the current value, and how many more values the whole
+/// input may contain.
 #[derive(Clone, Copy)]
 struct Budget<'a> {
     depth: usize,

@@ -1,26 +1,27 @@
-//! [`TypedStateMachine`]: commands, queries, replies and the state as serde types.
+//! [`TypedStateMachine`], whose commands, queries, replies and state are serde types.
 //!
-//! # Why new commands are activated
+//! # Why new commands must be activated
 //!
-//! In a rolling upgrade, replicas with the old and the new program apply the same log. The old
-//! program cannot decode a new command. If it skipped a command that the new program applies, their
-//! states would differ permanently. If it stopped at whatever it cannot decode, any client could
-//! stop the cluster with damaged bytes.
+//! During a rolling upgrade, old and new binaries apply the same log, and the old binary cannot
+//! decode a new command. If it skipped a command that the new binary applies, their states would
+//! diverge permanently. If it stopped at anything it cannot decode, any client could halt the
+//! cluster by sending garbage.
 //!
-//! The active version of the commands is therefore part of the replicated state. A command of a
-//! later version gets the same error from both programs: the old one cannot decode it, and the new
-//! one finds that it is not active. `TypedClient::activate` raises the version when all members
-//! have reported that they support it. A program that meets an activated version that it does not
-//! support, for example after a rollback, stops applying commands. For that reason only the process
-//! of a replica may propose an activation, and remote clients get an error
-//! (`StateMachine::privileged_commands`).
+//! We therefore keep the active command version in the replicated state. Both binaries reject a
+//! command from a later version with the same error: the old one because it cannot decode it, and
+//! the new one because that version isn't active yet. `TypedClient::activate` raises the version
+//! once all members have reported that they support it.
 //!
-//! Two alternatives were rejected:
+//! A binary that sees the activation of a version it doesn't support, for example after a rollback,
+//! stops applying commands. Because of that risk, only a replica's own process may propose an
+//! activation, and remote clients get an error (`StateMachine::privileged_commands`).
 //!
-//! * With a format that has field names, such as CBOR, an old program silently ignores an unknown
-//!   field, and its state differs. Values are also larger.
-//! * With automatic activation, as for the protocol version of the replicas, an application could
-//!   not return to the old program after it has tried the new one.
+//! We rejected two alternatives:
+//!
+//! * A format with field names, such as CBOR. An old binary would silently ignore unknown fields
+//!   and diverge. The encoding would also be larger.
+//! * Automatic activation, as we use for the replicas' protocol version. An application could then
+//!   never roll back after trying the new binary.
 
 mod limits;
 
@@ -41,25 +42,26 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// First byte of a command of the application.
+/// The first byte of an application command.
 const COMMAND: u8 = 0;
-/// First bytes of the command that activates a version. Long, so that no damaged command of the
-/// application is one.
+/// The prefix of the command that activates a version. It is long so that a corrupted application
+/// command cannot be mistaken for it.
 const ACTIVATE: &[u8] = b"\x01quorate activate";
 
-/// First byte of a reply: the request was executed.
+/// The first byte of the reply to a request that was executed.
 const EXECUTED: u8 = 0;
-/// The whole reply to a request that does not decode, or is not active.
+/// The entire reply to a request that cannot be decoded or is not active yet.
 const REFUSED: u8 = 1;
 
-/// A replicated state with typed commands and queries. A replica runs it in a [`Typed`], and
-/// [`TypedClient`] sends it requests.
+/// A state machine whose state, commands and queries are serde types. Wrap it in [`Typed`] to run
+/// it on a replica, and send it requests with a [`TypedClient`].
 ///
 /// # Determinism
 ///
-/// Every replica applies the same commands in the same order, and must reach the same state: no
-/// clock (use [`Context::time_ms`]), no random numbers, no iteration in hash order. Keep maps in a
-/// `BTreeMap`: equal states must serialize to equal bytes. The crate `quorate-test` checks this.
+/// Every replica applies the same commands in the same order, and must end up in the same state.
+/// Don't read the clock (use [`Context::time_ms`] instead), generate random numbers, or iterate in
+/// hash order. Prefer `BTreeMap` to `HashMap`, because equal states must serialize to equal bytes.
+/// The `quorate-test` crate checks all of this for you.
 ///
 /// # Limits
 ///
@@ -76,32 +78,34 @@ const REFUSED: u8 = 1;
 /// replica and again after each restart.
 ///
 /// To recover, stop all replicas and deploy a fixed binary on each of them. Either make those four
-/// operations iterative, or have `apply` reject the offending commands when the log is replayed.
-/// In the latter case, the limit must still accept every command that precedes any replica's newest
+/// operations iterative, or have `apply` reject the offending commands when the log is replayed. In
+/// the latter case, the limit must still accept every command that precedes any replica's newest
 /// checkpoint, or the replicas will diverge.
 ///
 /// # Checkpoints
 ///
-/// A checkpoint clones the state between two commands, and a thread in the background serializes
-/// the clone. Commands wait for the clone, which takes time in proportion to the state: measured,
-/// 0.12 s for a `BTreeMap` of a million pairs of `u64`. For more, use collections that share their
-/// content, such as `rpds::RedBlackTreeMapSync`: its clone took 1 µs, and an insertion 6 µs instead
-/// of 0.6 µs.
+/// To take a checkpoint, the replica clones the state between two commands and serializes the clone
+/// on a background thread. Commands are blocked during the clone, which takes longer as the state
+/// grows. We measured 0.12 s for a `BTreeMap` with a million `u64` pairs. For larger states, use
+/// persistent collections such as `rpds::RedBlackTreeMapSync`. Cloning that took 1 µs, at the price
+/// of 6 µs per insertion instead of 0.6 µs.
 ///
-/// Writing a checkpoint, and restoring one, needs memory for the state and for its encoded form. A
-/// new checkpoint is decoded once, and fails if that is not possible: postcard does not support
-/// untagged and internally tagged enums.
+/// Writing or restoring a checkpoint needs enough memory for both the state and its encoded form.
+/// The replica test-decodes every new checkpoint, and the checkpoint fails if it cannot be read
+/// back. This happens with untagged and internally tagged enums, which postcard doesn't support.
 ///
 /// # Rolling upgrades
 ///
-/// The encoding is [postcard](https://postcard.jamesmunns.com): add variants at the end of an enum,
-/// and change neither existing ones nor what they do. For each release with new commands:
+/// Values are encoded with [postcard](https://postcard.jamesmunns.com), so only add enum variants
+/// at the end, and never change an existing variant or what it does. For each release that adds
+/// commands:
 ///
 /// 1. Raise [`VERSION`](Self::VERSION), and return it from [`version_of`](Self::version_of) for the
 ///    new commands.
-/// 2. Upgrade the replicas one by one. They reject the new commands. A replica with the old program
-///    cannot restore a checkpoint of the new one: upgrade it first if it was offline for long.
-/// 3. When all replicas run the new program, call [`TypedClient::activate`].
+/// 2. Upgrade the replicas one at a time. They still reject the new commands at this point. The old
+///    binary cannot restore a checkpoint written by the new one, so if a replica has been offline
+///    for a long time, upgrade it first.
+/// 3. Once all replicas run the new binary, call [`TypedClient::activate`].
 pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned + Debug;
@@ -112,14 +116,15 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// The reply to a query.
     type Answer: Serialize + DeserializeOwned;
 
-    /// Newest version of the commands that this program supports. A new cluster starts with
-    /// version 1.
+    /// The newest command version that this binary supports. A new cluster starts at version 1.
     const VERSION: u32 = 1;
 
-    /// Whether the replicas compare their whole states at checkpoints: see
-    /// `StateMachine::checkpoint_format`. If equal states of one [`VERSION`](Self::VERSION) can
-    /// serialize to different bytes, as with a `HashMap`, this takes healthy replicas out of
-    /// service.
+    /// Whether replicas compare their entire states at checkpoints to detect divergence (see
+    /// `StateMachine::checkpoint_format`).
+    ///
+    /// Enable this only if equal states always serialize to the same bytes within one
+    /// [`VERSION`](Self::VERSION). If they don't, as with a `HashMap`, the comparison takes healthy
+    /// replicas out of service.
     const COMPARES_STATES: bool = false;
 
     /// Applies a committed command.
@@ -128,16 +133,16 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// Runs a read-only query.
     fn query(&self, context: &TypedContext<Self>, query: Self::Query) -> Self::Answer;
 
-    /// The version that introduced a command.
+    /// Returns the version that introduced a command.
     fn version_of(_command: &Self::Command) -> u32 {
         1
     }
 
-    /// Decodes the state from a checkpoint of this or an older version of the program. Override it
-    /// when the type of the state changes, and [`decode`] the older type.
+    /// Decodes the state from a checkpoint that this version or an older one wrote. If you change
+    /// the state's type, override this method to [`decode`] the old type and convert it.
     ///
     /// # Errors
-    /// When the bytes do not decode.
+    /// Fails if the bytes cannot be decoded.
     fn from_checkpoint(_version: u32, image: &[u8]) -> io::Result<Self> {
         decode(image)
     }
@@ -207,12 +212,16 @@ impl<M> Debug for TypedContext<M> {
 /// nesting can overflow the stack: see [Limits](TypedStateMachine#limits).
 ///
 /// # Errors
-/// When the bytes are no such value.
+/// Fails if `bytes` is not exactly one valid encoding of a `T`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(invalid(format!("{} bytes follow the value", rest.len()))),
+        Ok((_, rest)) => Err(invalid(format!(
+            "{} bytes are left over after decoding, so the data was probably written with a \
+             different type",
+            rest.len()
+        ))),
         Err(error) => Err(invalid(error.to_string())),
     }
 }
@@ -250,12 +259,12 @@ pub struct Typed<M>(Adapter<M>);
 struct Adapter<M> {
     describer: Describer,
     machine: M,
-    /// The active version: replicated, and part of a checkpoint.
+    /// The active command version. It is replicated and stored in checkpoints.
     active: u32,
 }
 
 impl<M: TypedStateMachine> Typed<M> {
-    /// Starts with the state `machine`, which must be the same on every replica.
+    /// Wraps the initial state, which must be the same on every replica.
     #[must_use]
     pub fn new(machine: M) -> Self {
         let describer =
@@ -263,14 +272,15 @@ impl<M: TypedStateMachine> Typed<M> {
         Self(Adapter { describer, machine, active: 1 })
     }
 
-    /// Sets how the status and the logs name a slow or failing command. By default they show only
-    /// its enum variant and its length, because commands may contain secrets.
+    /// Sets how the status and the logs describe a slow or failing command. By default they show
+    /// only its enum variant and its length, because commands may contain secrets.
     #[must_use]
     pub fn describe_with(self, describer: Describer) -> Self {
         Self(Adapter { describer, ..self.0 })
     }
 
-    /// The state, for example after [`crate::backup::load`] or a replay.
+    /// Returns the current state, for example to inspect it after [`crate::backup::load`] or a
+    /// replay.
     #[must_use]
     pub fn state(&self) -> &M {
         &self.0.machine
@@ -279,7 +289,7 @@ impl<M: TypedStateMachine> Typed<M> {
     /// Encodes a command for [`Handle::propose`].
     ///
     /// # Errors
-    /// When the type contains something that postcard does not support.
+    /// Fails if the type uses a serde feature that postcard doesn't support.
     pub fn encode_command(command: &M::Command) -> io::Result<Bytes> {
         let mut bytes = BytesMut::new();
         bytes.put_u8(COMMAND);
@@ -290,24 +300,26 @@ impl<M: TypedStateMachine> Typed<M> {
     /// Encodes a query for [`Handle::query`].
     ///
     /// # Errors
-    /// When the type contains something that postcard does not support.
+    /// Fails if the type uses a serde feature that postcard doesn't support.
     pub fn encode_query(query: &M::Query) -> io::Result<Bytes> {
         let mut bytes = BytesMut::new();
         encode(query, &mut bytes)?;
         Ok(bytes.freeze())
     }
 
-    /// The inverse of [`Typed::encode_command`]. `None` if the bytes are no such command.
+    /// Decodes a command that [`Typed::encode_command`] produced. Returns `None` if the bytes are
+    /// not a valid command.
     #[must_use]
     pub fn decode_command(bytes: &[u8]) -> Option<M::Command> {
         let (&COMMAND, command) = bytes.split_first()? else { return None };
         limits::decode(command)
     }
 
-    /// Decodes the reply to a command of [`Typed::encode_command`].
+    /// Decodes the reply to a command that was encoded with [`Typed::encode_command`].
     ///
     /// # Errors
-    /// [`Reason::Undecodable`] if the replicas rejected the command, or the reply has another type.
+    /// Fails with [`Reason::Undecodable`] if the replicas rejected the command, or if the reply has
+    /// a different type.
     pub fn decode_reply(bytes: &[u8]) -> Result<M::Reply, Failure> {
         decode_reply(bytes)
     }
@@ -315,12 +327,13 @@ impl<M: TypedStateMachine> Typed<M> {
 
 impl<M: TypedStateMachine> Adapter<M> {
     /// # Panics
-    /// If this program does not support the version. It would reach another state than the other
-    /// replicas, so it must not continue.
+    /// Panics if this binary doesn't support the version. If it continued, it would diverge from
+    /// the other replicas.
     fn activate(&mut self, version: u32) {
         assert!(
             version <= M::VERSION,
-            "version {version} of the commands is active, and this program supports {}: upgrade it",
+            "the cluster has activated command version {version}, but this binary only supports \
+             version {}: upgrade it",
             M::VERSION
         );
         self.active = self.active.max(version);
@@ -342,7 +355,8 @@ fn put_reply<T: Serialize>(value: &T, reply: &mut BytesMut) {
 
 /// The leading type or variant name in the `Debug` output of `value`, if there is one.
 fn variant_name(value: impl Debug) -> String {
-    /// A derived `Debug` writes the name first, in one piece. Failing then skips the contents.
+    /// Captures the first write and then fails. A derived `Debug` writes the name first and in one
+    /// piece, so this skips the contents.
     struct FirstPiece(String);
 
     impl fmt::Write for FirstPiece {
@@ -383,7 +397,8 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
             self.activate(version);
             return put_reply(&(), reply);
         }
-        // An older program cannot decode a command that is not active yet. Its reply must be equal.
+        // An older binary cannot decode an inactive command, so we must reject it in exactly the
+        // same way.
         let is_active = |command: &M::Command| M::version_of(command) <= self.active;
         // Decoding runs the application's code, but cannot change the state.
         match guard(|| Typed::<M>::decode_command(command).filter(is_active)).ok().flatten() {
@@ -419,8 +434,8 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 format!(
-                    "version {written_by} of the program wrote the checkpoint, and this is version \
-                     {}: upgrade it",
+                    "the checkpoint was written by application version {written_by}, but this \
+                     binary is version {}: upgrade it",
                     M::VERSION
                 ),
             ));
@@ -468,14 +483,17 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
     }
 }
 
-/// A checkpoint: program version u32, active version u32, and the state.
+/// Serializes a checkpoint: the binary's version (u32), the active version (u32), and the state.
 ///
 /// # Errors
-/// If the state does not encode and decode: the log must not be trimmed behind a checkpoint that no
-/// replica can restore.
+/// Fails if the state cannot be encoded and decoded again. We check both because the log must never
+/// be trimmed up to a checkpoint that no replica can restore.
 fn serialize<M: TypedStateMachine>(machine: M, active: u32) -> io::Result<BytesMut> {
     let unsupported = |error| {
-        io::Error::other(format!("postcard does not support the type of the state: {error}"))
+        io::Error::other(format!(
+            "cannot checkpoint the state, because postcard does not support its type ({error}): \
+             avoid untagged and internally tagged enums and `serde(flatten)`"
+        ))
     };
     let mut bytes = BytesMut::new();
     bytes.put_u32_le(M::VERSION);
@@ -486,8 +504,10 @@ fn serialize<M: TypedStateMachine>(machine: M, active: u32) -> io::Result<BytesM
     Ok(bytes)
 }
 
-/// Sends typed requests to a [`Typed`] state machine: through the [`Handle`] of a replica in this
-/// process, or a [`Client`](crate::Client) of replicas in other processes.
+/// Sends typed requests to a [`Typed`] state machine.
+///
+/// Create one with `from`, either from the [`Handle`] of a replica in this process or from a
+/// [`Client`](crate::Client) that is connected to a remote cluster.
 pub struct TypedClient<M> {
     requests: Requests,
     machine: PhantomData<fn() -> M>,
@@ -501,7 +521,7 @@ enum Requests {
 }
 
 impl<M: TypedStateMachine> TypedClient<M> {
-    /// A clone whose requests have this timeout: see [`Handle::with_timeout`].
+    /// Returns a clone whose requests use this timeout. See [`Handle::with_timeout`].
     #[must_use]
     pub fn with_timeout(&self, timeout: std::time::Duration) -> Self {
         let requests = match &self.requests {
@@ -512,7 +532,8 @@ impl<M: TypedStateMachine> TypedClient<M> {
         Self { requests, machine: PhantomData }
     }
 
-    /// Executes a command. Resolves to its reply when it is committed and applied.
+    /// Executes a command. The returned future resolves to the reply once the command has been
+    /// committed and applied.
     #[must_use]
     pub fn execute(&self, command: &M::Command) -> TypedPending<M::Reply> {
         TypedPending::new(Typed::<M>::encode_command(command), |bytes| match &self.requests {
@@ -522,7 +543,7 @@ impl<M: TypedStateMachine> TypedClient<M> {
         })
     }
 
-    /// Runs a query.
+    /// Runs a read-only query with the given consistency.
     #[must_use]
     pub fn query(&self, query: &M::Query, consistency: Consistency) -> TypedPending<M::Answer> {
         TypedPending::new(Typed::<M>::encode_query(query), |bytes| match &self.requests {
@@ -532,12 +553,13 @@ impl<M: TypedStateMachine> TypedClient<M> {
         })
     }
 
-    /// Activates the commands of [`TypedStateMachine::VERSION`], for good. `handle` is that of a
-    /// replica in this process.
+    /// Activates the commands that were added up to [`TypedStateMachine::VERSION`]. This cannot be
+    /// undone. `handle` must belong to a replica in this process.
     ///
-    /// Fails with [`Reason::NotUpgraded`] while a member has not reported this version: it is
-    /// offline, runs an older program, or its process has not created a [`TypedClient`] from its
-    /// [`Handle`]. It also fails before this replica has joined its cluster.
+    /// The request fails with [`Reason::NotUpgraded`] until every member has reported this version.
+    /// A member has not reported it if it is offline, runs an older binary, or has not yet created
+    /// a [`TypedClient`] from its [`Handle`]. The request also fails if this replica has not joined
+    /// its cluster yet.
     #[must_use]
     pub fn activate(handle: &Handle) -> TypedPending<()> {
         let status = handle.status();
@@ -558,8 +580,8 @@ impl<M: TypedStateMachine> TypedClient<M> {
 }
 
 impl<M: TypedStateMachine> From<Handle> for TypedClient<M> {
-    /// Also sets the replica's application tag ([`Handle::set_app_tag`]) to the version of this
-    /// program, for [`TypedClient::activate`].
+    /// Creates a client for a local replica. This also sets the replica's application tag
+    /// ([`Handle::set_app_tag`]) to this binary's version, which [`TypedClient::activate`] checks.
     fn from(handle: Handle) -> Self {
         handle.set_app_tag(M::VERSION);
         Self { requests: Requests::Local(handle), machine: PhantomData }
@@ -585,7 +607,8 @@ impl<M> Debug for TypedClient<M> {
     }
 }
 
-/// A typed reply: a future, or [`TypedPending::wait`] outside async code.
+/// The pending reply to a typed request. Await it, or call [`TypedPending::wait`] outside async
+/// code.
 #[derive(Debug)]
 pub struct TypedPending<T> {
     pending: Pending,
@@ -606,22 +629,24 @@ impl<T: DeserializeOwned> TypedPending<T> {
         Self { pending, reply: PhantomData }
     }
 
-    /// Blocks the current thread until the outcome is known.
+    /// Blocks the current thread until the request completes.
     ///
     /// # Errors
-    /// [`Failure`], which states whether the request may have taken effect. With
-    /// [`Reason::Undecodable`] the replicas rejected the request, or its reply has another type.
+    /// Returns a [`Failure`], which tells you whether the request may have taken effect.
+    /// [`Reason::Undecodable`] means that the replicas rejected the request, or that the reply has
+    /// a different type.
     ///
     /// # Panics
-    /// Inside an async runtime, as all blocking calls do: await the future there.
+    /// Panics if called inside an async runtime. Await the future there instead.
     pub fn wait(self) -> Result<T, Failure> {
         decode_reply(&self.pending.wait()?)
     }
 
-    /// See [`Pending::spin_wait`].
+    /// Like [`TypedPending::wait`], but busy-polls for up to `limit` first. See
+    /// [`Pending::spin_wait`].
     ///
     /// # Errors
-    /// As [`TypedPending::wait`].
+    /// Fails for the same reasons as [`TypedPending::wait`].
     pub fn spin_wait(self, limit: std::time::Duration) -> Result<T, Failure> {
         decode_reply(&self.pending.spin_wait(limit)?)
     }

@@ -1,4 +1,4 @@
-//! Starts with storage that is ahead of the log, or names another cluster.
+//! Tests starting with storage that is ahead of the log or belongs to another cluster.
 
 use super::*;
 use quorate_shards::Host;
@@ -53,7 +53,7 @@ fn storage_ahead_of_the_commit_slot_replaces_lost_markers() {
     let site = Site::new(1);
     fill(&[site.start(1)]);
 
-    // A commit does not wait for the log. An older copy of that stands for a crash in between.
+    // Storage commits don't wait for the log. Restoring an older log simulates a crash in between.
     let directory = site.directory.path().join("1");
     let older = site.directory.path().join("older");
     assert!(Command::new("cp").arg("-r").args([&directory, &older]).status().unwrap().success());
@@ -63,7 +63,7 @@ fn storage_ahead_of_the_commit_slot_replaces_lost_markers() {
     drop(replica);
     for file in std::fs::read_dir(&older).unwrap().flatten() {
         if file.file_name().to_string_lossy().starts_with("checkpoint-") {
-            std::fs::write(file.path(), "damage").unwrap();
+            std::fs::write(file.path(), "garbage").unwrap();
         }
     }
 
@@ -77,7 +77,7 @@ fn storage_ahead_of_the_commit_slot_replaces_lost_markers() {
 
 // Rules A10, K14.
 #[test]
-fn storage_that_contains_a_damaged_entry_replaces_the_log() {
+fn storage_that_contains_a_corrupt_entry_replaces_the_log() {
     let site = Site::new(1);
     let start = || {
         let builder = site.builder(1).adjust(|options| options.checkpoint_log_bytes = 1 << 30);
@@ -142,7 +142,8 @@ fn storage_from_the_backup_belongs_to_the_restored_cluster() {
     let mut replicas = Vec::from([1, 2].map(|node| restored.start(node)));
     replicas[1].handle().propose(b"b").wait().unwrap();
     let slot = replicas[1].handle().applied_slot();
-    // The marker that replaces the restored snapshot may precede that slot. Bytes cause the next.
+    // The marker that replaces the restored snapshot may precede that slot, so write enough bytes
+    // to trigger another one.
     until("a marker", || {
         replicas[1].handle().propose(&[b'f'; 10_000]).wait().unwrap();
         replicas[1].status().checkpoints.newest_slot >= slot

@@ -11,7 +11,8 @@ fn a_slow_backup_outlasts_a_fast_one() {
     until_settled(&replica.handle());
     during_a_backup(&site, &replica, || {
         replica.handle().backup(io::sink()).unwrap();
-        // A snapshot is dropped 1 s after its last reader. No event shows that it stays.
+        // A snapshot is dropped 1 s after its last reader. We have to sleep to show that it is
+        // kept.
         std::thread::sleep(Duration::from_millis(1_500));
     });
 }

@@ -1,4 +1,4 @@
-//! The application's own network: a connector for byte streams, or a whole transport.
+//! Tests custom networks, both connectors for byte streams and complete transports.
 
 #[path = "../../../examples/unix_sockets/main.rs"]
 #[expect(dead_code, reason = "its `main`")]
@@ -112,7 +112,7 @@ fn member_with_a_path_as_its_address_is_added() {
         addresses: vec![Address { node: NodeId(1), peer: path(1), client: String::new() }],
         ..Change::default()
     };
-    // A new cluster begins with a change of its own, which a reply does not wait for.
+    // A new cluster starts with a membership change of its own, and replies don't wait for it.
     until("the change is proposed", || {
         match first.handle().change_members(change.clone()).wait() {
             Ok(_) => true,
@@ -164,12 +164,12 @@ fn connector_rejects_a_peer_without_the_secret() {
     let builder = |node| over_unix_sockets(directory.path(), node, 2);
     let _guarded =
         builder(1).secret(SECRET).start(Counter::default()).inspect(crate::init).unwrap();
-    let mut stranger = builder(2).build_transport().unwrap();
+    let mut unauthorized = builder(2).build_transport().unwrap();
     until("the greeting has failed", || {
-        stranger.poll(&mut Vec::new());
-        let link = stranger.status(NodeId(1));
+        unauthorized.poll(&mut Vec::new());
+        let link = unauthorized.status(NodeId(1));
         assert!(!link.control_up && !link.data_up, "{link:?}");
-        link.last_error.contains("replica 1 has a secret and this one has none")
+        link.last_error.contains("replica 1 requires a secret")
     });
 }
 
@@ -177,7 +177,7 @@ fn connector_rejects_a_peer_without_the_secret() {
 fn connector_needs_a_secret_or_a_trusted_network() {
     let directory = tempfile::tempdir().unwrap();
     let builder = || over_unix_sockets(directory.path(), 1, 1);
-    assert!(start_error(builder()).contains("anything that reaches the connector"));
+    assert!(start_error(builder()).contains("a connector without authentication"));
     builder().trusted_network().start(Counter::default()).inspect(crate::init).unwrap();
 }
 
@@ -189,24 +189,24 @@ fn options_without_an_effect_fail_the_start() {
     let custom = || tcp().transport(Box::new(MemoryNetwork::new(1).endpoint(NodeId(1), &[])));
 
     for builder in [custom().secret(SECRET), custom().secret(""), custom().listen("127.0.0.1:0")] {
-        assert!(start_error(builder).contains("no effect on the transport"));
+        assert!(start_error(builder).contains("no effect on a custom `transport`"));
     }
     for builder in [tcp().secret(""), unix().secret("")] {
         assert!(start_error(builder).contains("fewer than 16 bytes"));
     }
-    assert!(start_error(unix().secret(SECRET).listen("127.0.0.1:0")).contains("omit `listen`"));
+    assert!(start_error(unix().secret(SECRET).listen("127.0.0.1:0")).contains("remove `listen`"));
     let error = Host::start(custom().secret(SECRET)).unwrap_err().to_string();
-    assert!(error.contains("no effect on the transport"), "{error}");
+    assert!(error.contains("no effect on a custom `transport`"), "{error}");
     #[cfg(feature = "tls")]
     {
         let tls = quorate::tls::Tls::new(|| panic!("no connection uses it"));
-        assert!(start_error(custom().tls(tls)).contains("no effect on the transport"));
+        assert!(start_error(custom().tls(tls)).contains("no effect on a custom `transport`"));
     }
 }
 
 #[test]
 fn page_shows_code_that_runs() {
-    let page = include_str!("../../../docs/transports.md");
+    let page = include_str!("../../../docs/library/transports.md");
     let sources = [
         CONNECTOR,
         include_str!("../../../examples/unix_sockets/main.rs"),

@@ -105,7 +105,7 @@ fn required_methods_pass_the_conformance_suite() {
 }
 
 #[test]
-fn required_methods_carry_a_cluster() {
+fn required_methods_are_enough_for_a_cluster() {
     let start = |(node, transport)| {
         let builder = Replica::builder(node).members(["a", "b", "c"]).medium(MediumKind::Memory);
         builder.transport(transport).start(Counter::default()).inspect(crate::init).unwrap()

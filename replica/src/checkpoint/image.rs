@@ -1,5 +1,5 @@
-//! The format of a checkpoint: head, sessions, then the state machine.
-//! `pmem-log/checkpoint-format.md` specifies it.
+//! The checkpoint format: a head, the sessions, and then the state machine's data. It is specified
+//! in `pmem-log/checkpoint-format.md`.
 
 use crate::checkpoint::view::{CheckpointView, Pieces};
 use crate::state::durable::Durable;
@@ -21,17 +21,17 @@ pub const IMAGE_PIECE_BYTES: usize = 1 << 20;
 const SECTION_BYTES_MAX: usize = 1 << 30;
 const HEAD: u8 = 1;
 const SESSION: u8 = 2;
-/// The bytes of the state machine follow, up to the end.
+/// Marks the start of the state machine's bytes, which extend to the end of the image.
 const MACHINE: u8 = 3;
 const OMISSIONS: u8 = 4;
 const PART: u8 = 5;
 
-/// What an image has of the state machine.
+/// How an image represents the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Contents {
     /// The pieces of a [`CheckpointView`].
     View,
-    /// Nothing: a durable state machine has committed this slot (rule K12).
+    /// No data. A durable state machine has committed this slot to its own storage (rule K12).
     Marker,
     /// The files of a durable state machine's snapshot.
     Files,
@@ -46,20 +46,25 @@ impl Contents {
         }
     }
 
-    /// Checks that an image can be restored into a state machine that is durable or not.
+    /// Checks that the image was written by the same kind of state machine, durable or in memory.
     fn check(self, is_durable: bool) -> io::Result<()> {
         match (self, is_durable) {
             (Self::View, false) | (Self::Files, true) => Ok(()),
-            (Self::View, true) => Err(malformed("it is of a state machine in memory")),
-            (Self::Marker | Self::Files, false) => {
-                Err(malformed("it is of a durable state machine"))
-            }
-            (Self::Marker, true) => Err(malformed("its state is in the application's storage")),
+            (Self::View, true) => Err(malformed(
+                "the checkpoint was written by an in-memory state machine, but this one is durable",
+            )),
+            (Self::Marker | Self::Files, false) => Err(malformed(
+                "the checkpoint was written by a durable state machine, but this one is in \
+                     memory",
+            )),
+            (Self::Marker, true) => Err(malformed(
+                "the checkpoint is only a marker; its state is in the application's own storage",
+            )),
         }
     }
 }
 
-/// The replicated state beside the state machine.
+/// All replicated state other than the state machine itself.
 pub(crate) struct Preamble {
     pub(crate) head: Head,
     pub(crate) sessions: SessionTable,
@@ -97,11 +102,14 @@ impl Preamble {
         let Some(durable) = machine.as_durable() else { return Ok(()) };
         match StoredPosition::stored_in(durable)? {
             Some(stored) if stored.preamble.head.has_state_of(&self.head) => Ok(()),
-            _ => Err(malformed("its files lack the position of the commit before the snapshot")),
+            _ => Err(malformed(
+                "the installed snapshot does not contain the position that was committed before \
+                 it was taken; check the state machine's `snapshot` and `install`",
+            )),
         }
     }
 
-    /// An image with nothing behind this preamble.
+    /// Encodes an image that consists of only this preamble.
     pub(crate) fn into_bytes(self) -> BytesMut {
         let mut source = Source::new(self, CheckpointView::EMPTY);
         let mut out = BytesMut::new();
@@ -123,10 +131,10 @@ impl StoredPosition {
         durable.position()?.as_deref().map(Self::decode).transpose()
     }
 
-    /// The ballot, the image of the preamble, and the CRC-32C of both.
+    /// Encodes the ballot, the preamble's image, and a CRC-32C of both.
     ///
-    /// A CRC is sound here: the application commits the position atomically, so it is never a mix
-    /// of two versions. Existing backups contain positions, so the format must stay.
+    /// A CRC is enough here because the application commits the position atomically, so it is never
+    /// a mix of two versions. Existing backups contain positions, so the format must stay.
     pub(crate) fn encode(self) -> BytesMut {
         let mut out = BytesMut::new();
         out.put_u64_le(self.ballot.pack());
@@ -140,7 +148,10 @@ impl StoredPosition {
             .split_last_chunk()
             .and_then(|(bytes, crc)| (crc32c(bytes) == u32::from_le_bytes(*crc)).then_some(bytes));
         let Some((ballot, mut image)) = checked.and_then(<[u8]>::split_first_chunk) else {
-            return Err(malformed("the position is not the one that was committed"));
+            return Err(malformed(
+                "the stored position is corrupt: it does not match the bytes that were passed to \
+                 `commit`",
+            ));
         };
         let ballot = Ballot::unpack(u64::from_le_bytes(*ballot));
         Ok(Self { preamble: read_preamble(&mut image)?, ballot })
@@ -151,13 +162,13 @@ impl StoredPosition {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Head {
     pub(crate) id: CheckpointId,
-    /// The newest time stamp.
+    /// The newest timestamp.
     pub(crate) time_ms: u64,
-    /// How far the time of the state machine is behind it (rule T6).
+    /// How far the state machine's time is behind that timestamp (rule T6).
     pub(crate) set_back_ms: u64,
     /// [`SessionTable::times`].
     pub(crate) session_times: (u64, u64),
-    /// The last cluster that took over this state from another one; 0 if none did.
+    /// The last cluster that inherited this state from another cluster, or 0 if none did.
     pub(crate) entered: u64,
     pub(crate) limit: CommandLimit,
     /// The membership as of the slot.
@@ -171,7 +182,7 @@ impl Head {
         self.time_ms.saturating_sub(self.set_back_ms)
     }
 
-    /// Whether both are heads of the same state, in any cluster.
+    /// Whether both heads describe the same state, regardless of their cluster.
     pub(crate) fn has_state_of(&self, other: &Self) -> bool {
         (self.id.slot, self.id.digest) == (other.id.slot, other.id.digest)
     }
@@ -236,7 +247,7 @@ pub(crate) struct Source {
     omissions: Omissions,
     parts: Parts,
     sessions: SessionTable,
-    /// The last serialized session; `None` after all of them.
+    /// The last session that was serialized, or `None` once all of them are.
     after: Option<u64>,
     view: Pieces,
 }
@@ -254,7 +265,8 @@ impl Source {
         }
     }
 
-    /// Appends the next piece to less than one; returns whether there is more.
+    /// Appends the next piece to `out`, which must hold less than one piece. Returns whether there
+    /// is more.
     pub(crate) fn next(&mut self, out: &mut BytesMut) -> io::Result<bool> {
         if self.next_of_preamble(out) { Ok(true) } else { self.view.next(out) }
     }
@@ -301,13 +313,15 @@ pub(crate) fn read_head(image: &mut dyn Read) -> io::Result<Head> {
     image.read_exact(&mut magic)?;
     let all = [Contents::View, Contents::Marker, Contents::Files];
     let contents = all.into_iter().find(|contents| *contents.magic() == magic);
-    let contents = contents.ok_or_else(|| malformed("it was written by another version"))?;
+    let contents = contents.ok_or_else(|| {
+        malformed("the checkpoint's format is unknown: it is corrupt, or from another version")
+    })?;
     let (tag, section) = read_section(image)?;
     let head = (tag == HEAD).then(|| Head::decode(section, contents)).flatten();
-    head.ok_or_else(|| malformed("its head is invalid"))
+    head.ok_or_else(|| malformed("the checkpoint is corrupt: its header is invalid"))
 }
 
-/// Reads everything before the bytes of the state machine.
+/// Reads everything before the state machine's bytes.
 pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
     let head = read_head(image)?;
     let mut sessions = SessionTable::restored(head.session_times);
@@ -317,21 +331,32 @@ pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
         match read_section(image)? {
             (OMISSIONS, section) => {
                 let decoded = Omissions::decode(section);
-                omissions = decoded.ok_or_else(|| malformed("its omitted commands are invalid"))?;
+                omissions = decoded.ok_or_else(|| {
+                    malformed("the checkpoint is corrupt: its list of skipped commands is invalid")
+                })?;
             }
             (PART, section) => {
                 if !parts.add(&section.into()) {
-                    return Err(malformed("a part of a batch is invalid"));
+                    return Err(malformed(
+                        "the checkpoint is corrupt: it contains an invalid batch part",
+                    ));
                 }
             }
             (SESSION, section) => {
                 let taken = sessions.take_next(section);
-                taken.ok_or_else(|| malformed("a session is invalid"))?;
+                taken.ok_or_else(|| {
+                    malformed("the checkpoint is corrupt: it contains an invalid session")
+                })?;
             }
             (MACHINE, section) if section.is_empty() => {
                 return Ok(Preamble { head, sessions, omissions, parts });
             }
-            _ => return Err(malformed("it has a section that this version does not support")),
+            _ => {
+                return Err(malformed(
+                    "the checkpoint has a section that this version does not support; use a newer \
+                 version",
+                ));
+            }
         }
     }
 }
@@ -341,10 +366,10 @@ fn read_section(image: &mut dyn Read) -> io::Result<(u8, Bytes)> {
     image.read_exact(&mut header)?;
     let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
     if length > SECTION_BYTES_MAX {
-        return Err(malformed("a section exceeds the size limit"));
+        return Err(malformed("the checkpoint is corrupt: a section exceeds the size limit"));
     }
 
-    // The buffer grows with the data: a damaged length must not allocate memory.
+    // Grow the buffer as data arrives, so that a corrupt length cannot cause a huge allocation.
     let mut section = Vec::new();
     image.take(length as u64).read_to_end(&mut section)?;
     if section.len() < length {
@@ -425,7 +450,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn truncated_and_damaged_images_do_not_panic() {
+    fn truncated_and_corrupt_images_do_not_panic() {
         let image = image();
         for cut in 0..image.len() - "the machine".len() {
             assert!(read_preamble(&mut &image[..cut]).is_err());

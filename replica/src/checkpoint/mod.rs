@@ -1,28 +1,30 @@
-//! The checkpoint worker.
+//! The checkpoint worker, which does all checkpoint I/O in the background.
 //!
 //! The replica's thread takes a view of the state between two commands and hands it to the worker,
-//! which writes it to the store. The worker also writes checkpoints that a peer sends, reads blocks
-//! for peers, and restores the state machine, which it owns meanwhile. It works in small steps
-//! ([`CheckpointSteps::step`]): on a thread that runs while there is work, or under the control of
-//! a simulator.
+//! which writes it to the checkpoint store. The worker also writes checkpoints that are fetched
+//! from peers, reads blocks for peers, and restores the state machine, which it owns for the
+//! duration. It works in small steps ([`CheckpointSteps::step`]), either on a thread that only
+//! exists while there is work, or under the control of a simulator.
 //!
 //! # Why a checkpoint is a shared view
 //!
-//! A state of gigabytes must be written to disk while the replica continues to vote and to apply
-//! commands. `StateMachine::checkpoint` therefore returns a view that shares the state. It is
-//! optional, like `restore`: without them the log is never trimmed, and the status reports that.
+//! We have to write gigabytes of state to disk while the replica keeps voting and applying
+//! commands. `StateMachine::checkpoint` therefore returns a view that shares its data with the live
+//! state. Like `restore`, the method is optional. Without them the log is never trimmed, and the
+//! status says so.
 //!
-//! The worker requests one piece after the other from the view. A method that writes the whole
-//! state to a `Write` would be simpler to implement, but it could be throttled only by blocking,
-//! and the simulator could not stop it in the middle.
+//! The worker pulls the view's data one piece at a time. Writing the whole state in a single call
+//! would be simpler, but we could only throttle it by blocking, and the simulator could not stop it
+//! halfway.
 //!
-//! These alternatives were rejected:
+//! We rejected these alternatives:
 //!
-//! * A fork of the process, as in Redis, is not possible with threads and gigabytes of page tables.
-//! * A copy under a lock pauses the replica.
-//! * Versions per key slow down every read.
-//! * With snapshots at the same slot on all replicas, as in some Raft systems, all replicas would
-//!   write at the same time.
+//! * Forking the process, as Redis does, is not practical with threads and gigabytes of page
+//!   tables.
+//! * Copying the state under a lock would pause the replica.
+//! * Keeping multiple versions of each key would slow down every read.
+//! * Taking snapshots at the same slot on all replicas, as some Raft systems do, would make all
+//!   replicas write at the same time.
 
 mod image;
 mod snapshot;
@@ -57,41 +59,42 @@ pub(crate) use image::{
 pub(crate) use snapshot::OpenSnapshot;
 use worker::Worker;
 
-/// Maximum number of queued reads. Further ones are dropped; peers repeat them.
+/// The maximum number of queued reads. Further reads are dropped, and the peers retry them.
 const READS_MAX: usize = 16;
 
-/// Time for which a checkpoint is kept after a peer read from it: without it the peer would have to
-/// start again. Also how long the log after it is kept for a peer that is out of contact.
+/// How long we keep a checkpoint after a peer last read from it, so that the peer does not have to
+/// start over. We keep the log after that checkpoint for just as long if the peer goes silent.
 pub(crate) const READER_TIMEOUT: Nanos = Nanos::from_millis(30_000);
 
-/// Trimmed segments are removed at this multiple of the bandwidth limit, which must be faster than
-/// a log can grow.
+/// Trimmed segments are removed at this multiple of the bandwidth limit. The resulting rate must be
+/// faster than a log can grow.
 const REMOVAL_SPEEDUP: u64 = 64;
 
-/// Work for the worker. Jobs that may remove an old checkpoint carry the time, since one that a
-/// peer is fetching is kept for a while.
+/// A job for the worker. Jobs that may remove an old checkpoint include the current time, because a
+/// checkpoint that a peer is fetching is kept for a while.
 pub(crate) enum Job {
-    /// Write a checkpoint. With `replaces_log` the log up to its slot becomes unusable.
+    /// Write a checkpoint. If `replaces_log` is set, the log up to its slot becomes unusable.
     Take { id: CheckpointId, source: Source, replaces_log: bool, now: Nanos },
-    /// Compute the digest of the state after `slot`. This ends the previous such job: the replicas
-    /// compare their newest digests only, and each view keeps an old state in memory.
+    /// Compute the digest of the state after `slot`. This cancels any previous digest job, because
+    /// the replicas only compare their newest digests, and each view keeps an old state in memory.
     Digest { slot: Slot, format: u32, view: CheckpointView },
-    /// Write blocks that a peer sent. When the checkpoint is complete, the log up to its slot
-    /// becomes unusable. With `replaces_own` the other checkpoints are not used again either.
-    /// `count` is the number of blocks in the whole image at that peer.
+    /// Write blocks that a peer sent. Once the checkpoint is complete, the log up to its slot
+    /// becomes unusable. If `replaces_own` is set, so do this replica's other checkpoints. `count`
+    /// is the number of blocks in the peer's whole image.
     Write { id: CheckpointId, count: u64, blocks: Bytes, replaces_own: bool, now: Nanos },
-    /// Serve this snapshot of a durable state machine to peers and backups.
+    /// Serve this durable state machine snapshot to peers and backups.
     OpenSnapshot { preamble: Preamble, snapshot: Box<dyn Snapshot> },
-    /// Drop that snapshot.
+    /// Drop the open snapshot.
     CloseSnapshot,
     /// Remove the checkpoints before the newest one, except those at these slots.
     RemoveOlder { except: Vec<Slot>, now: Nanos },
     /// Verify entries of the log.
     ScrubLog(ScrubPiece),
-    /// Verify blocks of the checkpoint at `slot` or, if that is gone, of the next newer one.
+    /// Verify blocks of the checkpoint at `slot`, or of the next newer checkpoint if that one is
+    /// gone.
     ScrubCheckpoint { slot: Slot, first: u64 },
-    /// Read blocks for a peer: of the checkpoint in `want`, from its block number on, or of the
-    /// newest one.
+    /// Read blocks for a peer, either from the checkpoint and block number in `want`, or from the
+    /// newest checkpoint.
     Read {
         to: NodeId,
         cluster: u64,
@@ -100,7 +103,7 @@ pub(crate) enum Job {
         bytes_max: usize,
         now: Nanos,
     },
-    /// Read blocks of the checkpoint at `slot` for a backup, from block number `first` on.
+    /// Read blocks of the checkpoint at `slot` for a backup, starting at block number `first`.
     Export { slot: Slot, first: u64, reply: TimedReply, now: Nanos },
     /// Restore the state machine from the newest valid checkpoint at or above `at_least`.
     Restore { machine: Box<dyn AnyStateMachine>, at_least: Slot },
@@ -112,31 +115,32 @@ pub(crate) enum Done {
     Taken(Result<Checkpoint, CheckpointError>),
     /// The digest of a state was computed.
     Digested(StateSample),
-    /// Blocks were written. The result contains the checkpoint if it is complete, else `next` is
-    /// the next block.
+    /// Blocks were written. The result contains the checkpoint if it is now complete. Otherwise
+    /// `next` is the next block needed.
     Written { id: CheckpointId, next: u64, result: Result<Option<Checkpoint>, CheckpointError> },
-    /// The snapshot is served, with this number of blocks, or has failed.
+    /// The snapshot is now being served and has this many blocks, or it failed to open.
     SnapshotOpened(io::Result<(CheckpointTaken, u64)>),
-    /// The snapshot is dropped.
+    /// The snapshot was dropped.
     SnapshotClosed,
     /// Entries were verified: the result of [`ScrubPiece::verify`].
     ScrubbedLog(Result<Slot, Slot>),
     /// Blocks were verified. `next` is the slot and the block at which the scrub continues, if any.
-    ScrubbedCheckpoint { next: Option<(Slot, u64)>, is_damaged: bool },
+    ScrubbedCheckpoint { next: Option<(Slot, u64)>, is_corrupt: bool },
     /// The reply to a peer.
     Blocks { to: NodeId, message: Message },
     /// The state machine, restored or unchanged.
     Restored { machine: Box<dyn AnyStateMachine>, result: io::Result<Option<Preamble>> },
 }
 
-/// What the stored checkpoints of a replica are for.
+/// What a replica's stored checkpoints are used for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
     /// Restarts, peers and backups.
     All,
-    /// Peers and backups: no restart reads a volatile log (rule K8).
+    /// Only peers and backups, because a restart never reads a volatile log (rule K8).
     OnDemand,
-    /// Restarts: peers and backups get the snapshot of a durable state machine (rule K13).
+    /// Only restarts, because peers and backups get the durable state machine's snapshot instead
+    /// (rule K13).
     Restarts,
 }
 
@@ -145,11 +149,11 @@ pub(crate) enum Purpose {
 pub(crate) struct Summary {
     /// Valid checkpoints, the oldest first.
     pub(crate) installed: Vec<Checkpoint>,
-    /// Number of damaged checkpoints.
+    /// The number of corrupt checkpoints.
     pub(crate) bad: usize,
-    /// An incomplete checkpoint of a peer, and its next block.
+    /// A partly fetched checkpoint, and the next block that it needs.
     pub(crate) partial: Option<(CheckpointId, u64)>,
-    /// Size so far of the checkpoint that is being taken.
+    /// The current size of the checkpoint that is being taken.
     pub(crate) taken_bytes: u64,
 }
 
@@ -158,14 +162,15 @@ pub(crate) struct Summary {
 struct Queue {
     jobs: VecDeque<Job>,
     done: VecDeque<Done>,
-    /// Reads for peers and backups without a sent reply.
+    /// Reads for peers and backups that have not been answered yet.
     reads: usize,
-    /// A view is being read, for a checkpoint or a digest: there is work without a job.
+    /// Whether a view is being read for a checkpoint or a digest, in which case there is work even
+    /// without a job.
     has_view: bool,
     summary: Summary,
     /// Bandwidth limit in bytes per second, if the worker has a thread; 0 for no limit.
     drive: Option<u64>,
-    /// Maintenance of the log: creates the next segment, and removes trimmed ones.
+    /// Log maintenance, which creates the next segment and removes trimmed ones.
     maintenance: Option<Maintenance>,
     running: bool,
     /// See [`CheckpointSteps::hurry`].
@@ -184,7 +189,8 @@ impl Queue {
 
 struct Shared {
     queue: Mutex<Queue>,
-    /// Whether the queue has results, so that most turns need no lock. Written under the lock.
+    /// Whether the queue has results. This lets most iterations skip the lock. It is written under
+    /// the lock.
     has_results: AtomicBool,
     stopped: Condvar,
     wake: Arc<dyn Wake>,
@@ -218,7 +224,7 @@ impl std::fmt::Debug for CheckpointSteps {
 }
 
 impl CheckpointSteps {
-    /// Also returns the head of the newest readable checkpoint.
+    /// Creates the worker. Also returns the head of the newest readable checkpoint.
     pub(crate) fn new(
         store: CheckpointStore,
         purpose: Purpose,
@@ -251,7 +257,7 @@ impl CheckpointSteps {
         self.worker.lock().step()
     }
 
-    /// Gives the worker a thread while it has work, with a bandwidth limit; 0 for no limit.
+    /// Runs the worker on a thread whenever it has work, with this bandwidth limit (0 for none).
     pub(crate) fn drive(&self, bytes_per_second: u64) {
         let mut queue = self.shared.queue();
         queue.drive = Some(bytes_per_second);
@@ -265,7 +271,7 @@ impl CheckpointSteps {
         self.shared.stopped.notify_all();
     }
 
-    /// Adds the maintenance of the log to the work of the thread.
+    /// Adds log maintenance to the thread's work.
     pub(crate) fn set_maintenance(&self, maintenance: Maintenance) {
         let mut queue = self.shared.queue();
         queue.maintenance = Some(maintenance);
@@ -277,8 +283,8 @@ impl CheckpointSteps {
         self.run_if_due(&mut self.shared.queue());
     }
 
-    /// Ends the thread after the current step, which may be a long call of the state machine.
-    /// Unfinished work remains as after a crash.
+    /// Stops the thread after its current step, which may be a long call into the state machine.
+    /// Unfinished work is left as it would be after a crash.
     pub(crate) fn stop(&self) {
         let mut queue = self.shared.queue();
         queue.stop = true;
@@ -286,12 +292,12 @@ impl CheckpointSteps {
         self.shared.stopped.notify_all();
     }
 
-    /// Stops the thread and waits for its end, which releases the files of the store.
+    /// Stops the thread and waits for it to exit, which releases the store's files.
     pub(crate) fn join(&self) {
         self.stop();
         let thread = self.shared.queue().thread.take();
         if let Some(thread) = thread {
-            // The panic hook has reported a panic of the thread.
+            // If the thread panicked, the panic hook has already reported it.
             thread.join();
         }
     }
@@ -309,7 +315,9 @@ impl CheckpointSteps {
                 queue.thread = Some(thread);
             }
             // The next job tries again.
-            Err(error) => tracing::error!(%error, "no thread for checkpoints"),
+            Err(error) => {
+                tracing::error!(%error, "cannot start the checkpoint thread; retrying later")
+            }
         }
     }
 
@@ -336,8 +344,9 @@ impl CheckpointSteps {
         }
     }
 
-    /// Queues a job. Returns false if it was dropped: reads and removals are limited. The window of
-    /// a transfer limits its writes, and the replica has at most one other job of each kind.
+    /// Queues a job. Returns false if the job was dropped, which can happen to reads and removals.
+    /// Writes are already limited by the transfer window, and the replica has at most one job of
+    /// each other kind.
     pub(crate) fn submit(&self, job: Job) -> bool {
         let mut queue = self.shared.queue();
         let is_removal = |job: &Job| matches!(job, Job::RemoveOlder { .. });

@@ -1,4 +1,5 @@
-//! The snapshot of a durable state machine, as the image of a checkpoint that is never stored.
+//! Presents a durable state machine's snapshot as a checkpoint image, without ever storing that
+//! image.
 
 use super::Preamble;
 use crate::state::durable::{ReadSeek, Snapshot};
@@ -10,7 +11,7 @@ pub(crate) struct OpenSnapshot {
     pub(crate) encoder: BlockEncoder,
     /// The parts of the image, in order.
     extents: Vec<Extent>,
-    /// Keeps the files unchanged. It is dropped after them.
+    /// Keeps the files from changing, so it must be dropped after them.
     _snapshot: Box<dyn Snapshot>,
 }
 

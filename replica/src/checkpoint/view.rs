@@ -1,11 +1,13 @@
-//! [`CheckpointView`]: a frozen state that writes itself, and [`Pieces`], which reads it in steps.
+//! [`CheckpointView`], a snapshot of the state that can serialize itself, and [`Pieces`], which
+//! reads that output one piece at a time.
 //!
 //! # Why a view gets a thread
 //!
-//! An application wants a loop over its state and a writer. The checkpoint worker wants one piece
-//! at a time, since it also serves peers and other shards, and keeps to a bandwidth limit. A thread
-//! holds the place in the loop. It runs only while the worker waits for it, so a simulation that
-//! steps the worker remains deterministic.
+//! The easiest API for an application is to loop over its state and write to a writer. The
+//! checkpoint worker, however, needs one piece at a time, because it also serves peers and other
+//! shards and has to respect a bandwidth limit. We bridge the two by running the application's loop
+//! on its own thread, like a coroutine. That thread only runs while the worker waits for it, so a
+//! simulation that steps the worker stays deterministic.
 
 use super::image::IMAGE_PIECE_BYTES;
 use crate::state::guard::{discard, guard_io};
@@ -16,28 +18,32 @@ use std::thread::JoinHandle;
 
 type WriteState = dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send;
 
-/// The state at one slot, for a checkpoint: see [`crate::StateMachine::checkpoint`].
+/// A snapshot of the state at one slot, to be written as a checkpoint. See
+/// [`crate::StateMachine::checkpoint`].
 pub struct CheckpointView(Option<Box<WriteState>>);
 
 impl CheckpointView {
     /// A view without contents, which needs no thread.
     pub(crate) const EMPTY: Self = Self(None);
 
-    /// A view that `write` serializes. It is called at most once, on another thread, while commands
-    /// continue. The writer is buffered, and fails if the checkpoint is no longer needed. Return
-    /// at its first error: the replica serves no checkpoint to a peer until then.
+    /// Creates a view that is serialized by `write`. The closure is called at most once, on another
+    /// thread, while commands continue. The writer is buffered, and returns an error if the
+    /// checkpoint is no longer needed. Return as soon as you get an error, because the replica
+    /// cannot serve checkpoints to peers until you do.
     ///
-    /// An error or a panic fails this checkpoint: the replica keeps its log, and tries again after
-    /// 10 s. If equal states give equal bytes, an interrupted transfer can continue at another
-    /// replica; otherwise it starts again there.
+    /// An error or a panic fails this checkpoint. The replica then keeps its log, and tries again
+    /// after 10 s.
+    ///
+    /// If equal states serialize to equal bytes, an interrupted transfer to a peer can resume from
+    /// another replica. Otherwise it has to start over.
     pub fn new(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Self {
         Self(Some(Box::new(write)))
     }
 
-    /// Serializes the state on this thread.
+    /// Serializes the state on the current thread.
     ///
     /// # Errors
-    /// Those of `out` and of the state machine.
+    /// Returns any error from `out` or from the state machine.
     pub fn write_to(mut self, out: &mut dyn Write) -> io::Result<()> {
         self.0.take().map_or(Ok(()), |write| write(out))
     }
@@ -62,11 +68,11 @@ pub(crate) struct Pieces {
     writing: Option<Writing>,
 }
 
-/// The thread of a view. One buffer goes back and forth, and only its holder runs.
+/// A view's thread. A single buffer is passed back and forth, and only the side that holds it runs.
 struct Writing {
     to_fill: Sender<BytesMut>,
     filled: Receiver<BytesMut>,
-    /// Ends with the last piece.
+    /// Exits after the last piece, and returns it.
     thread: JoinHandle<io::Result<BytesMut>>,
 }
 
@@ -92,14 +98,16 @@ impl Pieces {
             self.writing = Some(writing);
             return Ok(true);
         }
-        *out = writing.thread.join().map_err(|_| io::Error::other("the view panicked"))??;
+        *out = writing.thread.join().map_err(|_| {
+            io::Error::other("the state machine panicked while writing its checkpoint")
+        })??;
         Ok(false)
     }
 }
 
 impl Drop for Pieces {
     fn drop(&mut self) {
-        // The pending write fails. A restore may follow, which needs the memory of the view.
+        // This fails the pending write. A restore may follow, and will need the view's memory.
         if let Some(Writing { to_fill, filled, thread }) = self.writing.take() {
             drop((to_fill, filled));
             let _ = thread.join();

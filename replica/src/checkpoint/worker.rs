@@ -1,4 +1,4 @@
-//! The steps of the checkpoint worker.
+//! The checkpoint worker's implementation of each job.
 
 use super::image::{IMAGE_PIECE_BYTES, read_head, read_preamble};
 use super::snapshot::OpenSnapshot;
@@ -21,9 +21,10 @@ use std::io::{self, BufReader};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of old checkpoints kept for readers: those that were read last.
+/// The maximum number of old checkpoints kept for readers. The most recently read ones are kept.
 const PINS_MAX: usize = 2;
-/// Pause before a checkpoint is read again, if the process has no file descriptors or memory left.
+/// How long to wait before retrying a checkpoint read if the process is out of file descriptors or
+/// memory.
 const SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A checkpoint that is being taken.
@@ -39,11 +40,11 @@ struct Digesting {
     slot: Slot,
     format: u32,
     view: Pieces,
-    /// Of the pieces so far.
+    /// The checksum of the pieces so far.
     checksum: checksum::Stream,
 }
 
-/// The checkpoint that a peer or a backup read last. It is not removed for a while.
+/// Protects the checkpoint that a peer or a backup last read from being removed for a while.
 struct Pin {
     /// `None` for a backup.
     reader: Option<NodeId>,
@@ -64,7 +65,7 @@ pub(super) struct Worker {
     /// The newest time in a job.
     now: Nanos,
     piece: BytesMut,
-    /// Jobs and pieces of a view alternate.
+    /// Used to alternate between jobs and the pieces of a view.
     job_was_last: bool,
 }
 
@@ -94,7 +95,7 @@ impl Worker {
         self.job_was_last = job.is_some();
         let moved = match job {
             Some(job) => self.run(job),
-            // The digest goes first: no bandwidth limit delays it, so its view is soon released.
+            // The digest goes first. It is not throttled, so its view is released soon.
             None if self.digesting.is_some() => {
                 self.digest_piece();
                 0
@@ -120,7 +121,12 @@ impl Worker {
         self.piece.clear();
         let more = match digesting.view.next(&mut self.piece) {
             Ok(more) => more,
-            Err(error) => return tracing::error!(%error, "the state cannot be compared"),
+            Err(error) => {
+                return tracing::error!(
+                    %error,
+                    "cannot compute the state's digest; skipping this comparison with the peers"
+                );
+            }
         };
 
         digesting.checksum.update(&self.piece);
@@ -149,12 +155,13 @@ impl Worker {
                 self.now = self.now.max(now);
                 except.extend(self.pinned());
                 if let Err(error) = self.store.remove_older(&except) {
-                    tracing::debug!(%error, "an old checkpoint cannot be removed; retrying later");
+                    tracing::debug!(%error, "cannot remove an old checkpoint; retrying later");
                 }
                 0
             }
             Job::Digest { slot, format, view } => {
-                // With a new seed each time, a collision does not hide a difference for good.
+                // Use a new seed each time, so that a collision cannot hide a difference
+                // permanently.
                 let checksum = checksum::Stream::new(quorate_consensus::prng::mix(slot.0));
                 self.digesting =
                     Some(Digesting { slot, format, view: Pieces::new(view), checksum });
@@ -198,7 +205,7 @@ impl Worker {
                 let blocks = self.export(slot, first);
                 let moved = blocks.as_ref().map_or(0, Bytes::len) as u64;
                 self.shared.queue().reads -= 1;
-                // If it was damaged, the next request for a checkpoint must see that.
+                // If it was corrupt, the next checkpoint request must see that.
                 self.publish_summary();
                 reply.send(blocks);
                 moved
@@ -256,28 +263,30 @@ impl Worker {
         }
         let pinned = self.pinned();
         if let Err(error) = self.store.prune(&pinned) {
-            tracing::warn!(%error, "an old checkpoint cannot be removed; retrying later");
+            tracing::warn!(%error, "cannot remove an old checkpoint; retrying later");
         }
         Ok(installed)
     }
 
-    /// Lets the next pruning remove received files: each is a copy of the state (rule K13).
+    /// Lets the next pruning remove received files, since each is a full copy of the state (rule
+    /// K13).
     fn discard_files_below(&mut self, slot: Slot) {
         for older in self.store.installed().to_vec() {
             let head = self.store.reader(&older).ok().and_then(|mut it| read_head(&mut it).ok());
             if older.id.slot < slot && head.is_some_and(|head| head.contents == Contents::Files) {
-                self.store.mark_damaged(older.id.slot);
+                self.store.mark_corrupt(older.id.slot);
             }
         }
     }
 
-    /// Removes checkpoints in memory before the next one is written: each is a copy of the state.
+    /// Removes in-memory checkpoints before the next one is written, since each is a full copy of
+    /// the state.
     fn make_room(&mut self) {
         let pinned = self.pinned();
         if self.purpose == Purpose::OnDemand
             && let Err(error) = self.store.remove_unpinned(&pinned)
         {
-            tracing::warn!(%error, "an old checkpoint cannot be removed; retrying later");
+            tracing::warn!(%error, "cannot remove an old checkpoint; retrying later");
         }
     }
 
@@ -292,26 +301,26 @@ impl Worker {
         if self.receiving.as_ref().is_none_or(|receiver| receiver.id() != id) {
             if replaces_own {
                 let own: Vec<Slot> = self.store.installed().iter().map(|own| own.id.slot).collect();
-                own.into_iter().for_each(|slot| self.store.mark_damaged(slot));
+                own.into_iter().for_each(|slot| self.store.mark_corrupt(slot));
             }
             if self.purpose == Purpose::Restarts
                 && self.store.installed().iter().any(|marker| marker.id.slot == id.slot)
             {
-                self.store.mark_damaged(id.slot);
+                self.store.mark_corrupt(id.slot);
             }
             self.start_receiving(id)?;
         }
         let Some(receiver) = &mut self.receiving else { return Ok(None) };
 
-        // After a crash between the last block and the certificate, all blocks are here already,
-        // and no source has another one.
+        // If we crashed between the last block and the certificate, we already have all blocks, and
+        // no source will send another one.
         let taken = match receiver.is_whole() {
             true => Ok(()),
             false if receiver.next() >= count => Err(CheckpointError::OtherImage { slot: id.slot }),
             false => receiver.take(blocks),
         };
         if let Err(error) = taken {
-            // Rule K6: the transfer of another image starts again.
+            // Rule K6: if the image is different, the transfer starts over.
             if (receiver.is_poisoned() || matches!(error, CheckpointError::OtherImage { .. }))
                 && let Some(receiver) = self.receiving.take()
             {
@@ -323,20 +332,22 @@ impl Worker {
             return Ok(None);
         }
 
-        // The log may contain other values up to this slot, also for slots that are known to be
-        // chosen: the records with the chosen values need not be durable yet.
+        // The log may contain other values up to this slot, even for slots that are known to be
+        // chosen, because the records with the chosen values may not be durable yet.
         let Some(receiver) = self.receiving.take() else { return Ok(None) };
         self.install(receiver.finish()?, id.slot.next()).map(Some)
     }
 
-    /// Abandons the checkpoints in progress for that of a peer.
+    /// Abandons any checkpoints in progress in order to receive a peer's.
     fn start_receiving(&mut self, id: CheckpointId) -> Result<(), CheckpointError> {
         if let Some(other) = self.receiving.take() {
             other.abandon();
         }
         if let Some(taking) = self.taking.take() {
             taking.writer.abandon();
-            let what = "a peer's checkpoint is received instead".into();
+            let what =
+                "it was cancelled because the replica is fetching a peer's checkpoint instead"
+                    .into();
             self.report(Done::Taken(Err(CheckpointError::Failed { what })));
         }
         self.make_room();
@@ -350,7 +361,7 @@ impl Worker {
         }
     }
 
-    /// Reads blocks for a peer and replies. A checkpoint that turns out to be damaged is not used
+    /// Reads blocks for a peer and replies. A checkpoint that turns out to be corrupt is not used
     /// again.
     fn read(
         &mut self,
@@ -373,12 +384,18 @@ impl Worker {
                 }
                 // The peer asks again.
                 Err(error @ CheckpointError::Full { .. }) => {
-                    tracing::warn!(%error, "cannot read a checkpoint for a peer");
+                    tracing::warn!(
+                        %error,
+                        "cannot read a checkpoint for a peer; the peer will retry"
+                    );
                     break;
                 }
                 Err(error) => {
-                    tracing::error!(%error, "damaged checkpoint; not using it again");
-                    self.store.mark_damaged(slot);
+                    tracing::error!(
+                        %error,
+                        "a checkpoint is corrupt and will not be used again; check the disk"
+                    );
+                    self.store.mark_corrupt(slot);
                 }
             }
         }
@@ -386,7 +403,7 @@ impl Worker {
         self.send_no_blocks(to)
     }
 
-    /// The same for the snapshot of a durable state machine.
+    /// Reads blocks of a durable state machine's snapshot for a peer, and replies.
     fn read_snapshot(
         &mut self,
         to: NodeId,
@@ -410,7 +427,8 @@ impl Worker {
         }
     }
 
-    /// Replies with `bytes`, the blocks from `first` on of an image that has `blocks`.
+    /// Replies with `bytes`, which are the blocks starting at `first` of an image with `blocks`
+    /// blocks.
     fn send_blocks(
         &self,
         to: NodeId,
@@ -447,11 +465,13 @@ impl Worker {
     fn snapshot_blocks(&mut self, slot: Slot, first: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
         let Some(open) = self.snapshot.as_mut().filter(|open| open.encoder.id().slot == slot)
         else {
-            return Err(io::Error::other("it was not read for too long, and is gone"));
+            return Err(io::Error::other(
+                "the snapshot expired because it was not read for too long; start again",
+            ));
         };
         let blocks = guard_io(|| open.blocks(first, bytes_max));
         if let Err(error) = &blocks {
-            tracing::error!(%error, "the snapshot of the state machine cannot be read");
+            tracing::error!(%error, "cannot read the state machine's snapshot; check its storage");
             self.close_snapshot();
         }
         blocks
@@ -466,28 +486,31 @@ impl Worker {
     fn scrub(&mut self, slot: Slot, first: u64) {
         let found = self.store.installed().iter().find(|found| found.id.slot >= slot).copied();
         let Some(found) = found else {
-            return self.report(Done::ScrubbedCheckpoint { next: None, is_damaged: false });
+            return self.report(Done::ScrubbedCheckpoint { next: None, is_corrupt: false });
         };
         let first = if found.id.slot == slot { first } else { 0 };
         let slot = found.id.slot;
 
-        let mut is_damaged = false;
+        let mut is_corrupt = false;
         let end = match self.store.blocks(&found, first, IMAGE_PIECE_BYTES) {
             Ok(bytes) => first + bytes.len().div_ceil(BLOCK_BYTES).max(1) as u64,
             // The next pass reads it again.
             Err(CheckpointError::Full { .. }) => found.blocks,
             Err(error) => {
-                tracing::error!(%error, "the scrub found a damaged checkpoint; taking another one");
-                self.store.mark_damaged(slot);
-                is_damaged = true;
+                tracing::error!(
+                    %error,
+                    "the scrub found a corrupt checkpoint; taking a new one. Check the disk"
+                );
+                self.store.mark_corrupt(slot);
+                is_corrupt = true;
                 found.blocks
             }
         };
         let next = Some(if end < found.blocks { (slot, end) } else { (slot.next(), 0) });
-        self.report(Done::ScrubbedCheckpoint { next, is_damaged });
+        self.report(Done::ScrubbedCheckpoint { next, is_corrupt });
     }
 
-    /// Reads blocks for a backup; none after the last one.
+    /// Reads blocks for a backup. The result is empty after the last block.
     fn export(&mut self, slot: Slot, first: u64) -> Result<Bytes, Failure> {
         let unreadable = |what: String| Failure::Rejected(Reason::CheckpointUnreadable(what));
         if self.purpose == Purpose::Restarts {
@@ -495,9 +518,11 @@ impl Worker {
             return blocks.map(Bytes::from).map_err(|error| unreadable(error.to_string()));
         }
         let found = self.store.installed().iter().find(|found| found.id.slot == slot).copied();
-        let found = found.ok_or_else(|| unreadable("a newer one replaced it".into()))?;
+        let found = found.ok_or_else(|| {
+            unreadable("it was replaced by a newer checkpoint; retry the backup".into())
+        })?;
         if first >= found.blocks {
-            // The backup is complete, and the disk may need the space of its checkpoint.
+            // The backup is complete, and we may need its checkpoint's disk space.
             self.pins.retain(|pin| (pin.reader, pin.slot) != (None, slot));
             return Ok(Bytes::new());
         }
@@ -509,15 +534,20 @@ impl Worker {
             }
             Err(error @ CheckpointError::Full { .. }) => Err(unreadable(error.to_string())),
             Err(error) => {
-                tracing::error!(%error, "a backup found a damaged checkpoint; taking another one");
-                self.store.mark_damaged(slot);
-                Err(unreadable(format!("{error}. A new one replaces it: repeat the backup")))
+                tracing::error!(
+                    %error,
+                    "a backup found a corrupt checkpoint; taking a new one. Check the disk"
+                );
+                self.store.mark_corrupt(slot);
+                Err(unreadable(format!(
+                    "{error}. The replica will replace it with a new checkpoint; retry the backup"
+                )))
             }
         }
     }
 
-    /// The checkpoint that a peer should get, and its first block: the one it requested if it still
-    /// exists, else the newest of this cluster.
+    /// Chooses the checkpoint and first block to send to a peer: the requested checkpoint if it
+    /// still exists, and otherwise this cluster's newest one.
     fn choose(
         &self,
         cluster: u64,
@@ -537,7 +567,8 @@ impl Worker {
     }
 
     fn pin(&mut self, reader: Option<NodeId>, slot: Slot) {
-        // A peer reads one checkpoint. Backups cannot be told apart, and may read several.
+        // A peer reads one checkpoint at a time. We cannot tell backups apart, so they may read
+        // several.
         self.pins.retain(|pin| pin.reader != reader || reader.is_none() && pin.slot != slot);
         self.pins.push(Pin { reader, slot, read_at: self.now });
     }
@@ -554,12 +585,13 @@ impl Worker {
         slots
     }
 
-    /// Restores the state machine from the newest checkpoint that is valid and that it accepts.
+    /// Restores the state machine from the newest valid checkpoint that it accepts.
     fn restore(&mut self, mut machine: Box<dyn AnyStateMachine>, at_least: Slot) {
         if self.snapshot.is_some() {
             self.close_snapshot();
         }
-        // The view would keep the old state in memory, and its digest is not that of the new one.
+        // The view would keep the old state in memory, and its digest would not match the new
+        // state.
         self.digesting = None;
         let mut result = Ok(None);
         while let Some(checkpoint) = self.store.installed().last().copied()
@@ -569,14 +601,18 @@ impl Worker {
             match self.store.verify(&checkpoint) {
                 Ok(()) => {}
                 Err(error @ CheckpointError::Full { .. }) => {
-                    tracing::warn!(%error, "cannot read the checkpoint; trying again");
+                    tracing::warn!(%error, "cannot read the checkpoint; retrying");
                     std::thread::sleep(SHORTAGE_RETRY_DELAY);
                     self.shared.queue().jobs.push_back(Job::Restore { machine, at_least });
                     return;
                 }
                 Err(error) => {
-                    tracing::error!(%error, "damaged checkpoint; trying the previous one");
-                    self.store.mark_damaged(slot);
+                    tracing::error!(
+                        %error,
+                        "the checkpoint is corrupt; falling back to the previous one. Check the \
+                         disk"
+                    );
+                    self.store.mark_corrupt(slot);
                     continue;
                 }
             }
@@ -592,8 +628,12 @@ impl Worker {
                     break;
                 }
                 Err(error) => {
-                    tracing::error!(%slot, %error, "the state machine rejects a checkpoint");
-                    self.store.mark_damaged(slot);
+                    tracing::error!(
+                        %slot, %error,
+                        "the state machine cannot restore this checkpoint; trying an older one, if \
+                         there is any"
+                    );
+                    self.store.mark_corrupt(slot);
                     result =
                         Err(io::Error::other(format!("the checkpoint at slot {slot}: {error}")));
                 }
@@ -611,13 +651,16 @@ impl Worker {
         let mut image = BufReader::with_capacity(64 << 10, reader);
         let preamble = read_preamble(&mut image)?;
         if preamble.head.id != checkpoint.id {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it belongs to another slot"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the checkpoint is corrupt: its contents belong to another slot",
+            ));
         }
         preamble.restore(machine, &mut image)?;
         Ok(preamble)
     }
 
-    /// Publishes a result, after the new contents of the store.
+    /// Publishes the store's new contents, and then the result.
     fn report(&self, done: Done) {
         self.publish_summary();
         self.shared.report(done);
@@ -631,7 +674,7 @@ impl Worker {
         let summary = &mut queue.summary;
         summary.installed.clear();
         summary.installed.extend_from_slice(self.store.installed());
-        summary.bad = self.store.damaged().len();
+        summary.bad = self.store.corrupted().len();
         summary.partial = receiving.or(self.store.partial());
         summary.taken_bytes = self.taking.as_ref().map_or(0, |taking| taking.writer.bytes());
     }
@@ -639,154 +682,4 @@ impl Worker {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
-mod tests {
-    use super::*;
-    use crate::checkpoint::CheckpointSteps;
-    use quorate_consensus::{Configuration, Configurations, Incarnation, Member};
-    use quorate_pmem_log::MappedMedium;
-    use quorate_transport::Wake;
-
-    struct NoWake;
-
-    impl Wake for NoWake {
-        fn wake(&self) {}
-    }
-
-    fn id(slot: u64) -> CheckpointId {
-        CheckpointId { slot: Slot(slot), digest: slot, cluster: 7 }
-    }
-
-    fn source(slot: u64) -> Source {
-        let voter = |node| Member { node: NodeId(node), incarnation: Incarnation(9) };
-        let voters = Configuration::of_voters(1, (1..=3).map(voter).collect());
-        Source::new(
-            Preamble::empty(id(slot), Configurations::new(voters)),
-            crate::CheckpointView::EMPTY,
-        )
-    }
-
-    /// A worker whose jobs return the slots of the installed checkpoints.
-    struct Rig(CheckpointSteps);
-
-    impl Rig {
-        fn new(keep: usize, purpose: Purpose) -> Self {
-            let store = CheckpointStore::open(Arc::new(MappedMedium::memory()), keep).unwrap();
-            Self(CheckpointSteps::new(store, purpose, Arc::new(NoWake)).0)
-        }
-
-        fn installed(&self) -> Vec<u64> {
-            self.0.summary().installed.iter().map(|found| found.id.slot.0).collect()
-        }
-
-        fn begin(&self, job: Job) -> Vec<u64> {
-            assert!(self.0.submit(job));
-            self.0.step();
-            self.installed()
-        }
-
-        fn finish(&self) -> Vec<u64> {
-            while self.0.is_due() {
-                self.0.step();
-            }
-            while self.0.poll().is_some() {}
-            self.installed()
-        }
-
-        fn begin_taking(&self, slot: u64, now_ms: u64) -> Vec<u64> {
-            let now = Nanos::from_millis(now_ms);
-            self.begin(Job::Take { id: id(slot), source: source(slot), replaces_log: false, now })
-        }
-
-        fn take(&self, slot: u64, now_ms: u64) -> Vec<u64> {
-            self.begin_taking(slot, now_ms);
-            self.finish()
-        }
-
-        /// Peer `node` requests the newest checkpoint, if that has reached slot `at_least`.
-        fn read(&self, node: u16, at_least: u64, now_ms: u64) {
-            let to = NodeId(node);
-            let at_least = Slot(at_least);
-            let now = Nanos::from_millis(now_ms);
-            self.begin(Job::Read { to, cluster: 7, at_least, want: None, bytes_max: 1 << 20, now });
-            self.finish();
-        }
-    }
-
-    #[test]
-    fn a_checkpoint_in_transfer_is_kept_for_30_seconds() {
-        let rig = Rig::new(2, Purpose::All);
-        rig.take(10, 1_000);
-        rig.read(2, 10, 2_000);
-        rig.take(20, 3_000);
-        assert_eq!(rig.take(30, 4_000), [10, 20, 30]);
-        assert_eq!(rig.take(40, 33_000), [30, 40]);
-
-        // Each peer keeps one.
-        for (node, slot) in [(3, 50), (2, 60), (2, 70)] {
-            rig.take(slot, 34_000);
-            rig.read(node, slot, 34_000);
-        }
-        rig.take(80, 34_000);
-        assert_eq!(rig.take(90, 34_000), [50, 70, 80, 90]);
-
-        // Only the two that were read last are kept.
-        rig.read(4, 90, 34_000);
-        rig.take(100, 34_000);
-        assert_eq!(rig.take(110, 34_000), [70, 90, 100, 110]);
-    }
-
-    // Rule K8.
-    #[test]
-    fn a_checkpoint_in_memory_is_removed_before_the_next_one_unless_it_is_being_read() {
-        let rig = Rig::new(1, Purpose::OnDemand);
-        rig.take(10, 1_000);
-        rig.read(2, 10, 1_000);
-        assert_eq!(rig.take(20, 1_000), [10, 20]);
-
-        // The peer has restored the first one, and is too far behind again.
-        rig.read(2, 30, 1_000);
-        assert!(rig.begin_taking(30, 1_000).is_empty());
-        assert_eq!(rig.finish(), [30]);
-
-        let blocks = Bytes::new();
-        let now = Nanos(0);
-        assert!(
-            rig.begin(Job::Write { id: id(40), count: 1, blocks, replaces_own: false, now })
-                .is_empty()
-        );
-    }
-
-    // Rule K6.
-    #[test]
-    fn a_received_checkpoint_without_a_certificate_is_installed_after_a_crash() {
-        let memory = || Arc::new(MappedMedium::memory());
-        let store =
-            |medium: &Arc<MappedMedium>| CheckpointStore::open(Arc::clone(medium) as _, 2).unwrap();
-        let mut source = store(&memory());
-        let mut writer = source.create(id(12)).unwrap();
-        writer.write(&[7; 1000]).unwrap();
-        let checkpoint = source.install(writer.finish().unwrap(), Slot(1)).unwrap();
-        let blocks = source.blocks(&checkpoint, 0, usize::MAX).unwrap();
-
-        // The receiver crashes before it writes the certificate.
-        let here = memory();
-        store(&here).receive(id(12)).unwrap().take(&blocks).unwrap();
-        let (steps, _) = CheckpointSteps::new(store(&here), Purpose::All, Arc::new(NoWake));
-        let begun = steps.summary().partial;
-        assert_eq!(begun, Some((id(12), checkpoint.blocks)), "all blocks are here");
-
-        // The source has no further block, and starts again.
-        let now = Nanos::from_millis(1);
-        steps.submit(Job::Write {
-            id: id(12),
-            count: 1,
-            blocks: blocks.into(),
-            replaces_own: false,
-            now,
-        });
-        steps.step();
-        let Some(Done::Written { result, .. }) = steps.poll() else { panic!("nothing was done") };
-        assert_eq!(result.unwrap().map(|installed| installed.id), Some(id(12)));
-        assert_eq!(steps.summary().installed.len(), 1);
-    }
-}
+mod tests;

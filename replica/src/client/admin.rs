@@ -1,4 +1,4 @@
-//! Operations on the cluster that take one call each, at any member.
+//! Cluster administration. Each operation is a single call, and works on any member.
 
 use crate::client::handle::Handle;
 use crate::client::operations::{Init, Initialized, Operation};
@@ -12,61 +12,63 @@ use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-/// Why a backup is incomplete. What was written cannot be restored.
+/// Why a backup failed. The partial output cannot be restored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
     /// The replica could not supply its state.
-    #[error("no backup from this replica: {0}")]
+    #[error("cannot take a backup from this replica: {0}")]
     Replica(#[from] Failure),
-    /// The destination failed.
-    #[error("the backup cannot be written: {0}")]
+    /// Writing to the destination failed.
+    #[error("cannot write the backup to its destination: {0}")]
     Write(#[from] io::Error),
 }
 
-/// How long [`Handle::init`] waits for the members of an existing cluster. They try to connect
-/// several times per second.
+/// How long [`Handle::init`] waits to hear from members of an existing cluster, which try to
+/// connect several times per second.
 pub const INIT_GRACE: Duration = Duration::from_secs(2);
 
-/// How long [`Handle::init`] waits in all.
+/// How long [`Handle::init`] waits in total.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Handle {
-    /// Resolves when this replica serves requests: its cluster has a leader, and it has applied
-    /// everything that was acknowledged before the call. If it is
-    /// [regaining its vote](crate::NodeOptions::readmit), it also waits for that.
+    /// Resolves when this replica is ready to serve requests: its cluster has a leader, and it has
+    /// applied everything that was acknowledged before the call. If the replica is [regaining its
+    /// vote](crate::NodeOptions::readmit), this also waits for that.
     ///
-    /// It waits as long as waiting can help: for the cluster's creation, for a quorum, and for a
-    /// restore of any size. Use [`Handle::with_timeout`] to set a limit. It fails if the replica
-    /// stops, was removed or has diverged, or if its log or its state machine has failed.
+    /// There is no default timeout. The call waits for the cluster to be created, for a quorum, and
+    /// for a restore of any size, unless you set a limit with [`Handle::with_timeout`]. It fails if
+    /// the replica stops, was removed or has diverged, or if its log or state machine has failed.
     #[must_use]
     pub fn ready(&self) -> Pending<()> {
         let patient = if self.terms.is_explicit { self } else { &self.with_timeout(Duration::MAX) };
         patient.operate(|reply| Operation::Ready { reply })
     }
 
-    /// Resolves if the cluster would keep serving without this replica. Ask before each step of a
-    /// rolling restart, and stop only one replica at a time, since the answer reserves nothing.
+    /// Succeeds if the cluster would keep serving without this replica. Call it before each step of
+    /// a rolling restart. It does not reserve anything, so stop only one replica at a time.
     ///
-    /// The answer rests on evidence: the replica commits an empty write, and checks that a quorum
-    /// of the *other* voters has persisted and applied it. If that does not happen within the
-    /// timeout, it fails with [`Reason::QuorumAtRisk`]. It always fails for one of one or two
-    /// voters, and always succeeds for a member that does not vote.
+    /// To find out, the replica commits an empty write and checks that a quorum of the *other*
+    /// voters has persisted and applied it. If that does not happen before the timeout, the call
+    /// fails with [`Reason::QuorumAtRisk`]. It always fails for a voter in a cluster with one or
+    /// two voters, and always succeeds for a non-voting member.
     #[must_use]
     pub fn safe_to_stop(&self) -> Pending<()> {
         self.operate(|reply| Operation::SafeToStop { reply })
     }
 
-    /// Creates a new cluster of the members that this replica was started with. Call it **once**,
-    /// at any one of them, when an operator asks for it. Never call it at each start: a replica
-    /// that has lost its disk and cannot reach its cluster may then create a second one.
+    /// Creates a new cluster from the members that this replica was started with. Call it **once**,
+    /// on any one member, when an operator asks for it. Never call it on every start, because a
+    /// replica that has lost its disk and cannot reach its cluster could then create a second
+    /// cluster.
     ///
-    /// All members must run, with empty or restored directories. The call waits
-    /// up to 30 s for that, and 2 s of those for a member of an existing cluster to reach them. If
-    /// there is a cluster, it changes nothing: see [`Initialized::is_new`].
+    /// All members must be running, with empty or restored directories. The call waits up to 30 s
+    /// for them. That includes a grace period of 2 s, in which members of an existing cluster have
+    /// a chance to connect. If a cluster already exists, nothing changes; see
+    /// [`Initialized::is_new`].
     ///
-    /// Fails with [`Reason::NotInitialized`]. The request is not stored: it also ends when the
-    /// future is dropped or the replica stops.
+    /// Fails with [`Reason::NotInitialized`] on timeout. The request is not persisted, so it is
+    /// also cancelled when you drop the future or the replica stops.
     #[must_use]
     pub fn init(&self) -> Pending<Initialized> {
         self.init_with(INIT_GRACE, self.explicit_timeout().unwrap_or(INIT_TIMEOUT))
@@ -76,23 +78,26 @@ impl Handle {
         self.terms.is_explicit.then(|| Duration::from_nanos(self.terms.timeout.0))
     }
 
-    /// [`Handle::init`] with other periods. A shorter `grace` is only for addresses that no cluster
-    /// can have.
+    /// Like [`Handle::init`], with a custom grace period and timeout. Only shorten `grace` if no
+    /// existing cluster can possibly use these addresses.
     #[must_use]
     pub fn init_with(&self, grace: Duration, timeout: Duration) -> Pending<Initialized> {
         self.operate(|reply| Operation::Init(Init { grace, timeout, reply }))
     }
 
-    /// Makes replica `node`, which runs with an empty directory at `address`, a voter. It catches
-    /// up as a learner first. Resolves to the new configuration when that is the only one in force.
-    /// The member gets no data of the application: [`Handle::change_member`] takes that, too.
+    /// Adds replica `node` as a voter. It must be running at `address` with an empty directory, and
+    /// first catches up as a learner. Resolves to the new configuration once that is the only one
+    /// in force. To attach application data to the member, use [`Handle::change_member`].
     ///
-    /// It waits as long as that replica is connected and catching up. Any other obstacle fails it
-    /// after twice the request timeout, as [`Failure::Unknown`] with the leader's reason.
-    /// [`Handle::with_timeout`] limits the whole call instead. After a failure the replica may
-    /// remain a learner: call this again, or remove that member. Dropping the future also gives up,
-    /// and so does [`Handle::remove_member`] of that replica at any member. Meanwhile, any other
-    /// membership change at this replica fails with [`Reason::Busy`].
+    /// The call keeps waiting as long as the new replica is connected and catching up. If anything
+    /// else blocks the change, it fails after twice the request timeout with [`Failure::Unknown`]
+    /// and the leader's reason. You can use [`Handle::with_timeout`] to limit the whole call
+    /// instead.
+    ///
+    /// After a failure, the replica may remain a learner; call this again or remove the member.
+    /// Dropping the future also cancels the change, as does calling [`Handle::remove_member`] for
+    /// that replica on any member. While the call is in progress, any other membership change on
+    /// this replica fails with [`Reason::Busy`].
     #[must_use]
     pub fn add_member(
         &self,
@@ -102,9 +107,12 @@ impl Handle {
         self.change_member(MemberChange::Voter(peer_address(node, address)))
     }
 
-    /// As [`Handle::add_member`], and member `old` leaves in the change in which `new` becomes a
-    /// voter. With equal IDs, a voter that has lost its disk votes again with the new one; for
-    /// one that has not, this is an obstacle as above.
+    /// Like [`Handle::add_member`], but also removes member `old` in the same change that makes
+    /// `new` a voter.
+    ///
+    /// Pass the same ID twice to let a voter that has lost its disk vote again with its new disk.
+    /// If that voter has not lost its disk, the change is blocked and fails as described for
+    /// `add_member`.
     #[must_use]
     pub fn replace_member(
         &self,
@@ -116,27 +124,28 @@ impl Handle {
         self.change_member(MemberChange::Replace { old: old.into(), new })
     }
 
-    /// Removes a member, as [`Handle::add_member`] adds one. It can be shut down afterwards.
+    /// Removes a member, which you can shut down afterwards. Waits and fails like
+    /// [`Handle::add_member`].
     #[must_use]
     pub fn remove_member(&self, node: impl Into<NodeId>) -> Pending<Configuration> {
         self.change_member(MemberChange::Remove(node.into()))
     }
 
-    /// The general form of [`Handle::add_member`], which also adds a learner, moves a member, and
-    /// publishes an address for clients. A learner is complete when it is a member, however far it
-    /// is behind.
+    /// The general form of [`Handle::add_member`]. It can also add a learner, move a member to a
+    /// new address, or publish a client address. Adding a learner completes as soon as it is a
+    /// member, however far behind it is.
     #[must_use]
     pub fn change_member(&self, goal: MemberChange) -> Pending<Configuration> {
         self.operate(|reply| Operation::Members { goal, reply })
     }
 
-    /// Sets the maximum size of a submission for the whole cluster, to at most 32 MiB less 1 KiB.
-    /// Resolves when the limit is in force at this replica; the others follow as they apply the
-    /// log. It is part of the replicated state, and so of checkpoints and backups.
+    /// Sets the maximum size of a submission for the whole cluster, up to 32 MiB minus 1 KiB.
+    /// Resolves when the limit is in force on this replica; the others follow as they apply the
+    /// log. The limit is part of the replicated state, so checkpoints and backups include it.
     ///
-    /// This needs a quorum and nothing else: every replica carries and stores commands of any
-    /// permitted size. Larger commands that were admitted before a lower limit still take effect.
-    /// A second call at this replica meanwhile fails with [`Reason::Busy`].
+    /// This only needs a quorum, because every replica can transfer and store commands of any
+    /// permitted size. If you lower the limit, larger commands that were already admitted still
+    /// take effect. A concurrent second call on this replica fails with [`Reason::Busy`].
     #[must_use]
     pub fn set_command_bytes_max(&self, bytes: usize) -> Pending<()> {
         if bytes > COMMAND_BYTES_LIMIT {
@@ -146,30 +155,31 @@ impl Handle {
         self.operate(|reply| Operation::Limit { bytes, reply })
     }
 
-    /// Writes a backup to `out`, and flushes it, while commands continue. It contains everything
-    /// that was acknowledged before the call. To sync a file is up to the caller.
+    /// Writes a backup to `out` and flushes it, while commands continue. The backup contains every
+    /// write that was acknowledged before the call. If `out` is a file, you still have to fsync it.
     ///
     /// # Errors
-    /// [`BackupError`], also without a leader, and if `out` blocks for 30 s.
+    /// See [`BackupError`]. The backup also fails if there is no leader, or if `out` blocks for 30
+    /// s.
     ///
     /// # Panics
-    /// Inside an async runtime, since it blocks: use `spawn_blocking` there.
+    /// Panics inside an async runtime, because it blocks. Use `spawn_blocking` there.
     pub fn backup(&self, out: impl Write) -> Result<CheckpointTaken, BackupError> {
         let start = Instant::now();
         self.barrier().wait()?;
         let taken = self.remaining(start)?.checkpoint().wait()?;
         let mut blocks =
             Blocks { handle: self, start, slot: taken.slot, next: 0, rest: Bytes::new(), out };
-        // After a long pause, the blocks may be those of another snapshot of the same slot.
+        // After a long pause, the blocks may come from another snapshot of the same slot.
         let verified =
             BlockStream::new(&mut blocks).and_then(|mut it| io::copy(&mut it, &mut io::sink()));
         if verified.is_err() {
-            // A request behind the last block releases the snapshot for the next backup.
+            // Reading past the last block releases the snapshot for the next backup.
             drop(self.checkpoint_blocks(taken.slot, u64::MAX));
         }
         verified.map_err(|error| -> BackupError {
-            error.downcast().unwrap_or_else(|damage| {
-                Failure::Rejected(Reason::CheckpointUnreadable(damage.to_string())).into()
+            error.downcast().unwrap_or_else(|corruption| {
+                Failure::Rejected(Reason::CheckpointUnreadable(corruption.to_string())).into()
             })
         })?;
         blocks.out.flush()?;

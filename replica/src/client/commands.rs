@@ -1,4 +1,12 @@
-//! [`Commands`]: the payload of a proposal.
+//! [`Commands`], the payload of a proposal.
+//!
+//! # Large values
+//!
+//! For large values, copying takes most of the CPU time. Without sharing, the leader would copy a
+//! value four times: into a command, a batch, the log and the store. A large command is therefore
+//! encoded with headroom for the batch headers, and its buffer becomes the log entry. The window,
+//! an in-memory log and the state machine then all share that buffer. A reference keeps the whole
+//! buffer alive, so we only share buffers that are at most twice the size of their contents.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, put_item, put_varint};
@@ -7,7 +15,7 @@ use quorate_transport::{Buffer, BufferPool};
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The longest prefix of an item.
+/// The maximum size of an item's length prefix.
 pub(crate) const LENGTH_BYTES_MAX: usize = 5;
 /// The headers of a batch with one group.
 const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
@@ -19,19 +27,21 @@ const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
 #[derive(Debug)]
 pub struct Commands {
     buffer: Payload,
-    /// A buffer of the transport stands in for `buffer` until its headers are written. It becomes
-    /// a payload only then, since `Bytes` over foreign memory never become mutable again.
+    /// A buffer from the transport's pool, used instead of `buffer` until the headers are written.
+    /// We only turn it into a payload then, because `Bytes` over foreign memory can never become
+    /// mutable again.
     pooled: Option<Box<Buffer>>,
     /// Bytes before the first item.
     headroom: usize,
 }
 
 impl Commands {
-    /// Length from which the buffer of [`Commands::encode`] becomes the leader's log entry.
+    /// The size from which the buffer of [`Commands::encode`] becomes the leader's log entry
+    /// without being copied.
     pub const LARGE_BYTES: usize = Value::LARGE_BYTES;
 
-    /// The items that `write` appends to a buffer, behind room for the headers of a batch.
-    /// `capacity` is their expected length.
+    /// Builds commands from the items that `write` appends to a buffer. `capacity` is their
+    /// expected total length. The buffer starts with headroom for the batch headers.
     pub fn encode(capacity: usize, write: impl FnOnce(&mut BytesMut)) -> Self {
         let mut buffer = BytesMut::with_capacity(HEADROOM_BYTES + capacity);
         buffer.put_bytes(0, HEADROOM_BYTES);
@@ -43,8 +53,8 @@ impl Commands {
         }
     }
 
-    /// One command of `length` bytes, which `write` fills. A large one is built in `pool`, if that
-    /// has room.
+    /// Builds one command of `length` bytes, which `write` fills in. A large command is built in
+    /// `pool` if there is space.
     pub(crate) fn build(
         length: usize,
         pool: Option<&Arc<BufferPool>>,
@@ -92,8 +102,9 @@ impl Commands {
         self.headroom > 0 && self.len() >= Self::LARGE_BYTES
     }
 
-    /// Writes `headers` before the items, and returns both. `None` if the items must be copied:
-    /// they are small, their buffer is too large to keep, or an earlier batch still uses it.
+    /// Writes `headers` in front of the items and returns both. Returns `None` if the items have to
+    /// be copied instead, because they are small, their buffer is too large to keep, or an earlier
+    /// batch still uses it.
     pub(crate) fn prepend_headers(&mut self, headers: impl FnOnce() -> BytesMut) -> Option<Bytes> {
         if let Some(mut pooled) = self.pooled.take() {
             pooled[..HEADROOM_BYTES].copy_from_slice(&headers());
@@ -105,7 +116,7 @@ impl Commands {
         }
 
         let mut buffer = BytesMut::from(Bytes::from(std::mem::take(&mut self.buffer)));
-        // A reference keeps the whole buffer, so decision 40 limits it to twice its contents.
+        // A reference keeps the whole buffer alive, so it may be at most twice its contents.
         let is_compact = buffer.capacity() <= 2 * buffer.len();
         buffer[..HEADROOM_BYTES].copy_from_slice(&headers());
         self.buffer = buffer.freeze().into();

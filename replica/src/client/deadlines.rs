@@ -9,7 +9,8 @@ use std::sync::{Arc, Weak};
 
 type Slot<T> = Mutex<Option<ReplySender<T>>>;
 
-/// A reply that [`Deadlines`] may send first. The operation itself continues in that case.
+/// A reply that [`Deadlines`] may answer with a timeout first. The operation itself continues in
+/// that case.
 pub(crate) struct TimedReply<T = Bytes>(Arc<Slot<T>>);
 
 impl<T> TimedReply<T> {

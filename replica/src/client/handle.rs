@@ -1,4 +1,4 @@
-//! The interface for clients in the same process.
+//! [`Handle`], the interface for clients in the replica's own process.
 
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
 use crate::client::operations::Operation;
@@ -22,8 +22,10 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Sends requests to the local replica. Clones share the replica. All methods may be called from
-/// any thread, inside or outside an async runtime.
+/// Sends commands, queries and admin requests to the local replica.
+///
+/// Clones of a handle refer to the same replica. You can call its methods from any thread, inside
+/// or outside an async runtime. Most of them return a [`Pending`], which you can await or block on.
 #[derive(Clone, Debug)]
 pub struct Handle {
     pub(crate) shared: Arc<Shared>,
@@ -35,16 +37,16 @@ impl Handle {
         Self { terms: Terms::new(shared.request_timeout), shared }
     }
 
-    /// A handle whose requests have this timeout instead of
-    /// [`crate::NodeOptions::request_timeout`]. It is as cheap as a clone, so each request can have
-    /// its own: `handle.with_timeout(left).propose(command)`.
+    /// Returns a handle whose requests use this timeout instead of
+    /// [`crate::NodeOptions::request_timeout`]. This is as cheap as a clone, so each request can
+    /// have its own timeout: `handle.with_timeout(left).propose(command)`.
     ///
-    /// The timeout counts from when the replica's thread takes the request, and is checked every
-    /// 20 ms.
+    /// The timeout starts when the replica's thread picks up the request, and is checked every 20
+    /// ms.
     ///
     /// Some operations take longer as the state grows: [`ready`](Self::ready),
     /// [`checkpoint`](Self::checkpoint), [`backup`](Self::backup), and waiting for a new member to
-    /// catch up. They ignore the default timeout, but honour one that is set here.
+    /// catch up. They ignore the default timeout, but do honour one that you set here.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
@@ -53,19 +55,19 @@ impl Handle {
         }
     }
 
-    /// A handle for requests on behalf of clients that can turn to another replica, as those of a
-    /// network service can. It differs in two ways:
+    /// Returns a handle for relaying requests from clients that could fail over to another replica,
+    /// such as the clients of a network service. It differs from a normal handle in two ways:
     ///
     /// * While this replica is [unavailable](Availability::Unavailable), a request that has not
-    ///   left it is rejected after 200 ms, and does not wait for its timeout.
-    /// * Dropping the [`Pending`] of a command gives it up, as its timeout would. With other
-    ///   handles such a command still takes effect.
+    ///   been sent to the leader yet is rejected after 200 ms instead of waiting for its timeout.
+    /// * Dropping a command's [`Pending`] abandons the command, as if it had timed out. With a
+    ///   normal handle, the command would still take effect.
     #[must_use]
     pub fn for_relay(&self) -> Self {
         Self { terms: Terms { is_relayed: true, ..self.terms }, ..self.clone() }
     }
 
-    /// Every request of a handle takes this way.
+    /// All of a handle's requests go through here.
     #[inline]
     pub(super) fn submit<T>(&self, body: impl FnOnce(ReplySender<T>) -> Body) -> Pending<T> {
         let (reply, receiver) = oneshot::channel();
@@ -77,8 +79,8 @@ impl Handle {
         self.submit(|reply| Body::Operation(Box::new(ask(reply))))
     }
 
-    /// Limits `wait` to this handle's explicit timeout. The replica's thread is the timer, since
-    /// the caller may have no async runtime.
+    /// Limits `wait` to this handle's explicit timeout. The replica's thread acts as the timer,
+    /// because the caller may not have an async runtime.
     pub(super) async fn within_timeout<T>(
         &self,
         wait: impl Future<Output = Result<T, Failure>>,
@@ -107,8 +109,8 @@ impl Handle {
         })
     }
 
-    /// Proposes one command. Resolves to its reply after the command was persisted by a majority
-    /// and applied here.
+    /// Proposes one command. Resolves to its reply once a majority has persisted the command and
+    /// this replica has applied it.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
         if command.len() >= Commands::LARGE_BYTES && self.shared.buffer_pool.is_some() {
@@ -117,14 +119,15 @@ impl Handle {
         self.propose_items(1, Commands::single(command)).single()
     }
 
-    /// As [`Handle::propose`], for a command of `length` bytes that `write` builds in place, before
-    /// this returns. It must fill all of them: they may hold parts of earlier commands. It is not
-    /// called if `length` exceeds [`Handle::command_bytes_max`]. If it panics, nothing is proposed.
+    /// Like [`Handle::propose`], but lets `write` build a command of `length` bytes in place.
+    /// `write` runs before this method returns, and must fill the whole buffer, which may still
+    /// contain parts of earlier commands. It is not called if `length` exceeds
+    /// [`Handle::command_bytes_max`]. If it panics, nothing is proposed.
     ///
-    /// From [`Commands::LARGE_BYTES`] on, that place becomes the leader's log entry. With RDMA and
-    /// `AdapterOptions::buffer_pool_bytes` it lies in registered memory, so that the card sends it
-    /// to all followers without any copy. Both hold only at the leader: a follower copies the
-    /// command in order to forward it.
+    /// For commands of at least [`Commands::LARGE_BYTES`], the buffer itself becomes the leader's
+    /// log entry. With RDMA and `AdapterOptions::buffer_pool_bytes`, the buffer is in registered
+    /// memory, so the NIC sends it to all followers without any copy. Both only apply on the
+    /// leader, because a follower has to copy the command to forward it.
     ///
     /// ```
     /// # fn store(replica: &quorate_replica::Handle, image: &std::fs::File) {
@@ -137,7 +140,7 @@ impl Handle {
     /// ```
     #[must_use]
     pub fn propose_with(&self, length: usize, write: impl FnOnce(&mut [u8])) -> Pending {
-        // The limit is checked again with the length prefix. This check precedes the allocation.
+        // Check before allocating. The limit is checked again later, including the length prefix.
         let limit = self.command_bytes_max();
         if length > limit {
             let (reply, receiver) = oneshot::channel();
@@ -149,13 +152,14 @@ impl Handle {
         self.propose_items(1, commands).single()
     }
 
-    /// Proposes several commands as one request, which costs much less than one request each. They
-    /// are applied in this order, in one slot, with no other command between them.
-    /// [`Handle::command_bytes_max`] limits them together, and there must be at least one.
+    /// Proposes several commands as one request, which is much cheaper than one request per
+    /// command. They are applied in order, in a single slot, with no other command in between.
+    /// There must be at least one command, and [`Handle::command_bytes_max`] limits their total
+    /// size.
     ///
-    /// Resolves to their replies. Once these exceed 16 MiB, or the
-    /// [work](crate::StateMachine::last_work) of a batch is spent, the remaining commands are not
-    /// executed and have no reply: propose them again.
+    /// Resolves to their replies. If the replies exceed 16 MiB, or the batch's
+    /// [work](crate::StateMachine::last_work) budget runs out, the remaining commands are not
+    /// executed and get no reply. Propose those again.
     #[must_use]
     pub fn propose_all(
         &self,
@@ -171,35 +175,37 @@ impl Handle {
         PendingReplies(self.propose_items(count, items))
     }
 
-    /// [`Handle::propose_all`] for a front end that frames its commands itself, without a copy.
+    /// Like [`Handle::propose_all`], but avoids a copy for front ends that do their own framing.
     ///
-    /// Proposes `count` commands, each an *item*: its length as LEB128, and its bytes. They are
-    /// applied in this order, after everything that this handle and its clones proposed before.
-    /// Resolves to one reply per command, again as items. Once these exceed 16 MiB, the remaining
-    /// commands are not executed and have no reply: propose them again.
+    /// Proposes `count` commands, each encoded as an item: its length in LEB128, followed by its
+    /// bytes. They are applied in order, after everything that this handle and its clones have
+    /// proposed before. Resolves to one reply per command, also encoded as items. If the replies
+    /// exceed 16 MiB, the remaining commands are not executed and get no reply. Propose those
+    /// again.
     #[must_use]
     pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
         self.propose_under(None, count, commands.into())
     }
 
-    /// Proposes one whole command group (header and commands, see [`batch`]) of a session that the
-    /// client numbers itself, and may continue at another replica. Commands to the control session
-    /// open and close such sessions. Resolves when the group is applied here; a retry returns the
-    /// first outcome.
+    /// Proposes one complete command group (a header and its commands, see [`batch`]). This is for
+    /// clients that assign their own sequence numbers, so that they can continue their session on
+    /// another replica. Such sessions are opened and closed by commands to the control session.
+    ///
+    /// Resolves when this replica has applied the group. A retry returns the original outcome.
     #[must_use]
     #[doc(hidden)]
     pub fn propose_group(&self, group: Bytes) -> Pending<GroupOutcome> {
         self.submit(|reply| Body::Group { bytes: group, reply })
     }
 
-    /// Runs one query.
+    /// Runs one read-only query with the given consistency, and resolves to its reply.
     #[must_use]
     pub fn query(&self, query: &[u8], consistency: Consistency) -> Pending {
         self.query_items(1, item(query), consistency).single()
     }
 
-    /// Runs `count` queries, each a length-prefixed item, on one state. Once the replies exceed
-    /// 2 MiB, the remaining queries have none: repeat them.
+    /// Runs `count` queries, each a length-prefixed item, against the same state. If the replies
+    /// exceed 2 MiB, the remaining queries get no reply, and you need to send them again.
     #[must_use]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
         self.submit(|reply| Body::Read {
@@ -208,168 +214,173 @@ impl Handle {
         })
     }
 
-    /// A read barrier: resolves to an empty reply when this replica has applied everything that was
-    /// acknowledged before the call.
+    /// A read barrier. Resolves to an empty reply once this replica has applied every write that
+    /// was acknowledged before the call.
     #[must_use]
     pub fn barrier(&self) -> Pending {
         self.query_items(0, Bytes::new(), Consistency::Linearizable)
     }
 
-    /// Reads the commands and time stamps from slot `first` on, from about 1 MiB of this replica's
-    /// log. If that slot is not applied yet, it waits for it; after the request timeout it resolves
-    /// without commands. To follow the log, call it again with [`Committed::next`].
+    /// Reads commands and timestamps from this replica's log, starting at slot `first` and covering
+    /// about 1 MiB. If that slot has not been applied yet, the call waits for it, and resolves with
+    /// no commands after the request timeout. To follow the log, call this again with
+    /// [`Committed::next`].
     ///
-    /// Fails with [`crate::Reason::Trimmed`] if the slot is gone: see [`Handle::retain_log`].
-    /// On a replica that is [unavailable](Availability::Unavailable), a read that finds nothing
-    /// fails too, so that the reader does not mistake an outage for an idle cluster.
+    /// Fails with [`crate::Reason::Trimmed`] if the slot is no longer in the log; see
+    /// [`Handle::retain_log`]. If the replica is [unavailable](Availability::Unavailable), a read
+    /// that finds nothing also fails, so that you don't mistake an outage for an idle cluster.
     #[must_use]
     pub fn read_log(&self, first: Slot) -> Pending<Committed> {
         self.operate(|reply| Operation::ReadLog { first, reply })
     }
 
-    /// Keeps this replica's log from slot `first` on, until the next call or its stop, and up to
-    /// [`crate::NodeOptions::retained_log_bytes_max`]. `None` ends that.
+    /// Keeps this replica's log from slot `first` on, up to a size of
+    /// [`crate::NodeOptions::retained_log_bytes_max`]. The setting lasts until the next call or
+    /// until the replica stops. Pass `None` to release the log.
     ///
-    /// A replica that has to fetch the state from a peer loses the slots before it. So does one
-    /// whose storage is ahead of its commit slot after a crash, if no leader commits without it.
+    /// Earlier slots can still be lost in two cases: when the replica has to fetch the state from a
+    /// peer, and when its storage is ahead of its commit slot after a crash and no leader can
+    /// commit without it.
     pub fn retain_log(&self, first: Option<Slot>) {
         self.shared.retained_from.store(first.map_or(u64::MAX, |first| first.0), Ordering::Relaxed);
     }
 
-    /// Takes a checkpoint now. Resolves when it is durable; at once if nothing was applied since
-    /// the newest one. A durable state machine takes a snapshot instead, which must be read within
-    /// 5 s.
+    /// Takes a checkpoint now, and resolves when it is durable. Resolves immediately if nothing has
+    /// been applied since the newest checkpoint. A durable state machine takes a snapshot instead,
+    /// which you must start reading within 5 s.
     #[must_use]
     pub fn checkpoint(&self) -> Pending<CheckpointTaken> {
         self.operate(|reply| Operation::Checkpoint { reply })
     }
 
-    /// Reads encoded blocks of the checkpoint at `slot`, from block number `first` on: up to 1 MiB,
-    /// and nothing after the last one. All blocks together are a backup, which
-    /// [`crate::restore`] turns into a new cluster.
+    /// Reads up to 1 MiB of encoded blocks from the checkpoint at `slot`, starting at block number
+    /// `first`. The result is empty after the last block. Together, the blocks form a backup, which
+    /// [`crate::restore`] can turn into a new cluster.
     #[must_use]
     #[doc(hidden)]
     pub fn checkpoint_blocks(&self, slot: Slot, first: u64) -> Pending {
         self.operate(|reply| Operation::Blocks { slot, first, reply })
     }
 
-    /// Replaces the state of a replica that has [diverged](Status::diverged) by a checkpoint of a
-    /// peer. Resolves when the rebuild has begun; it is complete when the status no longer reports
-    /// the divergence. Fails with [`crate::Reason::NotDiverged`] or
-    /// [`crate::Reason::NoCheckpoints`].
+    /// Replaces the state of a [diverged](Status::diverged) replica with a peer's checkpoint.
+    /// Resolves when the rebuild has started. It is complete when the status no longer reports the
+    /// divergence. Fails with [`crate::Reason::NotDiverged`] or [`crate::Reason::NoCheckpoints`].
     #[must_use]
     pub fn rebuild(&self) -> Pending<()> {
         self.operate(|reply| Operation::Rebuild { reply })
     }
 
-    /// Sets replicated time back to the clocks of a majority, which ends
-    /// [`crate::Problem::TimeAhead`]. Check first that those clocks are right. This replica must be
-    /// leader. [`crate::StateMachine::set_time_back`] decides what happens to deadlines.
+    /// Sets replicated time back to the majority's clocks, which clears
+    /// [`crate::Problem::TimeAhead`]. Make sure that those clocks are correct first. This replica
+    /// must be the leader. [`crate::StateMachine::set_time_back`] decides what happens to
+    /// deadlines.
     ///
-    /// Resolves when the leader has taken the request; [`Status::time_skew_ms`] shows the outcome.
-    /// A change of the leader may lose it, and repeating it is harmless.
+    /// Resolves when the leader has accepted the request; check [`Status::time_skew_ms`] for the
+    /// result. The request can be lost in a leader change, but it is safe to retry.
     #[must_use]
     pub fn reset_time(&self) -> Pending<()> {
         self.operate(|reply| Operation::ResetTime { reply })
     }
 
-    /// Changes the membership of the cluster. This replica must be leader. Resolves to the slot of
-    /// the new configuration once it is proposed. The change is complete
-    /// when [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
+    /// Proposes a single membership change. This replica must be the leader. Resolves to the new
+    /// configuration's slot as soon as it is proposed. The change is complete when
+    /// [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
     ///
-    /// This is a single step, and does not notice a disk that hangs: see [`Handle::change_member`].
+    /// This is a low-level step that does not check for stalled disks. You usually want
+    /// [`Handle::change_member`] instead.
     #[must_use]
     pub fn change_members(&self, change: Change) -> Pending<Slot> {
         self.operate(|reply| Operation::Change { change, reply })
     }
 
-    /// Transfers leadership to `to`, or to the most suitable replica. This replica must be leader.
-    /// It serves commands until its successor has received all of its proposals; then commands wait
-    /// some milliseconds for the election. Resolves to the new leader.
+    /// Transfers leadership to `to`, or to the most suitable replica if `to` is `None`, and
+    /// resolves to the new leader. This replica must be the leader. It keeps serving commands until
+    /// its successor has received all of its proposals. After that, commands wait a few
+    /// milliseconds for the election.
     #[must_use]
     pub fn transfer(&self, to: Option<NodeId>) -> Pending<NodeId> {
         self.operate(|reply| Operation::Transfer { to, reply })
     }
 
-    /// Subscribes to the notifications from now on.
+    /// Subscribes to all future [notifications](Subscription).
     #[must_use]
     pub fn subscribe(&self) -> Subscription {
         Subscription(self.shared.notifications.subscribe())
     }
 
-    /// Sets the application tag of this replica. Each other replica shows it in
-    /// [`crate::PeerStatus`]. It travels with the next row; only the newest tag is kept.
+    /// Sets this replica's application tag, which the other replicas show in [`crate::PeerStatus`].
+    /// The tag is sent with the next row, and only the newest value is kept.
     pub fn set_app_tag(&self, app_tag: u32) {
         self.shared.app_tag.store(app_tag, Ordering::Relaxed);
         self.shared.wake();
     }
 
-    /// The newest slot that may be visible in replies from this replica. A client that continues at
-    /// another replica passes it as [`Consistency::AtLeast`].
+    /// The newest slot that may be visible in this replica's replies. A client that switches to
+    /// another replica can pass it as [`Consistency::AtLeast`] to avoid reading older data.
     #[must_use]
     pub fn applied_slot(&self) -> Slot {
         Slot(self.shared.applied.load(Ordering::Acquire))
     }
 
-    /// Whether the replica's thread has ended.
+    /// Whether the replica has stopped.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.shared.stopped.load(Ordering::Acquire)
     }
 
-    /// Resolves when the replica's thread has ended.
+    /// Waits until the replica has stopped.
     pub async fn stopped(&self) {
-        // Created before the check, so that no notification is missed.
+        // Create this before the check, so that we cannot miss a notification.
         let notified = self.shared.on_stop.notified();
         if !self.is_stopped() {
             notified.await;
         }
     }
 
-    /// Whether this replica can serve. Cheaper than [`Handle::status`].
+    /// Whether this replica can currently serve requests. Cheaper than [`Handle::status`].
     #[must_use]
     pub fn availability(&self) -> Availability {
         Availability::ALL[usize::from(self.shared.availability.load(Ordering::Relaxed))]
     }
 
-    /// The time stamp that a batch would have got in the last turn of this replica. A client that
-    /// numbers its commands derives their deadlines from it.
+    /// The timestamp that a batch would have received in this replica's last event loop iteration.
+    /// Clients that assign their own sequence numbers derive their deadlines from it.
     #[must_use]
     #[doc(hidden)]
     pub fn stamp_ms(&self) -> u64 {
         self.shared.stamp_ms.load(Ordering::Relaxed)
     }
 
-    /// Whether the state machine is running a query at this moment.
+    /// Whether the state machine is running a query right now.
     #[must_use]
     #[doc(hidden)]
     pub fn is_querying(&self) -> bool {
         self.shared.is_querying.load(Ordering::Relaxed)
     }
 
-    /// The known leader. Cheaper than [`Handle::status`].
+    /// The current leader, if this replica knows one. Cheaper than [`Handle::status`].
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         Some(NodeId(self.shared.leader.load(Ordering::Relaxed))).filter(|node| node.0 != 0)
     }
 
-    /// Maximum size of a submission: the cluster's limit, as far as this replica has applied the
-    /// log. Each command counts with its length prefix, of up to four bytes.
-    /// [`Handle::set_command_bytes_max`] changes the limit.
+    /// The maximum size of a submission. This is the cluster-wide limit as of this replica's
+    /// applied slot, and [`Handle::set_command_bytes_max`] changes it. Each command's length
+    /// prefix, which takes up to four bytes, counts toward the limit.
     #[inline]
     #[must_use]
     pub fn command_bytes_max(&self) -> usize {
         self.shared.quota.command_bytes_max()
     }
 
-    /// The status of the replica, at most about 50 ms old.
+    /// The replica's status, at most about 50 ms old.
     #[must_use]
     pub fn status(&self) -> Status {
         self.shared.status.get()
     }
 
-    /// The metrics of the replica in the text format of Prometheus, for the `/metrics` endpoint of
-    /// your service. [`crate::status::metrics::Page`] adds yours.
+    /// The replica's metrics in the Prometheus text format, for your service's `/metrics` endpoint.
+    /// Use [`crate::status::metrics::Page`] to add your own.
     #[must_use]
     pub fn metrics(&self) -> String {
         Page::new(&self.status()).into_text()
@@ -385,14 +396,15 @@ fn item(bytes: &[u8]) -> Bytes {
 
 /// Concurrent reads and watches.
 impl Handle {
-    /// Freezes the state for a read of any size and type on any thread.
-    /// Commands continue while the caller reads. The view is as fresh as a query with this
-    /// consistency, and fails as that would.
+    /// Takes a read-only snapshot of the state, which you can read on any thread for as long as you
+    /// like while commands continue. The view is as fresh as a query with the same consistency, and
+    /// can fail for the same reasons.
     ///
-    /// `V` is the type that [`crate::StateMachine::view`] has boxed. If that method is missing or
-    /// returns another type, the reason is [`Reason::QueryFailed`].
+    /// `V` is the type that [`crate::StateMachine::view`] boxes. If that method is not implemented
+    /// or returns another type, this fails with [`Reason::QueryFailed`].
     ///
-    /// A view keeps what later commands have replaced, in memory or on disk, until it is dropped.
+    /// Until you drop it, a view holds on to data that later commands have replaced, in memory or
+    /// on disk.
     #[must_use]
     pub fn view<V: Send + 'static>(&self, consistency: Consistency) -> Pending<View<V>> {
         self.submit(|reply| {
@@ -401,22 +413,24 @@ impl Handle {
         })
     }
 
-    /// Resolves to the applied slot of this replica, as soon as that is above `slot`. Without an
-    /// [explicit timeout](Handle::with_timeout) it waits indefinitely, and lets an idle replica
-    /// sleep. A watch alternates between this and a [view](Handle::view).
+    /// Waits until this replica has applied a slot after `slot`, and returns its applied slot. To
+    /// watch for changes, alternate between this method and [`Handle::view`]. Without an [explicit
+    /// timeout](Handle::with_timeout) it waits indefinitely, and does not keep an idle replica
+    /// awake.
     ///
     /// # Errors
-    /// If the replica stops or becomes [unavailable](Availability::Unavailable), so that the caller
-    /// does not mistake that for an idle cluster.
+    /// Fails if the replica stops or becomes [unavailable](Availability::Unavailable), so that you
+    /// don't mistake an outage for an idle cluster.
     pub async fn applied_after(&self, slot: Slot) -> Result<Slot, Failure> {
         self.within_timeout(self.wait_until_applied_after(slot)).await
     }
 
     async fn wait_until_applied_after(&self, slot: Slot) -> Result<Slot, Failure> {
         loop {
-            // The replica stores the slot and then reads the flag. With the opposite order here, at
-            // least one of the two sees the other's write. It clears the flag before it notifies,
-            // and that reaches each future that exists by then, polled or not. So does its stop.
+            // The replica stores the slot and then reads the flag. We do the opposite here, so at
+            // least one side sees the other's write. The replica clears the flag before it
+            // notifies, and the notification reaches every future that exists by then, polled or
+            // not. The same holds when it stops.
             let notified = self.shared.on_applied.notified();
             self.shared.is_applied_awaited.store(true, Ordering::SeqCst);
             let applied = Slot(self.shared.applied.load(Ordering::SeqCst));
@@ -433,9 +447,9 @@ impl Handle {
         }
     }
 
-    /// Replicated time in milliseconds since 1970, as this replica continues it with its monotonic
-    /// clock. `None` until the replica has joined its cluster. It is for display: only the time
-    /// that a command gets is the same on all replicas.
+    /// This replica's estimate of replicated time, in milliseconds since 1970, or `None` until it
+    /// has joined its cluster. The estimate is extrapolated with the local monotonic clock, so use
+    /// it only for display. Only the time that is passed to a command is the same on all replicas.
     #[must_use]
     pub fn time_ms(&self) -> Option<u64> {
         let at_start_ms = self.shared.time_at_start_ms.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! [`Leadership`]: work that only the leader may do.
+//! [`Leadership`], for work that only the leader may do.
 
 use crate::client::commands::Commands;
 use crate::client::handle::Handle;
@@ -8,10 +8,12 @@ use crate::client::request::EpochState;
 use quorate_consensus::Ballot;
 use std::sync::atomic::Ordering;
 
-/// One leadership of the local replica, under one ballot: see [`Handle::leadership`].
+/// One period in which the local replica is the leader, identified by its ballot. See
+/// [`Handle::leadership`].
 ///
-/// A replica learns late that its leadership has ended, for example after a pause of its process.
-/// So an effect must be guarded: by [`Leadership::propose`], or in another system by the ballot.
+/// A replica may only find out later that it has lost leadership, for example after its process was
+/// paused. You must therefore guard every effect, either by using [`Leadership::propose`], or by
+/// passing the ballot to the external system as a fencing token.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     handle: Handle,
@@ -19,11 +21,11 @@ pub struct Leadership {
 }
 
 impl Handle {
-    /// Resolves when this replica leads, and has applied every command of earlier leaders that will
-    /// take effect before its own.
+    /// Waits until this replica is the leader, and has applied every command from earlier leaders
+    /// that will take effect before its own.
     ///
     /// # Errors
-    /// If the replica stops, or an [explicit timeout](Handle::with_timeout) expires.
+    /// Fails if the replica stops, or if an [explicit timeout](Handle::with_timeout) expires.
     pub async fn leadership(&self) -> Result<Leadership, Failure> {
         self.within_timeout(self.wait_for_leadership()).await
     }
@@ -40,8 +42,9 @@ impl Handle {
         }
     }
 
-    /// As [`Handle::leadership`], but `None` instead of waiting. A replica publishes leaderships
-    /// only after the first call of either, so that one returns `None` at a leader, too.
+    /// Like [`Handle::leadership`], but returns `None` instead of waiting. A replica only starts
+    /// tracking leaderships after the first call to either method, so that first call returns
+    /// `None` even on the leader.
     #[must_use]
     pub fn try_leadership(&self) -> Option<Leadership> {
         if !self.shared.wants_epochs.swap(true, Ordering::Relaxed) {
@@ -61,24 +64,25 @@ impl Leadership {
         self.ballot
     }
 
-    /// As [`Handle::propose`], but the command takes effect before the first command of any later
-    /// leader, or never. It is not ordered with those of [`Handle::propose`]. Its timeout is that
-    /// of the handle from which this leadership was obtained.
+    /// Like [`Handle::propose`], but the command either takes effect before the first command of
+    /// any later leader, or not at all. It is not ordered relative to commands from
+    /// [`Handle::propose`]. It uses the timeout of the handle that this leadership came from.
     ///
-    /// When the leadership ends it fails with [`Reason::EpochEnded`]: as [`Failure::Unknown`] if it
-    /// was on its way, and as [`Failure::Rejected`] if not.
+    /// When the leadership ends, the command fails with [`Reason::EpochEnded`]. That is a
+    /// [`Failure::Unknown`] if the command was already in flight, and a [`Failure::Rejected`]
+    /// otherwise.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
         self.handle.propose_under(Some(self.ballot), 1, Commands::single(command)).single()
     }
 
-    /// Whether this replica has reported the end of the leadership.
+    /// Whether this replica has noticed that the leadership has ended.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         *self.handle.shared.epoch.borrow() != EpochState::Leading(self.ballot)
     }
 
-    /// Resolves when [`Leadership::has_ended`].
+    /// Waits until [`Leadership::has_ended`] is true.
     pub async fn ended(&self) {
         let mut states = self.handle.shared.epoch.subscribe();
         // The handle keeps the sender, so this cannot fail.

@@ -1,4 +1,4 @@
-//! [`LocalClient`]: proposals of a service on the replica's thread.
+//! [`LocalClient`], which proposes commands for a service that runs on the replica's thread.
 
 use crate::client::commands::Commands;
 use crate::client::outcome::{Failure, Reason};
@@ -16,25 +16,27 @@ pub(crate) type LocalOutcome = (u64, Result<Reply, Failure>);
 
 /// Proposes commands for a [`crate::FrontEnd`], without a thread switch, a lock or a channel.
 ///
-/// The guarantees and limits are those of [`crate::Handle::propose`]. Each proposal gets exactly
-/// one outcome, unless the replica stops; its timeout begins when [`crate::FrontEnd::run`] returns.
-/// Commands are applied in the order of their proposals. There is no order between them and the
-/// requests of a `Handle`.
+/// It has the same guarantees and limits as [`crate::Handle::propose`]. Each proposal gets exactly
+/// one outcome unless the replica stops, and its timeout starts when [`crate::FrontEnd::run`]
+/// returns. Commands are applied in the order in which you propose them, but are not ordered
+/// relative to requests from a `Handle`.
 #[derive(Debug, Default)]
 pub struct LocalClient {
-    /// A request's timeout counts only if it is explicit: the replica knows the default.
+    /// A request's timeout is only used if it is explicit. Otherwise the replica applies its
+    /// default.
     pub(crate) proposals: VecDeque<Request>,
     timeout: Option<Nanos>,
     pub(crate) outcomes: VecDeque<LocalOutcome>,
 }
 
-/// The reply to a proposal of a [`LocalClient`]. A short one needs no allocation.
+/// The reply to a [`LocalClient`] proposal. Short replies need no allocation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reply(ReplyPayload);
 
 impl LocalClient {
-    /// Proposes one command when [`crate::FrontEnd::run`] returns. The caller chooses `id`, which
-    /// only identifies the outcome. A command of up to 125 bytes needs no allocation.
+    /// Queues one command, which is proposed when [`crate::FrontEnd::run`] returns. You choose
+    /// `id`, which is only used to match the outcome to the proposal. Commands of up to 125 bytes
+    /// need no allocation.
     #[inline]
     pub fn propose(&mut self, id: u64, command: &[u8]) {
         self.push(Caller::Local { id, is_single: true }, 1, Commands::single(command));
@@ -58,8 +60,8 @@ impl LocalClient {
         self.timeout = Some(nanos(timeout));
     }
 
-    /// The ID and the outcome of an earlier proposal. A failure can overtake older proposals.
-    /// Outcomes occupy memory until they are taken.
+    /// Returns the ID and outcome of an earlier proposal. A failure can arrive before the outcomes
+    /// of older proposals. Outcomes use memory until you take them.
     #[inline]
     pub fn next_outcome(&mut self) -> Option<(u64, Result<Reply, Failure>)> {
         self.outcomes.pop_front()
@@ -84,12 +86,12 @@ impl From<Reply> for Bytes {
 /// Passes outcomes to their callers.
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
-    /// Outcomes that the front end has not collected yet. This queue needs no limit of its own: it
-    /// has one entry for each proposal, and the inbox limits those.
+    /// Outcomes that the front end has not collected yet. This queue needs no limit of its own,
+    /// because it has one entry per proposal and the inbox limits those.
     pub(crate) outcomes: VecDeque<LocalOutcome>,
     /// Short replies for other threads, which would otherwise need an allocation each.
     copies: BytesMut,
-    /// Failures that are reported at a later time. There is at most one window of commands.
+    /// Failures to report later. There are at most as many as fit in one command window.
     held: Vec<(Nanos, Caller, Failure)>,
     /// Number of requests that have failed here.
     pub(crate) failed: u64,
@@ -99,7 +101,7 @@ pub(crate) struct Callers {
 const COPIES_CHUNK_BYTES: usize = 4 << 10;
 
 impl Callers {
-    /// Sends `items`, a part of `replies`.
+    /// Sends `items`, which is a slice of `replies`.
     #[inline]
     pub(crate) fn reply(&mut self, caller: Caller, replies: &ReplyPayload, mut items: &[u8]) {
         match caller {
@@ -123,7 +125,7 @@ impl Callers {
         body.fail(failure);
     }
 
-    /// As [`Callers::reject`], for a proposal of a [`LocalClient`].
+    /// Like [`Callers::reject`], for a [`LocalClient`] proposal.
     #[cold]
     pub(crate) fn reject_local(&mut self, body: &Body, reason: Reason) {
         if let Body::Proposal(Proposal { caller: Caller::Local { id, is_single }, .. }) = *body {
@@ -139,7 +141,7 @@ impl Callers {
         }
     }
 
-    /// Fails a request once `time` has come.
+    /// Fails a request at `time`.
     pub(crate) fn fail_at(&mut self, time: Nanos, caller: Caller, failure: Failure) {
         self.held.push((time, caller, failure));
     }
@@ -150,8 +152,8 @@ impl Callers {
         due.into_iter().for_each(|(_, caller, failure)| self.fail(caller, failure));
     }
 
-    /// A stopped replica cannot hold anything. [`Reason::Stopped`] tells the callers that their
-    /// deadlines may not have passed.
+    /// Reports all held failures, since a stopped replica cannot report them later.
+    /// [`Reason::Stopped`] tells the callers that their deadlines may not have passed yet.
     pub(crate) fn on_stop(&mut self) {
         for (_, caller, _) in std::mem::take(&mut self.held) {
             self.fail(caller, Failure::Unknown(Reason::Stopped));

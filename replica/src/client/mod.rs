@@ -1,8 +1,8 @@
-//! From a client in this process to the replica and back: requests and their replies.
+//! Carries requests from clients in this process to the replica, and the replies back.
 //!
 //! [`handle::Handle`], [`leadership::Leadership`] and [`local_client::LocalClient`] only build a
-//! [`request::Request`]. All rules for it are in `node/requests/inbox.rs`. The request types
-//! do not depend on these three.
+//! [`request::Request`], and the request types do not depend on them. All admission rules are in
+//! `node/requests/inbox.rs`.
 
 pub(crate) mod admin;
 pub(crate) mod commands;

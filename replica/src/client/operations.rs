@@ -12,7 +12,8 @@ use std::time::Duration;
 pub struct Initialized {
     /// The ID of the cluster.
     pub cluster: u64,
-    /// Whether the call has created the cluster. If not, it existed, and the call had no effect.
+    /// Whether this call created the cluster. If false, the cluster already existed and the call
+    /// had no effect.
     pub is_new: bool,
 }
 

@@ -1,16 +1,17 @@
-//! Outcomes of client requests.
+//! The results and errors of client requests.
 
 use bytes::Bytes;
 use quorate_consensus::{NodeId, ReconfigurationError, Slot};
 
-/// Why a request has no reply. Besides a reply there are only these two outcomes.
+/// Why a request got no reply, and whether it may still have taken effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
-    /// The request had no effect and never will.
+    /// The request had no effect and never will, so it is safe to retry.
     #[error("rejected: {0}")]
     Rejected(Reason),
-    /// The request may have taken effect, or may still do so. A command does so before every
-    /// command that is proposed after its timeout has ended, or never (`docs/guarantees.md`).
+    /// The request may have taken effect, or may still do so. If a command does take effect, it is
+    /// ordered before every command that is proposed after its timeout has expired (see
+    /// `docs/reference/guarantees.md`).
     #[error("outcome unknown: {0}")]
     Unknown(Reason),
 }
@@ -19,127 +20,153 @@ pub enum Failure {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The request queue is full, or too long for a reply within the time limit.
-    #[error("too many requests are queued: try again later")]
+    /// The request queue is full, or so long that the request would time out.
+    #[error("too many requests are queued; try again later")]
     Busy,
     /// The request exceeds the size limit.
-    #[error("the request has {length} bytes, the limit is {limit}")]
+    #[error(
+        "the request is too large ({length} bytes, the limit is {limit}); split it up or raise \
+         the limit"
+    )]
     TooLarge {
-        /// Size of the request.
+        /// The request's size in bytes.
         length: usize,
-        /// The limit.
+        /// The limit in bytes.
         limit: usize,
     },
     /// The membership change was rejected.
     #[error("{0}")]
     Members(ReconfigurationError),
-    /// A membership change timed out while it was making progress.
-    #[error("the membership change is still in progress; repeat the call to continue it")]
+    /// A membership change timed out, but was still making progress.
+    #[error("the membership change is still in progress; retry to continue it")]
     InProgress,
     /// The member to replace does not exist.
-    #[error("replica {0} is not a member")]
+    #[error("replica {0} is not a member of the cluster; check the ID")]
     NotMember(NodeId),
-    /// The replica to add is a voter already, at another address or beside the one to replace.
-    #[error("replica {0} is a voter already: give the new one another ID, or replace that one")]
-    AlreadyVoter(NodeId),
-    /// The replica to add is a voter already, but its vote is not available.
+    /// The replica to add is already a voter, either at another address or in addition to the
+    /// member that it should replace.
     #[error(
-        "replica {0} is a voter, but it is not connected or has lost its directory: start it, and \
-         if the directory is new, replace the member by itself"
+        "replica {0} is already a voter; give the new replica another ID, or replace the existing \
+         one"
+    )]
+    AlreadyVoter(NodeId),
+    /// The replica to add is already a voter, but currently cannot vote.
+    #[error(
+        "replica {0} is already a voter, but it is not connected or has lost its data directory. \
+         Start it, and if its directory is new, replace the member under the same ID"
     )]
     VoterAbsent(NodeId),
-    /// The replica has not joined a cluster within the time limit.
+    /// The replica did not join a cluster before the request timed out.
     #[error(
-        "this replica belongs to no cluster yet: it waits to join its own. Only if there is none, \
-         initialize one"
+        "this replica has not joined a cluster yet; wait for it to join, or initialize a cluster \
+         if none exists yet"
     )]
     NoCluster,
-    /// [`crate::Handle::init`] has timed out, for the quoted reason.
-    #[error("the cluster is not created yet: {0}")]
+    /// [`crate::Handle::init`] timed out. The string says what it was waiting for.
+    #[error("the cluster could not be created yet: {0}")]
     NotInitialized(String),
-    /// There was no leader within the time limit.
-    #[error("no leader is known: fewer than a majority of the replicas can reach each other")]
+    /// No leader was known before the request timed out.
+    #[error(
+        "no leader is known because fewer than a majority of the replicas can reach each other; \
+         check that they are running and connected"
+    )]
     NoLeader,
-    /// This replica knows a leader, but cannot serve: see [`crate::Availability`].
-    #[error("the commands of this replica do not come back: use another replica")]
+    /// This replica knows a leader, but cannot commit writes. See [`crate::Availability`].
+    #[error("this replica cannot commit writes; try another replica")]
     Unavailable,
-    /// There was no outcome within the time limit.
-    #[error("no outcome within the time limit")]
+    /// The request timed out.
+    #[error("timed out")]
     TimedOut,
-    /// This replica did not apply the requested slot within the time limit.
-    #[error("this replica has not applied slot {0} yet")]
+    /// This replica did not apply the requested slot before the request timed out.
+    #[error("this replica has not applied slot {0} yet; retry, or try another replica")]
     NotApplied(Slot),
-    /// [`crate::Handle::safe_to_stop`] could not confirm a quorum of other voters.
+    /// [`crate::Handle::safe_to_stop`] could not confirm that the other voters form a quorum.
     #[error(
         "stopping this replica would leave no quorum: {needed} other voters must be healthy and \
          caught up, but only {healthy} could be confirmed. Start, repair or add voters first"
     )]
     QuorumAtRisk {
-        /// The other voters that have persisted and applied a new write.
+        /// How many other voters persisted and applied a new write.
         healthy: usize,
         /// The size of a quorum.
         needed: usize,
     },
-    /// Only a leader that has the clocks of a majority resets the time.
-    #[error("this replica is not the leader, or lacks the clocks of a majority: ask the leader")]
+    /// Replicated time was not reset. Only the leader can do that, and only once it knows a
+    /// majority's clocks.
+    #[error(
+        "cannot reset the time: this replica is not the leader, or does not know a majority's \
+         clocks yet; retry on the leader"
+    )]
     TimeNotReset,
     /// The leadership transfer failed.
     #[error("leadership was not transferred: {0}")]
     NotTransferred(String),
-    /// The log of this replica cannot grow, for the quoted reason: no disk space, for example.
-    #[error("the log cannot grow ({0}): the replica resumes by itself when it can")]
+    /// This replica's log cannot grow. The string says why, for example that the disk is full.
+    #[error("the log cannot grow ({0}); the replica resumes automatically once there is space")]
     LogFull(String),
-    /// The log of this replica failed.
-    #[error("the log of this replica failed: use another replica")]
+    /// This replica's log failed.
+    #[error("this replica's log failed; try another replica")]
     LogFailed,
     /// The [`crate::Leadership`] has ended.
-    #[error("the leadership under which the command was proposed has ended")]
+    #[error("this replica is no longer the leader that the command was proposed under")]
     EpochEnded,
-    /// The log of this replica no longer has the requested commands.
+    /// The requested slots have been trimmed from this replica's log.
     #[error(
-        "this replica has the commands from slot {first} on: retain its log, or ask another one"
+        "this replica's log has been trimmed and now starts at slot {first}; try another replica, \
+         or retain the log for longer"
     )]
     Trimmed {
         /// The first slot that can be read.
         first: Slot,
     },
     /// The log could not be read.
-    #[error("the log cannot be read ({0}): use another replica")]
+    #[error("this replica cannot read its log ({0}); try another replica")]
     LogUnreadable(String),
-    /// The state machine of this replica panicked, or its storage failed.
-    #[error("the state machine of this replica failed: use another replica, and see its status")]
+    /// This replica's state machine panicked, or its storage failed.
+    #[error(
+        "this replica's state machine failed; try another replica, and check this one's status"
+    )]
     StateMachineFailed,
-    /// The query panicked, or returned the quoted error. Nothing else is affected, and a remote
-    /// client does not repeat it at another replica.
+    /// The query panicked or returned this error. Nothing else is affected, and a remote client
+    /// does not retry the query on another replica.
     #[error("the query failed: {0}")]
     QueryFailed(String),
-    /// The state of this replica differs from that of a majority.
-    #[error("the state of this replica differs from the others: use another replica")]
+    /// This replica's state has diverged from the majority's.
+    #[error("this replica's state differs from the other replicas'; try another replica")]
     Diverged,
-    /// A rebuild was requested of a replica that does not need one.
-    #[error("the state of this replica is not known to differ from that of a majority")]
-    NotDiverged,
-    /// A remote client sent a command that only the process of a replica may propose.
-    #[error("this command is not accepted from remote clients")]
-    Privileged,
-    /// A state machine or a front end waited for a replica.
+    /// A rebuild was requested, but this replica does not need one.
     #[error(
-        "a state machine cannot wait for a replica, which may need this state machine to reply: \
-         compute the result from its own state. Neither can a front end: poll the reply there"
+        "there is nothing to rebuild: this replica's state is not known to differ from the \
+         majority's"
+    )]
+    NotDiverged,
+    /// A remote client sent a command that only a replica's own process may propose.
+    #[error(
+        "this command is not accepted from remote clients; propose it from a replica's own process"
+    )]
+    Privileged,
+    /// A state machine or a front end tried to block on a request, which could deadlock.
+    #[error(
+        "a state machine or front end must not wait for a replica, because that could deadlock. \
+         In a state machine, compute the result from its own state; in a front end, poll the \
+         reply instead"
     )]
     InsideStateMachine,
     /// The replica stopped.
-    #[error("the replica stopped")]
+    #[error("the replica stopped; restart it, or try another replica")]
     Stopped,
     /// The session was closed while the request was in flight.
-    #[error("the session of this replica was closed")]
+    #[error(
+        "this replica's session was closed while the request was in flight; new requests use a \
+         new session"
+    )]
     SessionClosed,
-    /// The request was executed, and its reply is not available: it is too long for a remote
-    /// client, or the session table had no room to keep it for a retry.
-    #[error("the request was executed, but its reply was too long to be kept or sent")]
+    /// The request was executed, but its reply is not available. Either the reply is too large for
+    /// a remote client, or the session table had no space to keep it for a retry.
+    #[error("the request was executed, but its reply was too large to keep or send")]
     ReplyDropped,
-    /// The state machine returned no view for a checkpoint.
-    #[error("the state machine does not support checkpoints, or not at present")]
+    /// [`crate::StateMachine::checkpoint`] returned `None`.
+    #[error("the state machine does not support checkpoints, or declined to take one right now")]
     NoCheckpoints,
     /// The checkpoint could not be written.
     #[error("the checkpoint failed: {0}")]
@@ -148,21 +175,26 @@ pub enum Reason {
     #[error("the checkpoint cannot be read: {0}")]
     CheckpointUnreadable(String),
     /// The state machine is being restored.
-    #[error("the state is being restored from a checkpoint: try again soon, or at another replica")]
-    Restoring,
-    /// The request does not consist of whole items, or of one whole group.
-    #[error("a request needs whole, length-prefixed items")]
-    Malformed,
-    /// The request or its reply does not decode as the expected type.
     #[error(
-        "the request or its reply does not decode: the client and the replicas use different \
+        "this replica is restoring its state from a checkpoint; try again soon, or try another \
+         replica"
+    )]
+    Restoring,
+    /// The request is not a sequence of complete items, or not exactly one complete command group.
+    #[error("malformed request: expected a sequence of complete, length-prefixed items")]
+    Malformed,
+    /// The request or its reply could not be decoded as the expected type.
+    #[error(
+        "cannot decode the request or its reply: either the client and the replicas use different \
          types, or the replicas have not activated this command yet"
     )]
     Undecodable,
-    /// This member does not support the version to activate, or is offline.
-    #[error("replica {0} has not reported this version of the program: upgrade and start it first")]
+    /// The given member is offline, or does not support the version being activated.
+    #[error(
+        "replica {0} has not reported that it supports this version; upgrade and start it first"
+    )]
     NotUpgraded(NodeId),
-    /// A remote client has reached a replica of another cluster than its own.
+    /// A remote client connected to a replica that belongs to a different cluster.
     #[error(
         "the replica belongs to cluster {found:016x}, but this client uses cluster \
          {expected:016x}. Check the addresses; after a restore or a recovery, create a new client"
@@ -173,24 +205,24 @@ pub enum Reason {
         /// The replica's cluster.
         found: u64,
     },
-    /// An error message of a remote replica.
+    /// An error message from a remote replica.
     #[error("{0}")]
     Remote(String),
 }
 
-/// A part of the log: see [`crate::Handle::read_log`].
+/// A range of the log, as returned by [`crate::Handle::read_log`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Committed {
-    /// What reached the state machine, in that order, with the slots. A slot has any number of
-    /// events, and is never split between two reads.
+    /// The events that reached the state machine, in order, each with its slot. A slot can have any
+    /// number of events, and is never split across two reads.
     pub events: Vec<(Slot, LogEvent)>,
-    /// The slot at which the next read continues.
+    /// The slot to pass to the next read.
     pub next: Slot,
 }
 
 impl Committed {
-    /// The commands among the events.
+    /// Iterates over the commands, skipping all other events.
     pub fn commands(&self) -> impl Iterator<Item = (Slot, &Bytes)> {
         self.events.iter().filter_map(|(slot, event)| match event {
             LogEvent::Command(command) => Some((*slot, command)),
@@ -199,47 +231,48 @@ impl Committed {
     }
 }
 
-/// Something in the log that can change a state machine.
+/// An event in the log that can change a state machine.
 ///
-/// Replicated time is the highest [`LogEvent::TimeStamp`] so far, less the highest
-/// [`LogEvent::TimeSetBack`]. So a reader can repeat each expiry, from the first slot or from a
-/// [`crate::View`] on.
+/// Replicated time is the highest [`LogEvent::TimeStamp`] so far minus the highest
+/// [`LogEvent::TimeSetBack`]. With that, a reader that starts at the first slot or from a
+/// [`crate::View`] can reproduce every expiry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum LogEvent {
-    /// A batch begins, with this stamp of its leader in milliseconds since 1970. A batch without
-    /// commands is a tick. [`crate::StateMachine::advance`] is called if no earlier stamp was as
-    /// high.
+    /// The start of a batch, with the leader's timestamp in milliseconds since 1970. A batch
+    /// without commands only advances time. [`crate::StateMachine::advance`] is called if this
+    /// timestamp is higher than all earlier ones.
     TimeStamp(u64),
     /// A command that took effect.
     Command(Bytes),
-    /// The milliseconds by which [`crate::Handle::reset_time`] has set the time back in total.
+    /// The total number of milliseconds by which [`crate::Handle::reset_time`] has set the time
+    /// back.
     TimeSetBack(u64),
-    /// See [`crate::StateMachine::enter_new_cluster`]. A repetition of this cluster ID has no
-    /// effect.
+    /// See [`crate::StateMachine::enter_new_cluster`]. The event has no effect if it repeats the
+    /// same cluster ID.
     NewCluster(u64),
 }
 
-/// Outcome of a command group in a session that the client numbers itself.
+/// The outcome of a command group, for clients that assign their own sequence numbers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupOutcome {
-    /// Applied, now or by an earlier attempt: the first reply to each command, as items. If there
-    /// are fewer, the other commands were deferred (rule S7): acknowledge these, and send those
-    /// again.
+    /// The group was applied, now or by an earlier attempt. Contains each command's original reply
+    /// as a length-prefixed item. If there are fewer replies than commands, the remaining commands
+    /// were deferred (rule S7): acknowledge the replies you got, and resend the rest.
     Applied(Bytes),
-    /// Applied by an earlier attempt whose replies were discarded: the client had acknowledged
-    /// them, or the session table was full.
+    /// An earlier attempt was applied, but its replies have been discarded, because the client had
+    /// acknowledged them or the session table was full.
     Forgotten {
-        /// Number of applied commands. Further ones were deferred.
+        /// How many commands were applied. The rest were deferred.
         count: u32,
     },
-    /// Not applied by this attempt: an earlier group of the session is missing, or the deadline of
-    /// this copy has passed.
+    /// This attempt was not applied, because an earlier group of the session is missing or this
+    /// attempt's deadline has passed.
     Gap {
-        /// Sequence number that the session's next command must have.
+        /// The sequence number that the session's next command must have.
         expected: u64,
     },
-    /// Not applied by this attempt, since the session is not open. An earlier attempt may have been
-    /// applied.
+    /// This attempt was not applied, because the session is not open. An earlier attempt may have
+    /// been applied.
     NoSession,
 }

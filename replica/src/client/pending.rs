@@ -13,12 +13,12 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 pub(crate) type ReplySender<T = Bytes> = oneshot::Sender<Result<T, Failure>>;
 
-/// A reply that was lost: the replica's thread ended without sending it.
+/// The outcome if the replica's thread exits without sending a reply.
 const LOST: Failure = Failure::Unknown(Reason::Stopped);
-/// The reply could need the state machine or the thread that would wait for it.
+/// The outcome if waiting would block the state machine or thread that has to produce the reply.
 const WOULD_DEADLOCK: Failure = Failure::Unknown(Reason::InsideStateMachine);
 
-/// The outcome of a request: a future, or [`Pending::wait`] outside async code.
+/// The future outcome of a request. Await it, or call [`Pending::wait`] outside async code.
 #[derive(Debug)]
 pub struct Pending<T = Bytes> {
     outcome: Outcome<T>,
@@ -27,13 +27,14 @@ pub struct Pending<T = Bytes> {
     work: Option<Arc<dyn WaitingWork>>,
 }
 
-/// The work that produces an outcome, if a waiting thread can do it instead of another one.
+/// Work that produces an outcome, and that a waiting thread can take over from the thread that
+/// normally does it.
 #[doc(hidden)]
 pub trait WaitingWork: std::fmt::Debug + Send + Sync {
-    /// Does some of it. Returns false if the other thread has taken it back.
+    /// Does some of the work. Returns false if the other thread has taken it back.
     fn advance(&self) -> bool;
 
-    /// The caller does not wait on its thread.
+    /// Hands the work back, because the caller is not going to wait on its own thread.
     fn release(&self);
 }
 
@@ -43,7 +44,7 @@ enum Outcome<T> {
     Known(Result<T, Failure>),
 }
 
-/// Sends the outcome of a [`Pending`]. If it is dropped, the outcome is unknown.
+/// Sends the outcome of a [`Pending`]. If it is dropped without sending, the outcome is unknown.
 #[derive(Debug)]
 pub struct Responder(ReplySender);
 
@@ -76,7 +77,7 @@ impl Pending {
         Self { work, ..self }
     }
 
-    /// The reply is a list of one item: resolves to the content of that item.
+    /// For a reply with a single item: resolves to that item's content.
     pub(crate) fn single(self) -> Self {
         let finish = |replies: Bytes| {
             let item = batch::take_item(&mut &replies[..]).map(|item| replies.slice_ref(item));
@@ -95,7 +96,7 @@ impl<T> Pending<T> {
         Self { outcome: Outcome::Known(outcome), finish: Ok, work: None }
     }
 
-    /// Does the work for the outcome for as long as that is possible, and `pause` between attempts.
+    /// Works on the outcome for as long as possible, and calls `pause` between attempts.
     fn work_while_waiting(&self, pause: fn()) {
         let Some(work) = &self.work else { return };
         let Outcome::Receiving(receiver) = &self.outcome else { return };
@@ -109,10 +110,10 @@ impl<T> Pending<T> {
     /// Blocks the current thread until the outcome is known.
     ///
     /// # Errors
-    /// [`Failure`], which states whether the request may have taken effect.
+    /// Returns a [`Failure`], which tells you whether the request may have taken effect.
     ///
     /// # Panics
-    /// Inside an async runtime, as all blocking calls do: await the future there.
+    /// Panics inside an async runtime, like all blocking calls. Await the future there instead.
     pub fn wait(self) -> Result<T, Failure> {
         // The replica may need this core.
         self.work_while_waiting(std::thread::yield_now);
@@ -124,15 +125,15 @@ impl<T> Pending<T> {
         outcome.and_then(self.finish)
     }
 
-    /// As [`Pending::wait`], but polls for up to `limit` before it blocks. That saves the wake-up
-    /// of this thread, which takes several times as long as a commit by one-sided writes. The
-    /// thread does not yield meanwhile, so it needs a core that no replica uses.
+    /// Like [`Pending::wait`], but busy-polls for up to `limit` before it blocks. This avoids the
+    /// cost of waking this thread, which is several times that of a commit over one-sided writes.
+    /// The thread does not yield while it polls, so it needs a core that no replica uses.
     ///
     /// # Errors
-    /// As [`Pending::wait`].
+    /// Same as [`Pending::wait`].
     ///
     /// # Panics
-    /// As [`Pending::wait`], once it blocks.
+    /// Same as [`Pending::wait`], once it blocks.
     pub fn spin_wait(mut self, limit: Duration) -> Result<T, Failure> {
         let start = Instant::now();
         self.work_while_waiting(std::hint::spin_loop);
@@ -168,12 +169,12 @@ impl<T: Unpin> Future for Pending<T> {
     }
 }
 
-/// The replies to [`crate::Handle::propose_all`]: a future, like [`Pending`].
+/// The future replies to [`crate::Handle::propose_all`]. Works like [`Pending`].
 #[derive(Debug)]
 pub struct PendingReplies(pub(crate) Pending);
 
 impl PendingReplies {
-    /// As [`Pending::wait`], with its errors and panics.
+    /// Like [`Pending::wait`], with the same errors and panics.
     pub fn wait(self) -> Result<Vec<Bytes>, Failure> {
         self.0.wait().map(split_items)
     }

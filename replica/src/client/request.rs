@@ -1,4 +1,4 @@
-//! The queue between clients of this process and the replica's thread.
+//! The queue between this process's clients and the replica's thread.
 
 use crate::client::commands::Commands;
 use crate::client::operations::Operation;
@@ -23,22 +23,24 @@ use tokio::sync::{Notify, broadcast, watch};
 /// Maximum number of payload bytes in the request queue.
 pub const REQUEST_BYTES_MAX: usize = 512 << 20;
 
-/// Capacity of a subscription. A subscriber that falls behind loses the oldest notifications and
-/// receives their number.
+/// A subscription's capacity. A subscriber that falls further behind loses the oldest
+/// notifications, and is told how many.
 pub(crate) const NOTIFICATIONS_MAX: usize = 256;
 
-/// Freshness of a read.
+/// How fresh the result of a read must be.
+///
+/// All reads run on the replica's thread, and none of them is written to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// Includes every write that was acknowledged before the read began. A quorum confirms the
-    /// leader, unless it holds a lease.
+    /// The read sees every write that was acknowledged before it began. This takes one round trip
+    /// to confirm the leader with a quorum, unless the leader holds a lease.
     #[default]
     Linearizable,
-    /// Includes this slot and all slots below it. Waits until this replica has applied the slot,
-    /// without contact to the leader.
+    /// The read sees this slot and all earlier ones. It waits until this replica has applied the
+    /// slot, without contacting the leader.
     AtLeast(Slot),
-    /// Includes what this replica has applied. Never waits.
+    /// The read sees whatever this replica has applied so far, and never waits for it to catch up.
     Stale,
 }
 
@@ -46,26 +48,27 @@ pub enum Consistency {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Notification {
-    /// The subscriber was too slow, and lost this many notifications.
+    /// The subscriber was too slow and missed this many notifications.
     Missed(u64),
     /// This replica became leader under this ballot.
     Leading(Ballot),
     /// This replica is no longer leader under this ballot.
     SteppedDown(Ballot),
-    /// This replica follows the owner of this ballot.
+    /// This replica now follows the leader with this ballot.
     Following(Ballot),
     /// No leader is known.
     Leaderless,
-    /// This leader transfers leadership to another replica.
+    /// This replica is transferring its leadership to the given replica.
     Transferring(NodeId),
-    /// This replica learned a configuration.
+    /// This replica learned of a new configuration.
     Configured {
         /// Configuration ID.
         id: u64,
         /// Whether it is the only configuration in force.
         finalized: bool,
     },
-    /// The leadership transfer to this replica timed out; the sender is still leader.
+    /// The leadership transfer to the given replica timed out, and this replica is still the
+    /// leader.
     TransferFailed(NodeId),
     /// This replica took a checkpoint at this slot, and it is durable.
     CheckpointTaken(Slot),
@@ -85,20 +88,21 @@ pub enum Notification {
     Availability(Availability),
 }
 
-/// A client's request to the replica's thread.
+/// A request from a client to the replica's thread.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) terms: Terms,
     pub(crate) body: Body,
 }
 
-/// For how long a caller waits.
+/// How long a caller is willing to wait.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
-    /// When the replica's thread took the request. The timeout counts from then on.
+    /// When the replica's thread picked up the request. The timeout starts then.
     pub(crate) arrived_at: Nanos,
     pub(crate) timeout: Nanos,
-    /// The time since then that does not count, since a long command ran (rule S17).
+    /// How much of the time since then does not count, because a long command was running (rule
+    /// S17).
     pub(crate) paused: Nanos,
     /// See [`crate::Handle::for_relay`].
     pub(crate) is_relayed: bool,
@@ -109,9 +113,9 @@ pub(crate) struct Terms {
 /// What a request asks for.
 #[derive(Debug)]
 pub(crate) enum Body {
-    /// Commands that this replica numbers.
+    /// Commands to which this replica assigns sequence numbers.
     Proposal(Proposal),
-    /// Commands that a remote client has numbered: one group with its header.
+    /// One group, with its header, whose sequence numbers a remote client has assigned.
     Group {
         bytes: Bytes,
         reply: ReplySender<GroupOutcome>,
@@ -124,17 +128,17 @@ pub(crate) enum Body {
     Operation(Box<Operation>),
 }
 
-/// Commands of a caller in this process.
+/// Commands from a caller in this process.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) count: u32,
     pub(crate) commands: Commands,
-    /// The leadership under which alone they may take effect (rule S11).
+    /// If set, the commands may only take effect under this leadership (rule S11).
     pub(crate) fence: Option<Ballot>,
     pub(crate) caller: Caller,
 }
 
-/// Queries that are run on one state. A read barrier and a view have none.
+/// Queries that run against the same state. A read barrier or a view has no queries.
 #[derive(Debug)]
 pub(crate) struct Queries {
     pub(crate) count: u32,
@@ -143,7 +147,7 @@ pub(crate) struct Queries {
 }
 
 impl Queries {
-    /// The number of looks at the state: 1 for a view, and 0 for a read barrier.
+    /// The number of reads to count. A view counts as 1, and a read barrier as 0.
     pub(crate) fn reads(&self) -> u64 {
         u64::from(self.count) + u64::from(self.reply.is_view())
     }
@@ -153,7 +157,7 @@ impl Queries {
 #[derive(Debug)]
 pub(crate) enum Caller {
     Handle(ReplySender),
-    /// With `is_single` the caller expects the content of one item, and not a list of items.
+    /// If `is_single` is set, the caller expects one item's content rather than a list of items.
     Local {
         id: u64,
         is_single: bool,
@@ -166,7 +170,7 @@ impl Caller {
     }
 }
 
-/// The state of the leadership, as the replica publishes it to the application.
+/// The leadership state that the replica publishes to the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EpochState {
     None,
@@ -185,8 +189,8 @@ impl Terms {
         }
     }
 
-    /// The deadline of an operation that takes longer as the state grows. The default timeout would
-    /// fail it only in production, so just an explicit one counts.
+    /// The deadline for an operation that takes longer as the state grows. Only an explicit timeout
+    /// applies, because the default one would pass in testing and then fail in production.
     pub(crate) fn long_deadline(&self) -> Nanos {
         if self.is_explicit { self.deadline() } else { Nanos(u64::MAX) }
     }
@@ -225,7 +229,7 @@ impl Body {
         }
     }
 
-    /// Replies with an error. The client may be gone, here as in all replies.
+    /// Replies with an error. As with every reply, the client may already be gone.
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Proposal(Proposal { caller: Caller::Local { .. }, .. }) => {}
@@ -239,13 +243,15 @@ impl Body {
     }
 }
 
-/// The limits on requests that wait: in the queue of [`Shared`], and then in the inbox.
+/// Limits the requests that are waiting, first in the [`Shared`] queue and then in the inbox.
 #[derive(Debug)]
 pub(crate) struct Quota {
     used_bytes: AtomicUsize,
-    /// What a request counts for at least, so that one sum limits their number and their size.
+    /// The minimum size that a request counts as, so that a single sum limits both their number and
+    /// their size.
     request_bytes_min: usize,
-    /// The cluster's limit as of the applied slot; until there is one, that of the options.
+    /// The cluster's limit as of the applied slot, or the limit from the options until the cluster
+    /// has one.
     command_bytes_max: AtomicUsize,
 }
 
@@ -263,7 +269,7 @@ impl Quota {
         self.command_bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Counts a request that begins to wait, unless it exceeds a limit.
+    /// Counts a new waiting request, or rejects it if it would exceed a limit.
     #[inline]
     pub(crate) fn reserve(&self, body: &Body) -> Result<(), Reason> {
         let length = body.length();
@@ -279,7 +285,7 @@ impl Quota {
         Ok(())
     }
 
-    /// The request no longer waits.
+    /// Releases the quota of a request that is no longer waiting.
     #[inline]
     pub(crate) fn release(&self, body: &Body) {
         self.used_bytes.fetch_sub(body.length().max(self.request_bytes_min), Ordering::Relaxed);
@@ -288,8 +294,8 @@ impl Quota {
 
 /// State that the replica's thread shares with its clients.
 pub(crate) struct Shared {
-    /// Requests from any thread, in order. An array for the default limit would take 10 MiB for
-    /// each shard; this queue allocates a block per 31 requests.
+    /// Requests from all threads, in order. A fixed array for the default limit would use 10 MiB
+    /// per shard, whereas this queue allocates one block per 31 requests.
     pub(crate) requests: SegQueue<Request>,
     pub(crate) quota: Quota,
     /// [`NodeOptions::request_timeout`].
@@ -301,30 +307,30 @@ pub(crate) struct Shared {
     pub(crate) on_stop: Notify,
     /// Newest slot whose replies clients may have seen.
     pub(crate) applied: AtomicU64,
-    /// Notifies the callers of [`crate::Handle::applied_after`]. That takes a lock, which the flag
-    /// saves while there are none.
+    /// Notifies the callers of [`crate::Handle::applied_after`]. Notifying takes a lock, so a flag
+    /// lets us skip it while nobody is waiting.
     pub(crate) on_applied: Notify,
     pub(crate) is_applied_awaited: AtomicBool,
-    /// The time of the state machine, less the time since `clock_start`; 0 if it is unknown.
+    /// The state machine's time minus the time since `clock_start`, or 0 if unknown.
     pub(crate) time_at_start_ms: AtomicU64,
-    /// The time stamp that a batch would have got in the last turn.
+    /// The timestamp that a batch would have received in the last event loop iteration.
     pub(crate) stamp_ms: AtomicU64,
     /// Whether the state machine is running queries.
     pub(crate) is_querying: AtomicBool,
     /// An [`Availability`].
     pub(crate) availability: AtomicU8,
-    /// Application tag in the rows of this replica.
+    /// The application tag in this replica's rows.
     pub(crate) app_tag: AtomicU32,
     /// Replica ID of the known leader; 0 if there is none.
     pub(crate) leader: AtomicU16,
     /// Whether the application has asked for a [`crate::Leadership`].
     pub(crate) wants_epochs: AtomicBool,
     pub(crate) epoch: watch::Sender<EpochState>,
-    /// The first slot that the application retains; the maximum for none.
+    /// The first slot that the application retains, or the maximum value if it retains none.
     pub(crate) retained_from: AtomicU64,
     pub(crate) notifications: broadcast::Sender<Notification>,
     pub(crate) status: SharedStatus,
-    /// Start of the monotonic clock of the thread that drives the replica, if there is one.
+    /// The start of the driver thread's monotonic clock, if there is such a thread.
     pub(crate) clock_start: OnceLock<Instant>,
     pub(crate) waker: Arc<dyn Wake>,
     /// Memory from which the transport sends without a copy.
@@ -388,22 +394,18 @@ impl Shared {
         }
     }
 
-    /// Makes the limit in the replicated state that of the clients.
+    /// Publishes the replicated state's command size limit to the clients.
     #[inline]
     pub(crate) fn publish_limit(&self, limit: CommandLimit) {
         let bytes = limit.bytes as usize;
         if limit.number > 0 && bytes != self.quota.command_bytes_max() {
             let before = self.quota.command_bytes_max.swap(bytes, Ordering::Relaxed);
-            tracing::info!(
-                bytes,
-                before,
-                "this replica takes over the cluster's limit on commands"
-            );
+            tracing::info!(bytes, before, "adopted the cluster's command size limit");
             self.notify(Notification::CommandBytesMax(bytes));
         }
     }
 
-    /// Makes a change of the availability known to the clients.
+    /// Publishes a change in availability to the clients.
     pub(crate) fn publish_availability(&self, availability: Availability) {
         if self.availability.swap(availability as u8, Ordering::Relaxed) != availability as u8 {
             self.notify(Notification::Availability(availability));
@@ -422,19 +424,19 @@ impl Shared {
         self.requests.push(request);
         self.wake();
 
-        // The thread may have ended between the check above and the push.
+        // The thread may have exited between the check above and the push.
         if self.stopped.load(Ordering::Acquire) {
             self.reject_queued();
         }
     }
 
-    /// Requests the end of the replica.
+    /// Asks the replica to stop.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         self.waker.wake();
     }
 
-    /// The replica has ended: fails its queued requests and corrects its status.
+    /// Called when the replica has stopped. Fails its queued requests and updates its status.
     pub(crate) fn on_stopped(&self) {
         let was_stopped = self.stopping.swap(true, Ordering::AcqRel);
         let problem = if was_stopped { Problem::Stopped } else { Problem::Panicked };
@@ -456,7 +458,7 @@ impl Shared {
         self.reject_queued();
     }
 
-    /// Fails all queued requests after the replica's thread ended.
+    /// Fails all queued requests after the replica's thread has exited.
     pub(crate) fn reject_queued(&self) {
         while let Some(request) = self.requests.pop() {
             request.body.fail(Failure::Rejected(Reason::Stopped));

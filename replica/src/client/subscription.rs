@@ -1,10 +1,10 @@
-//! [`Subscription`]: the notifications of a replica.
+//! [`Subscription`], a stream of a replica's notifications.
 
 use crate::client::request::Notification;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 
-/// The notifications of a replica, in order. Created by [`crate::Handle::subscribe`].
+/// Receives a replica's notifications in order. Created by [`crate::Handle::subscribe`].
 ///
 /// The replica never waits for a subscriber. It keeps the newest 256 notifications, and a
 /// subscriber that is further behind receives [`Notification::Missed`] in place of the older ones.
@@ -12,8 +12,8 @@ use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 pub struct Subscription(pub(crate) Receiver<Notification>);
 
 impl Subscription {
-    /// Waits for the next notification, under any async runtime. `None` after the last one, once
-    /// the replica and all its handles are dropped.
+    /// Waits for the next notification. Works with any async runtime. Returns `None` once the
+    /// replica and all of its handles have been dropped and no notifications are left.
     pub async fn recv(&mut self) -> Option<Notification> {
         match self.0.recv().await {
             Ok(notification) => Some(notification),

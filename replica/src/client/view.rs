@@ -1,4 +1,4 @@
-//! [`View`]: a frozen state that the caller reads on its own thread.
+//! [`View`], a snapshot of the state that the caller reads on its own thread.
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
@@ -6,15 +6,16 @@ use crate::state::guard::discard;
 use crate::state::state_machine::AnyView;
 use quorate_consensus::Slot;
 
-/// A frozen state, which commands neither change nor wait for: see [`crate::Handle::view`].
+/// A read-only snapshot of the state. Commands do not change it or wait for it. See
+/// [`crate::Handle::view`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct View<V> {
-    /// What [`crate::StateMachine::view`] has returned.
+    /// The value that [`crate::StateMachine::view`] returned.
     pub state: V,
-    /// The last slot that the state contains.
+    /// The last slot that the state includes.
     pub slot: Slot,
-    /// Replicated time when the view was taken, as a query would have got it.
+    /// Replicated time when the view was taken, as a query would have seen it.
     pub time_ms: u64,
     /// The total of [`crate::LogEvent::TimeSetBack`] up to this slot; usually 0.
     pub set_back_ms: u64,
@@ -22,12 +23,12 @@ pub struct View<V> {
 
 /// The caller of a read.
 pub(crate) enum Reader {
-    /// It gets the replies to its queries.
+    /// A caller that expects replies to its queries.
     Replies(ReplySender),
     View(Box<dyn ViewSender>),
 }
 
-/// The channel for a view, without its type.
+/// A type-erased channel for a view.
 pub(crate) trait ViewSender: Send + Sync {
     fn is_gone(&self) -> bool;
 
@@ -43,7 +44,10 @@ impl<V: Send + 'static> ViewSender for ReplySender<View<V>> {
         let mismatch = |state: AnyView| {
             // The caller must get its reply even if the view's destructor panics.
             discard(state);
-            let text = format!("`view` did not return a `{}`", std::any::type_name::<V>());
+            let text = format!(
+                "`StateMachine::view` did not return a `{}`; ask for the type that it boxes",
+                std::any::type_name::<V>()
+            );
             Failure::Rejected(Reason::QueryFailed(text))
         };
         let _ = self.send(outcome.and_then(|View { state, slot, time_ms, set_back_ms }| {

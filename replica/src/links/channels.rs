@@ -1,4 +1,4 @@
-//! State of the two channels to one peer.
+//! The state of the data channel and the control channel to one peer.
 
 use super::LinkOptions;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Row, RowFlags, Slot};
@@ -15,18 +15,19 @@ const LOST_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 /// process does not look like a loss.
 const LOST_REPORTS: u32 = 3;
 
-/// Maximum number of writes whose completion is tracked. The newest one covers those left out.
+/// The maximum number of writes whose completion we track. The newest one stands in for any that
+/// are left out.
 const SHIPPED_MAX: usize = 4096;
 
-/// Write access of a peer to its ring in the current epoch of the data channel.
+/// A peer's write access to its ring in the data channel's current epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum RingGrant {
-    /// None, or the permanent grant of an active follower.
+    /// No grant, or an active follower's permanent grant.
     #[default]
     None,
-    /// Beyond this epoch.
+    /// A grant that outlasts this epoch.
     Permanent,
-    /// For this epoch. `reported`: the core has been notified.
+    /// A grant for this epoch only. `reported` says whether the core knows about it.
     Epoch { reported: bool },
     /// Revoked for the rest of this epoch.
     Fenced,
@@ -48,45 +49,47 @@ pub(super) struct Channels {
     pub(super) peer: NodeId,
     pub(super) control_up: bool,
     pub(super) data_up: bool,
-    /// The peer sent the bootstrap record of this cluster in the current epoch of the control
-    /// channel. Before that, everything it sends or writes is ignored: because of a wrong address
-    /// it may belong to another cluster.
+    /// Whether the peer has sent this cluster's bootstrap record in the control channel's current
+    /// epoch. Until it has, we ignore everything that it sends or writes, because a wrong address
+    /// could have connected us to another cluster.
     pub(super) control_identified: bool,
-    /// The same since the end of the last epoch of the data channel. Not since the start of the
-    /// current one: the peer may see the channel up, and send its record, before this replica does.
+    /// Whether the peer has sent that record since the data channel's last epoch ended. We don't
+    /// count from the start of the current epoch, because the peer may see the channel come up, and
+    /// send its record, before we do.
     pub(super) data_identified: bool,
-    /// The peer has sent the bootstrap record on any connection. Rows wait for that, so that the
-    /// peer's first `VoteSeen` concerns earlier runs of this process only (rule A11).
+    /// Whether the peer has ever sent the bootstrap record, on any connection. We don't send rows
+    /// before then, so that the peer's first `VoteSeen` can only refer to earlier runs of this
+    /// process (rule A11).
     pub(super) was_identified: bool,
     /// This replica has not sent its own bootstrap record yet.
     pub(super) identification_due: bool,
     /// The client address that the peer sent in the current epoch of the control channel.
     pub(super) announced_address: Option<String>,
-    /// The same, as of the last time that the peer proved to be in this cluster.
+    /// The peer's client address as of the last time that it proved to be in this cluster.
     pub(super) client_address: Option<String>,
     /// When the newer of the two channels came up.
     pub(super) up_since: Nanos,
-    /// The transport reported a write of the peer to its ring.
+    /// The transport reported that the peer wrote to its ring.
     pub(super) ring_written: bool,
-    /// The transport reported a write of the peer to its row.
+    /// The transport reported that the peer wrote to its row.
     pub(super) row_written: bool,
     pub(super) ring_writer: RingWriter,
     pub(super) ring_reader: RingReader,
     pub(super) row_writer: RowWriter,
     pub(super) row_reader: RowReader,
-    /// The length of this replica's ring at the peer: its first credit in this epoch. No record is
-    /// sent before.
+    /// The size of our ring at the peer, which we learn from its first credit in this epoch. We
+    /// send no records before then.
     pub(super) peer_ring_bytes: Option<u64>,
     /// Credit in the last row that was sent to the peer.
     credit_sent: u64,
     /// Since when the peer has had records to read without reading any.
     unread_since: Option<Nanos>,
     stall: Option<Stall>,
-    /// Wall clock in the newest row of the peer, until this replica reads its own clock again.
+    /// The wall clock in the peer's newest row. It is kept until we next read our own clock.
     pub(super) clock_ms: Option<u64>,
     /// [`crate::Clock::offset`] of that wall clock.
     pub(super) clock_offset: Option<i128>,
-    /// Write access of the peer, if this replica is a passive follower.
+    /// The peer's write access, if this replica is a passive follower.
     pub(super) grant: RingGrant,
     /// [`Transport::device_resets`] before that grant.
     pub(super) resets_before_grant: u64,
@@ -114,8 +117,8 @@ impl Channels {
         let regions = [(RegionId::inbox(peer), ring_bytes), (RegionId::row(peer), ROW_BYTES)];
         for (region, length) in regions {
             match transport.register(region, length) {
-                // The region is left from an earlier membership of the peer. Its old contents are
-                // invalid in a new epoch (contract TC5).
+                // The region is left over from when the peer was a member before. Its old contents
+                // are invalid in a new epoch (contract TC5).
                 Ok(()) | Err(RegionError::Exists(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -127,7 +130,7 @@ impl Channels {
 
         let local = transport.local();
         let buggify = &options.buggify;
-        // The completion of a record is the vote of a passive follower.
+        // For a passive follower, the completion of a record's write is its vote.
         let signaling = if options.passive { Signaling::Prompt } else { Signaling::Lazy };
         let ring_writer =
             RingWriter::new(RegionId::inbox(local), ring_bytes).with_signaling(signaling);
@@ -160,7 +163,7 @@ impl Channels {
         })
     }
 
-    /// A new epoch of the data channel began: positions and sequence numbers restart.
+    /// Called when a new data channel epoch begins. Positions and sequence numbers restart.
     pub(super) fn on_data_channel_up(&mut self, incarnation: Incarnation) {
         self.data_up = true;
         self.ring_writer.reset(incarnation);
@@ -201,7 +204,7 @@ impl Channels {
         self.up_since = now;
     }
 
-    /// Whether both channels are up and the bootstrap record of the peer is missing.
+    /// Whether both channels are up but the peer's bootstrap record has not arrived.
     pub(super) fn is_unidentified(&self) -> bool {
         self.control_up && self.data_up && !(self.control_identified && self.data_identified)
     }
@@ -259,8 +262,8 @@ impl Channels {
         stall.reports >= LOST_REPORTS && now.since(stall.since) >= LOST_TIMEOUT
     }
 
-    /// Whether the peer needs a new ring position soon: a quarter of the ring is read and not
-    /// reported.
+    /// Whether the peer needs new credit soon, because we have read a quarter of the ring without
+    /// reporting it.
     pub(super) fn is_credit_due(&self, ring_bytes: usize) -> bool {
         self.ring_reader.credit() - self.credit_sent >= ring_bytes as u64 / 4
     }

@@ -1,9 +1,12 @@
-//! Write access to the rings of a passive follower (rules B2 to B6, and B9).
+//! Controls write access to a passive follower's rings (rules B2 to B6, and B9).
 //!
-//! A grant lasts for one epoch of the data channel. The leader may have counted any completed write
-//! as a vote, so the follower must not overlook one. Before it promises a higher ballot, it revokes
-//! the grant and reads the ring to its end. It also reads the ring at the end of each epoch. The
-//! leader tracks which write carries which record, so that it can turn a completion into a vote.
+//! The leader may count any completed write to a passive follower as a vote, so the follower must
+//! never overlook such a write. Write access is therefore granted for only one epoch of the data
+//! channel. Before the follower promises a higher ballot, it revokes the grant (a fence) and drains
+//! the ring. It also drains the ring at the end of each epoch.
+//!
+//! On the other side, the leader tracks which write carries which record, so that it can turn a
+//! completion into a vote.
 
 use super::Links;
 use super::channels::RingGrant;
@@ -25,7 +28,7 @@ impl Links {
         self.channels[at].resets_before_grant = self.transport.device_resets();
         let granted = match self.transport.grant_for_epoch(region, peer) {
             Ok(()) => Ok(RingGrant::Epoch { reported: false }),
-            // This epoch supports permanent grants only: the follower is active.
+            // This epoch only supports permanent grants, so the follower is active.
             Err(RegionError::Lasting(..)) => {
                 self.transport.grant(region, peer).map(|()| RingGrant::Permanent)
             }
@@ -34,14 +37,17 @@ impl Links {
         match granted {
             Ok(grant) => self.channels[at].grant = grant,
             Err(error) => {
-                tracing::error!(%peer, %error, "the peer's ring cannot be granted");
-                self.transport.reset(peer, "its ring cannot be granted");
+                tracing::error!(
+                    %peer, %error,
+                    "cannot grant the peer write access to its ring; reconnecting"
+                );
+                self.transport.reset(peer, "cannot grant the peer write access to its ring");
             }
         }
     }
 
-    /// Reports new grants to the core. A peer must have sent the bootstrap record before: a write
-    /// that is never read must not count as a vote (rule N6).
+    /// Reports new grants to the core. The peer must have sent the bootstrap record first, because
+    /// a write that is never read must not count as a vote (rule N6).
     #[inline]
     pub(crate) fn report_grants(&mut self, core: &mut Paxos) {
         if !self.options.passive {
@@ -56,7 +62,8 @@ impl Links {
         }
     }
 
-    /// Serves the fences that the core waits for. Must precede any further event for the core.
+    /// Performs the fences that the core is waiting for. This must happen before the core gets any
+    /// further event.
     #[inline]
     pub(crate) fn serve_fences(&mut self, core: &mut Paxos, now: Nanos) {
         if core.fence_due().is_some() {
@@ -72,7 +79,10 @@ impl Links {
                 // Without a region there is nothing to write into.
                 Ok(()) | Err(RegionError::Missing(_)) => {}
                 // A promise without the fence could lose a vote that was counted.
-                Err(error) => panic!("the ring of replica {owner} cannot be fenced: {error}"),
+                Err(error) => panic!(
+                    "cannot revoke replica {owner}'s write access to its ring, so it is not safe \
+                     to continue: {error}"
+                ),
             }
 
             if let Some(at) = self.channels.iter().position(|channels| channels.peer == owner) {
@@ -80,14 +90,14 @@ impl Links {
                 self.report_lost_writes(core, at);
                 self.channels[at].grant = RingGrant::Fenced;
             }
-            tracing::info!(peer = %owner, "the peer's ring is fenced and read");
+            tracing::info!(peer = %owner, "revoked the peer's write access and drained its ring");
             if let Err((peer, gap)) = core.on_fenced(now, owner) {
                 self.transport.reset(peer, &gap.to_string());
             }
         }
     }
 
-    /// Reads the ring of a peer to its end, even if the log is full.
+    /// Drains a peer's ring, even if the log is full.
     fn read_to_end(&mut self, core: &mut Paxos, at: usize, now: Nanos) {
         let peer = self.channels[at].peer;
         loop {
@@ -96,23 +106,29 @@ impl Links {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => {
-                    tracing::warn!(%peer, %error, "invalid record at the end of a ring");
+                    tracing::warn!(
+                        %peer, %error,
+                        "found an invalid record while draining the peer's ring"
+                    );
                     return;
                 }
             }
             if let Err(gap) = core.on_accept(now, peer, &mut self.accept) {
-                tracing::warn!(%peer, %gap, "record after a gap at the end of a ring");
+                tracing::warn!(
+                    %peer, %gap,
+                    "found a gap in the records while draining the peer's ring"
+                );
             }
 
-            // At the end of an epoch, the record may be that of a new leader.
+            // At the end of an epoch, the record may come from a new leader.
             if core.fence_due().is_some_and(|owner| owner != peer) {
                 self.serve_fences(core, now);
             }
         }
     }
 
-    /// After a fence: if the device was reset under the grant, the ring may lack writes that have
-    /// counted as votes (rule B9).
+    /// Called after a fence. If the device was reset while the grant was active, the ring may be
+    /// missing writes that were counted as votes (rule B9).
     fn report_lost_writes(&mut self, core: &mut Paxos, at: usize) {
         let channels = &self.channels[at];
         if self.transport.device_resets() != channels.resets_before_grant {
@@ -120,8 +136,8 @@ impl Links {
         }
     }
 
-    /// The epoch of a data channel ended, and its grant with it. Reads what was written in it,
-    /// before anything of the next epoch can arrive (rule B4).
+    /// Called when a data channel's epoch has ended, and its grant with it. Reads everything that
+    /// was written in that epoch, before anything from the next epoch can arrive (rule B4).
     pub(crate) fn close_ring(&mut self, core: Option<&mut Paxos>, peer: NodeId, now: Nanos) {
         if !self.options.passive {
             return;
@@ -141,8 +157,8 @@ impl Links {
     }
 
     /// Starts a new epoch for channels with a fenced ring, once this replica follows another
-    /// leader. If it leads itself, or follows the same leader again, the next record in the ring
-    /// ends the epoch (contract TC4).
+    /// leader. If this replica becomes leader, or follows the same leader again, the next record
+    /// written to the ring ends the epoch instead (contract TC4).
     #[inline]
     pub(crate) fn renew_fenced(&mut self, core: &Paxos) {
         if !self.options.passive {
@@ -153,13 +169,15 @@ impl Links {
             let is_fenced = channels.grant == RingGrant::Fenced;
             if is_fenced && channels.data_up && channels.peer != leader {
                 channels.grant = RingGrant::None;
-                let reason = "its ring was fenced: this replica follows another leader";
+                let reason =
+                    "this replica follows a new leader and has revoked the peer's write access";
                 self.transport.reset(channels.peer, reason);
             }
         }
     }
 
-    /// Writes to `peer` completed. If it is a passive follower, they are its votes.
+    /// Called when writes to `peer` have completed. If it is a passive follower, they count as its
+    /// votes.
     pub(crate) fn on_completed(&mut self, core: &mut Paxos, peer: NodeId, last: OpNumber) {
         if !self.options.passive {
             return;

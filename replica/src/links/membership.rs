@@ -1,4 +1,4 @@
-//! Adds and removes the connections to peers when the membership of the cluster changes.
+//! Opens and closes connections to peers when the cluster's membership changes.
 
 use super::Links;
 use super::channels::Channels;
@@ -6,12 +6,12 @@ use quorate_consensus::{Nanos, NodeId, Paxos};
 use quorate_transport::RegionId;
 
 impl Links {
-    /// Whether the channels are those of the core's membership.
+    /// Whether the channels match the core's current membership.
     pub(crate) fn is_following(&self, core: &Paxos) -> bool {
         self.membership_version == Some(core.members_version())
     }
 
-    /// Opens channels to new members, and closes those to removed members together with the memory
+    /// Opens channels to new members. Closes the channels to removed members, and frees the memory
     /// that they wrote to.
     #[cold]
     pub(crate) fn follow_membership(&mut self, core: &mut Paxos, now: Nanos) {
@@ -37,7 +37,11 @@ impl Links {
             match Channels::open(self.transport.as_mut(), peer, &self.options) {
                 Ok(channels) => self.channels.push(channels),
                 Err(error) => {
-                    tracing::error!(%peer, %error, "no memory for the channels of a new member");
+                    tracing::error!(
+                        %peer, %error,
+                        "cannot allocate memory to connect to a new member; free up memory on this \
+                         host"
+                    );
                     return false;
                 }
             }
@@ -45,7 +49,10 @@ impl Links {
             tracing::info!(%peer, address, "peer added");
         }
         if let Err(error) = self.transport.add_peer(peer, address) {
-            tracing::error!(%peer, %error, "the address of a member is invalid");
+            tracing::error!(
+                %peer, %error,
+                "cannot connect to a member because its address is invalid"
+            );
         }
         true
     }
@@ -55,7 +62,7 @@ impl Links {
         self.open_peer(peer, address);
 
         // The core ignored the link while the peer was not a member. It also forgets the link of a
-        // peer that it drops and adds again within one turn.
+        // peer that it drops and adds again within one iteration.
         if was_up == Some(true) && !core.is_linked(peer) {
             core.on_link_up(now, peer);
         }
@@ -64,7 +71,10 @@ impl Links {
     fn remove_peer(&mut self, core: &mut Paxos, now: Nanos, peer: NodeId) {
         if self.options.passive {
             if let Err(error) = self.transport.revoke(RegionId::inbox(peer), peer) {
-                tracing::error!(%peer, %error, "the ring of a removed member cannot be fenced");
+                tracing::error!(
+                    %peer, %error,
+                    "cannot revoke a removed member's write access to its ring"
+                );
             }
             self.close_ring(Some(core), peer, now);
         }
@@ -78,7 +88,10 @@ impl Links {
         for region in [RegionId::inbox(peer), RegionId::row(peer)] {
             let revoked = self.transport.revoke(region, peer);
             if let Err(error) = revoked.and_then(|()| self.transport.unregister(region)) {
-                tracing::error!(%peer, %error, "the memory of a removed member is not released");
+                tracing::error!(
+                    %peer, %error,
+                    "cannot release the memory used for a removed member"
+                );
             }
         }
         self.channels.retain(|channels| channels.peer != peer);

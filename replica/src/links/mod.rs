@@ -1,8 +1,24 @@
-//! Connections to the peers.
+//! The connections to the peers.
 //!
-//! Each peer has a control channel for messages and a data channel, over which the leader writes
-//! log records into the follower's ring, and every replica writes its row: votes, commit slot,
+//! There are two channels to each peer. The control channel carries ordinary messages. The data
+//! channel carries one-sided writes: the leader writes log records into each follower's ring
+//! buffer, and every replica writes its row, a small block with its vote, commit slot and
 //! heartbeat.
+//!
+//! # Copies and checksums
+//!
+//! The leader copies waiting commands into one contiguous value and computes its checksum once. The
+//! window, the ring record and the log all share that value, so a single checksum covers the links,
+//! memory and disks. A follower copies the value once, out of its ring, because the leader could
+//! still change that memory before it is verified.
+//!
+//! # Value sizes
+//!
+//! Ring and segment sizes come from each replica's own configuration, and can differ during a
+//! rolling restart. If a value had to fit them, one oversized value could block all commits
+//! permanently, because every new leader must propose it again. No setting therefore limits what a
+//! replica can transfer or store (rule S14). A value that is larger than the ring is sent in
+//! fragments, and the only bound is the constant message size of 32 MiB.
 
 mod channels;
 mod fence;
@@ -20,26 +36,26 @@ use quorate_consensus::{
 use quorate_pmem_log::Identity;
 use quorate_transport::{Channel, Event, PostError, RegionError, RegionId, Transport, codec};
 
-/// Time that a peer has to send its bootstrap record after both channels came up.
+/// How long a peer has to send its bootstrap record after both channels come up.
 const IDENTIFICATION_TIMEOUT: Nanos = Nanos::from_millis(2_000);
 
 /// The transport and the channels of all peers.
 pub(crate) struct Links {
     pub(crate) transport: Box<dyn Transport>,
-    /// In the order of the replica IDs. Clusters are small, so a scan is the fastest map.
+    /// Sorted by replica ID. Clusters are small, so a linear scan is faster than a map.
     channels: Vec<Channels>,
-    /// Version of the core's membership that the channels follow.
+    /// The version of the core's membership that the channels match.
     membership_version: Option<u64>,
     options: LinkOptions,
     /// [`Transport::hints`], which does not change.
     has_hints: bool,
     /// A peer's client address has changed since the last published status.
     has_new_client_address: bool,
-    /// Whether this turn has put off its poll of the transport.
+    /// Whether this iteration has postponed polling the transport.
     is_poll_postponed: bool,
     /// Events that were polled and are not processed yet.
     events: Vec<Event>,
-    // Buffers that every turn reuses.
+    // Buffers that are reused in every iteration.
     accept: Accept,
     message: BytesMut,
 }
@@ -47,7 +63,7 @@ pub(crate) struct Links {
 /// Options of the channels.
 #[derive(Clone, Debug)]
 pub(crate) struct LinkOptions {
-    /// Passive follower: grants of rings end with the epoch of the data channel.
+    /// Whether this is a passive follower, whose ring grants end with the data channel's epoch.
     passive: bool,
     ring_bytes: usize,
     /// Maximum size of a record.
@@ -98,8 +114,8 @@ impl Links {
         self.channels.iter().map(|channels| channels.peer)
     }
 
-    /// Compares the wall clocks of the peers with a clock reading that is later than their rows. A
-    /// row that seems older than it is only makes its sender's clock look late.
+    /// Compares the peers' wall clocks with a local reading that was taken after their rows
+    /// arrived. If a row is older than it seems, that only makes its sender's clock look late.
     pub(crate) fn compare_clocks(&mut self, now: Nanos) {
         for channels in &mut self.channels {
             if let Some(wall_ms) = channels.clock_ms.take() {
@@ -121,14 +137,15 @@ impl Links {
         self.has_hints
     }
 
-    /// Whether a turn must begin with [`Links::poll_events`] and [`Links::identify`].
+    /// Whether an iteration must begin with [`Links::poll_events`] and [`Links::identify`].
     #[inline]
     pub(crate) fn has_events(&mut self) -> bool {
         self.transport.has_events()
             || self.channels.iter().any(|it| it.identification_due && it.control_up)
     }
 
-    /// Whether a record or a row may have arrived. If so, this notes where, as a hint would.
+    /// Whether a record or a row may have arrived. If so, this notes where, just as a transport
+    /// hint would.
     #[inline]
     pub(crate) fn find_input(&mut self) -> bool {
         let transport = self.transport.as_ref();
@@ -144,10 +161,10 @@ impl Links {
         is_found
     }
 
-    /// Collects the events of the transport. Returns whether there are any.
+    /// Collects the transport's events. Returns whether there are any.
     ///
     /// The transport assumes that the events of one poll are processed before the next one (see
-    /// [`Transport::grant_for_epoch`]), so this does not poll while there are some.
+    /// [`Transport::grant_for_epoch`]), so this does not poll while unprocessed events remain.
     #[inline]
     pub(crate) fn poll_events(&mut self) -> bool {
         self.is_poll_postponed = false;
@@ -163,16 +180,16 @@ impl Links {
         !self.events.is_empty()
     }
 
-    /// Leaves this turn's poll to [`Links::finish_turn`]. Returns false if it cannot, because an
-    /// earlier poll has left events.
+    /// Postpones this iteration's poll until [`Links::finish_turn`]. Returns false if that is not
+    /// possible because an earlier poll has left events.
     #[inline]
     pub(crate) fn postpone_poll(&mut self) -> bool {
         self.is_poll_postponed = true;
         self.events.is_empty()
     }
 
-    /// Sends what the turn has posted, and then makes a postponed poll. Returns whether events are
-    /// waiting for the next turn.
+    /// Sends what this iteration has posted, and then polls if the poll was postponed. Returns
+    /// whether events are waiting for the next iteration.
     #[inline]
     pub(crate) fn finish_turn(&mut self) -> bool {
         self.transport.flush();
@@ -184,7 +201,7 @@ impl Links {
         !self.events.is_empty()
     }
 
-    /// Takes these events. [`Links::reuse`] returns the buffer.
+    /// Takes the polled events. Give the buffer back with [`Links::reuse`].
     pub(crate) fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
@@ -240,8 +257,8 @@ impl Links {
         }
     }
 
-    /// Sends the bootstrap record, or the lack of one, on each new connection until the channel
-    /// accepts it. Both ends do this; nothing else triggers it.
+    /// Sends our bootstrap record (or says that we have none) on each new connection, retrying
+    /// until the channel accepts it. Both ends do this on their own, without being asked.
     pub(crate) fn identify(
         &mut self,
         identity: &Identity,
@@ -305,19 +322,23 @@ impl Links {
         self.channels_of(peer).is_some_and(|channels| channels.control_identified)
     }
 
-    /// This replica has just joined its cluster. Its peers may not have had a record to send until
-    /// now, so their time to identify themselves starts here.
+    /// Called when this replica has just joined its cluster. Its peers may not have had a record to
+    /// send until now, so their time to identify themselves starts here.
     pub(crate) fn on_joined(&mut self, now: Nanos) {
         self.channels.iter_mut().for_each(|channels| channels.up_since = now);
     }
 
-    /// Resets connections over which no bootstrap record arrived: their messages are ignored.
+    /// Resets connections on which no bootstrap record has arrived in time, since their messages
+    /// are being ignored.
     pub(crate) fn reset_unidentified(&mut self, now: Nanos) {
         let is_unidentified = |channels: &&mut Channels| channels.is_unidentified();
         for channels in self.channels.iter_mut().filter(is_unidentified) {
             if now.since(channels.up_since) >= IDENTIFICATION_TIMEOUT {
                 channels.up_since = now;
-                self.transport.reset(channels.peer, "the peer did not send its bootstrap record");
+                self.transport.reset(
+                    channels.peer,
+                    "the peer did not say which cluster it belongs to in time",
+                );
             }
         }
     }
@@ -331,14 +352,14 @@ impl Links {
         send(self.transport.as_mut(), &mut self.message, to, message)
     }
 
-    /// Sends a control message whose loss the protocol repairs.
+    /// Sends a control message whose loss the protocol can recover from.
     pub(crate) fn post(&mut self, to: NodeId, message: &Message) {
         if let Err(error) = self.send(to, message) {
             tracing::debug!(peer = %to, %error, "control message not sent");
         }
     }
 
-    /// Sends the messages of the core. A timer repeats those that are lost.
+    /// Sends the core's messages. A timer retries any that are lost.
     pub(crate) fn send_messages(&mut self, core: &mut Paxos) {
         while let Some((to, message)) = core.poll_message() {
             self.post(to, &message);
@@ -347,7 +368,7 @@ impl Links {
 
     /// Whether all pending work of the channels will be announced by an event.
     pub(crate) fn are_idle(&self) -> bool {
-        // A peer's clock that is compared only after a quiescent minute would seem a minute late.
+        // If we only compared a peer's clock after a quiescent minute, it would look a minute late.
         let is_idle =
             |channels: &Channels| !channels.needs_polling() && channels.clock_ms.is_none();
         self.has_hints && self.channels.iter().all(is_idle)

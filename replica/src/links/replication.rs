@@ -1,4 +1,4 @@
-//! Log records and rows over the data channels.
+//! Sends and receives log records and rows over the data channels.
 
 use super::Links;
 use crate::clock::Clock;
@@ -7,14 +7,14 @@ use quorate_consensus::{Nanos, Paxos, Row, RowFlags, Shipment, Slot};
 use quorate_transport::PostError;
 use quorate_transport::ring::ShipError;
 
-/// Bytes of records that are read from one ring per turn. Between two turns the replica votes and
-/// sends heartbeats.
+/// How many bytes of records we read from one ring per iteration. The limit lets the replica vote
+/// and send heartbeats in between.
 const RECEIVED_BYTES_PER_TURN: u64 = 4 << 20;
 
 impl Links {
-    /// Processes the records and rows that peers wrote. Returns whether there were any. Takes
-    /// records until they exceed `room` bytes. With `only_found` it reads only the rings and rows
-    /// in which [`Links::find_input`] has found something.
+    /// Processes the records and rows that peers have written, and returns whether there were any.
+    /// Stops taking records once they exceed `room` bytes. If `only_found` is set, it only reads
+    /// the rings and rows in which [`Links::find_input`] found something.
     pub(crate) fn receive(
         &mut self,
         core: &mut Paxos,
@@ -26,7 +26,8 @@ impl Links {
         let mut busy = false;
         for at in 0..self.channels.len() {
             if self.channels[at].data_up && self.channels[at].data_identified {
-                // Without room the ring fills up, and the leader stops.
+                // If we have no capacity, the ring fills up, which applies backpressure to the
+                // leader.
                 busy |= self.receive_records(core, at, now, hints, room);
                 busy |= self.receive_row(core, at, now, hints, only_found, room > 0);
             }
@@ -70,7 +71,7 @@ impl Links {
                 break gap.to_string();
             }
         };
-        tracing::warn!(%peer, failure, "invalid record; resetting the data channel");
+        tracing::warn!(%peer, failure, "received an invalid record; resetting the data channel");
         self.transport.reset(peer, &failure);
         busy
     }
@@ -108,8 +109,9 @@ impl Links {
         true
     }
 
-    /// Sends log records to the followers. Returns whether any were sent. A `thrifty` leader
-    /// collects the records for followers that its quorum does not need (decision 36).
+    /// Sends log records to the followers, and returns whether any were sent. A `thrifty` leader
+    /// batches up the records for followers that its quorum does not need, which saves system
+    /// calls.
     pub(crate) fn ship(&mut self, core: &mut Paxos, thrifty: bool) -> bool {
         let mut busy = false;
         for at in 0..self.channels.len() {
@@ -125,14 +127,14 @@ impl Links {
                             core.shipped(peer, last);
                         }
                     }
-                    // No credit, a full queue or a broken channel: the core offers the record
+                    // No credit, a full queue or a broken channel. The core will offer the record
                     // again.
                     Err(
                         ShipError::NoCredit { .. }
                         | ShipError::Post(PostError::Full(_) | PostError::Down(_)),
                     ) => break,
                     Err(error) => {
-                        tracing::error!(%peer, %error, "record not sent");
+                        tracing::error!(%peer, %error, "cannot send a log record to the peer");
                         break;
                     }
                 }
@@ -144,8 +146,8 @@ impl Links {
         busy
     }
 
-    /// Starts one-sided writes now, so that the peer works during the rest of this turn. Where a
-    /// flush is a system call, one at the end of the turn is cheaper.
+    /// Starts one-sided writes now, so that the peer can work during the rest of this iteration. If
+    /// a flush is a system call, it is cheaper to flush once at the end of the iteration instead.
     fn ring_doorbell(&mut self) {
         if !self.has_hints {
             self.transport.flush();
@@ -153,7 +155,8 @@ impl Links {
     }
 
     /// Sends the next record to a follower, if there is one, and returns the last slot that it
-    /// completes. A fragment may complete none, and then counts neither as sent nor as a vote.
+    /// completes. A fragment may not complete any slot, in which case it counts neither as sent nor
+    /// as a vote.
     fn ship_record(
         &mut self,
         core: &mut Paxos,
@@ -187,7 +190,8 @@ impl Links {
         self.channels.iter().any(|channels| channels.is_credit_due(self.options.ring_bytes))
     }
 
-    /// Sends the heartbeats that are due. Precedes the records, which may take long to write.
+    /// Sends the heartbeats that are due. This comes before the records, which may take a long time
+    /// to write.
     pub(crate) fn send_heartbeats(&mut self, core: &mut Paxos, clock: Clock, flags: RowFlags) {
         for at in 0..self.channels.len() {
             if self.channels[at].data_up && core.heartbeat_due(self.channels[at].peer) {
@@ -196,8 +200,8 @@ impl Links {
         }
     }
 
-    /// Sends this replica's row to each peer for which it is due, with these `flags` besides
-    /// those of the core.
+    /// Sends this replica's row to each peer for which it is due, with `flags` added to the core's
+    /// flags.
     pub(crate) fn send_rows(&mut self, core: &mut Paxos, clock: Clock, flags: RowFlags) {
         let ring_bytes = self.options.ring_bytes;
         let mut is_sent = false;

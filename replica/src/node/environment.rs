@@ -1,4 +1,4 @@
-//! The context that every step of a turn may read: the options and the clock.
+//! The context that every event loop step may read: the options and the clock.
 
 use crate::client::request::Shared;
 use crate::clock::{self, CLOCK_JUMP_NANOS, Clock};
@@ -7,28 +7,29 @@ use quorate_consensus::Nanos;
 use quorate_consensus::buggify::Point;
 use std::sync::Arc;
 
-/// The options, the clock of this turn, and what the replica shares with its clients.
+/// The options, this iteration's clock, and the state that the replica shares with its clients.
 pub(crate) struct Environment {
     pub(crate) options: NodeOptions,
     pub(crate) shared: Arc<Shared>,
     pub(crate) clock: Clock,
-    /// [`Clock::offset`] of `clock`; `None` before the first turn.
+    /// The [`Clock::offset`] of `clock`, or `None` before the first iteration.
     pub(crate) clock_offset: Option<i128>,
 }
 
 impl Environment {
-    /// The time at which this turn began.
+    /// The time at which this iteration began.
     pub(crate) fn now(&self) -> Nanos {
         self.clock.now
     }
 
-    /// The time within a turn. A replica without a thread of its own has only that of the turn.
+    /// The current time, read from the clock. A replica without its own thread only has the time at
+    /// which the iteration began.
     pub(crate) fn precise_now(&self) -> Nanos {
         self.shared.clock_start.get().map_or(self.now(), |start| clock::elapsed(*start))
     }
 
-    /// A turn begins. Returns whether a clock was set or stopped since the last one, for example
-    /// because the machine was suspended.
+    /// Sets the clock at the start of an iteration. Returns whether a clock was set or stopped
+    /// since the last iteration, for example because the host was suspended.
     pub(crate) fn set_clock(&mut self, clock: Clock) -> bool {
         self.clock = clock;
         let previous = self.clock_offset.replace(clock.offset());

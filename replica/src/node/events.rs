@@ -1,4 +1,5 @@
-//! How a running replica handles messages from its peers and notices from the consensus core.
+//! Handles messages from peers and notices from the consensus core, once the replica has joined a
+//! cluster.
 
 use crate::client::outcome::Reason;
 use crate::client::request::Notification;
@@ -8,11 +9,11 @@ use crate::state::state_digests::StateSample;
 use quorate_consensus::{Message, NodeId, Notice};
 
 impl Running<'_> {
-    /// A control message, except for those that also concern a replica that bootstraps.
+    /// Handles a control message, other than those that a bootstrapping replica also handles.
     pub(crate) fn on_message(&mut self, from: NodeId, mut message: Message) {
-        // Rule K15. What the core has accepted must enter the log before the next checkpoint, even
-        // at the cost of its room. So a replica that is short of space takes no more than it may
-        // append, and one entry at least, as from a ring.
+        // Rule K15. Whatever the core accepts must enter the log before the next checkpoint, even
+        // if it uses that checkpoint's space. A replica that is short of space therefore only takes
+        // as much as it may append, but at least one entry, just as it does from a ring.
         if let Message::CatchUpReply { entries, .. } = &mut message {
             let mut bytes = 0;
             let exceeds = entries.iter().position(|entry| {
@@ -37,7 +38,10 @@ impl Running<'_> {
             }
             // The bootstrap record precedes everything else on each connection (rule N6).
             _ if !self.parts.links.is_identified(from) => {
-                tracing::debug!(peer = %from, "message of an unidentified peer ignored");
+                tracing::debug!(
+                    peer = %from,
+                    "ignored a message from a peer that has not identified itself"
+                );
             }
             Message::Digest {
                 slot,
@@ -68,7 +72,7 @@ impl Running<'_> {
             }
             Message::Forward { groups } => self.on_forward(from, groups),
             Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
-                // The peer takes a source without heartbeats for failed (rule E11).
+                // The peer assumes that a source without heartbeats has failed (rule E11).
                 self.core.wake_up(self.parts.env.now());
                 self.on_snapshot_request(from, at_least, (slot, digest), first, bytes_max);
             }
@@ -84,7 +88,7 @@ impl Running<'_> {
         }
     }
 
-    /// Logs the notices of the core, and notifies the application.
+    /// Logs the core's notices, and notifies the application.
     #[inline]
     pub(crate) fn process_notices(&mut self) {
         while let Some(notice) = self.core.poll_notice() {
@@ -127,7 +131,7 @@ impl Running<'_> {
             }
             Notice::TransferFailed(to) => {
                 tracing::warn!(%to, "leadership transfer timed out; still leader");
-                let reason = "the other replica did not take over within the time limit";
+                let reason = "the other replica did not take over in time; check it, then retry";
                 self.parts.clients.end_transfer(Err(reason));
                 Some(Notification::TransferFailed(to))
             }
@@ -136,7 +140,7 @@ impl Running<'_> {
                 Some(Notification::Configured { id, finalized })
             }
             Notice::LogRepaired => {
-                tracing::info!("the log is repaired: this replica votes again");
+                tracing::info!("the log has been repaired; this replica is voting again");
                 if let Err(error) =
                     self.parts.log.mark_repaired(self.core.last_slot(), self.parts.env.now())
                 {
@@ -147,8 +151,8 @@ impl Running<'_> {
             Notice::UnsupportedConfiguration(slot) => {
                 tracing::error!(
                     %slot,
-                    "this replica stops voting: the configuration in this slot needs a newer \
-                     version; start the version that wrote it"
+                    "this replica has stopped voting because the configuration in this slot was \
+                     written by a newer version; upgrade its binary"
                 );
                 None
             }

@@ -1,4 +1,4 @@
-//! The surroundings that unit tests give to a component. Nothing here uses a thread or a clock.
+//! Test fixtures for the components' unit tests. Nothing here uses a thread or a clock.
 
 use super::environment::Environment;
 use super::log::ReplicaLog;
@@ -86,7 +86,7 @@ impl Leader {
         self.core.propose(Value::new(ValueKind::Commands, Bytes::from(vec![0; bytes]))).unwrap();
     }
 
-    /// Makes everything durable that the log accepts.
+    /// Makes everything that the log accepts durable.
     pub(super) fn sync(&mut self) {
         while self.log.append_next(&mut self.core, Nanos(0)).unwrap().is_some() {
             self.log.flush().unwrap();

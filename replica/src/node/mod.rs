@@ -1,14 +1,16 @@
-//! [`Node`]: a replica without the thread that drives it.
+//! [`Node`], a replica's event loop, without the thread that drives it.
 //!
-//! Each turn takes what arrived (from the transport, the log, time, clients), steps the consensus
-//! core and sends the results: records to the followers and to the log at the same time, votes once
-//! they are durable, replies once their slot is applied. A turn waits for no peer and takes time as
-//! an argument, so that the simulator runs the same code. Only a [`Task`] calls the state machine.
+//! One iteration of the loop is called a turn. It collects input from the transport, the log, the
+//! clock and the clients, feeds it to the consensus core, and sends the results. Records go to the
+//! followers and the local log at the same time, votes go out once they are durable, and replies
+//! once their slot is applied. An iteration never waits for a peer, and takes the time as an
+//! argument, so the simulator can run the same code. The state machine is only ever called from a
+//! [`Task`].
 //!
-//! `Node` only coordinates; `turn.rs` has the order of a turn's steps. Each directory covers one
-//! subject. Its components have private state and unit tests, and make the decisions. Its steps,
-//! which are methods of `Running`, have no state: they pass inputs to a component and carry out the
-//! result.
+//! `Node` only coordinates, and `turn.rs` defines the order of the steps. Each subdirectory covers
+//! one subject. The components in it have private state and unit tests, and make the decisions. The
+//! steps, which are methods of `Running`, have no state of their own: they pass inputs to a
+//! component and carry out its decision.
 
 mod application;
 mod checkpoints;
@@ -46,12 +48,12 @@ use startup::bootstrap::Bootstrap;
 use std::sync::Arc;
 use turn::CHECK_INTERVAL;
 
-/// Result of a turn.
+/// The result of one event loop iteration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Turn {
-    /// Whether there was work. There may be more already.
+    /// Whether there was any work. If so, there may already be more.
     pub busy: bool,
-    /// When the next turn is due, unless an event arrives before.
+    /// When the next iteration is due, unless an event arrives first.
     pub next: Nanos,
 }
 
@@ -59,22 +61,22 @@ pub struct Turn {
 pub struct Node {
     parts: Parts,
     phase: Phase,
-    /// Whether the last turn has left nothing to do.
+    /// Whether the last iteration left nothing to do.
     is_settled: bool,
     /// Whether [`Node::has_work`] has just found work that does not depend on the transport's
     /// events.
     can_react: bool,
-    /// Whether the last turn has skipped its input in favor of the front end's proposals.
+    /// Whether the last iteration skipped its input in favor of the front end's proposals.
     has_skipped_input: bool,
-    /// Whether this turn sends after its tasks instead of before them.
+    /// Whether this iteration sends after its tasks instead of before them.
     is_send_postponed: bool,
 }
 
-/// A replica bootstraps at most once in the life of its directory, and then runs.
+/// A replica bootstraps at most once in its data directory's lifetime, and then runs.
 enum Phase {
-    /// It waits for the bootstrap record of a cluster. Requests wait, too, or time out.
+    /// The replica is waiting for a cluster's bootstrap record. Requests wait too, or time out.
     Bootstrapping(Bootstrap),
-    /// It takes part in the cluster of this record.
+    /// The replica is part of the cluster that this record describes.
     Running { core: Box<Paxos>, record: BootstrapRecord },
 }
 
@@ -95,10 +97,11 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Creates a replica from its parts. `recovered` comes from the same call as `log`.
+    /// Creates a replica from its parts. `recovered` must come from the same call that opened
+    /// `log`.
     ///
     /// # Errors
-    /// [`NodeError`].
+    /// See [`NodeError`].
     pub fn new(
         options: NodeOptions,
         transport: Box<dyn Transport>,
@@ -124,7 +127,7 @@ impl Node {
         Handle::new(Arc::clone(self.shared()))
     }
 
-    /// The consensus core; `None` before the bootstrap.
+    /// The consensus core, or `None` until the replica has joined a cluster.
     #[must_use]
     pub fn core(&self) -> Option<&Paxos> {
         self.phase.core()
@@ -177,18 +180,19 @@ impl Node {
         }
     }
 
-    /// Whether a turn may find work. If not, the next one can wait until [`Turn::next`]. Reads one
-    /// word of each ring, row and queue, and no clock.
+    /// Whether an iteration may find work. If not, the next one can wait until [`Turn::next`]. This
+    /// reads one word from each ring, row and queue, and does not read the clock.
     ///
-    /// A caller that polls like this must still run a turn every few microseconds: the transport
-    /// may check its sockets only there. It may block only after a turn that was not busy.
+    /// If you poll with this method, you must still run an iteration every few microseconds,
+    /// because the transport may only check its sockets then. Only block after an iteration that
+    /// was not busy.
     #[inline]
     pub fn has_work(&mut self) -> bool {
         let Parts { links, env, checkpoints, .. } = &mut self.parts;
         if !self.is_settled {
             return true;
         }
-        // Where a poll is what receives the data, as over TCP, a turn must begin with it.
+        // If it is the poll that receives the data, as with TCP, an iteration must begin with it.
         if links.has_hints() {
             return links.has_events()
                 || links.find_input()
@@ -199,8 +203,8 @@ impl Node {
         self.can_react || links.has_events() || checkpoints.worker().has_results()
     }
 
-    /// Takes the proposals of `client` for the next turn, and passes it the outcomes that have
-    /// arisen since the last call. Returns whether it has any outcomes.
+    /// Takes `client`'s proposals for the next iteration, and gives it the outcomes since the last
+    /// call. Returns whether it has any outcomes.
     #[inline]
     pub fn exchange(&mut self, client: &mut LocalClient) -> bool {
         let Parts { inbox, env, clients, application, .. } = &mut self.parts;
@@ -224,14 +228,14 @@ impl Node {
         true
     }
 
-    /// Takes back the outcomes that `client` has left, for the next [`Node::exchange`].
+    /// Takes back the outcomes that `client` has not consumed, for the next [`Node::exchange`].
     pub fn take_back(&mut self, client: &mut LocalClient) {
         let outcomes = &mut self.parts.clients.sessions.callers.outcomes;
         client.outcomes.append(outcomes);
         std::mem::swap(&mut client.outcomes, outcomes);
     }
 
-    /// Runs one turn and all its tasks on the caller's thread.
+    /// Runs one event loop iteration, including all of its tasks, on the caller's thread.
     pub fn step(&mut self, clock: Clock) -> Turn {
         let mut busy = self.begin_turn(clock);
         while let Some(mut task) = self.next_task() {
@@ -242,13 +246,13 @@ impl Node {
         self.end_turn(busy)
     }
 
-    /// Runs a turn up to the work for the state machine ([`Node::next_task`]), in the order of the
-    /// data path: receive, decide, send. Returns whether there was anything to do.
+    /// Runs the first half of an iteration, up to the state machine's tasks ([`Node::next_task`]):
+    /// it receives, decides and sends. Returns whether there was anything to do.
     ///
-    /// The tasks come last, so that no vote and no record waits for the state machine. Unless a
-    /// timer is due, the turn first deals with what started it: the front end's proposals, or input
-    /// that [`Node::has_work`] found in memory. It then leaves polling the transport, which can
-    /// take system calls, to [`Node::end_turn`].
+    /// The tasks come last, so that no vote or record has to wait for the state machine. Unless a
+    /// timer is due, the iteration first handles whatever triggered it, which is either the front
+    /// end's proposals or input that [`Node::has_work`] found in memory. In that case it leaves
+    /// polling the transport, which can take system calls, to [`Node::end_turn`].
     pub fn begin_turn(&mut self, clock: Clock) -> bool {
         let has_jumped = self.parts.env.set_clock(clock);
         let counters = &mut self.parts.metrics.counters;
@@ -268,8 +272,9 @@ impl Node {
         }
         self.has_skipped_input = may_skip_input && has_reacted;
 
-        // A reaction counts as work, so the thread does not block after it. That matters, because
-        // the postponed poll may consume the wake-up for a record that this turn has not read.
+        // The fast path counts as work, so the thread does not block after it. That matters,
+        // because the postponed poll may consume the wake-up for a record that this iteration has
+        // not read.
         let mut busy = has_reacted || self.take_all_input();
 
         self.parts.take_requests();
@@ -284,14 +289,14 @@ impl Node {
         busy
     }
 
-    /// Takes everything that has arrived, and runs the timers. Returns whether anything had.
+    /// Processes all input and runs the timers. Returns whether there was any input.
     #[inline]
     fn take_all_input(&mut self) -> bool {
         // A postponed poll may have left events. The process may have been paused since then, so
         // the timers still need a fresh poll.
         let mut busy = self.parts.links.has_polled_events() && self.receive_events();
-        // Events come before rings and rows: they begin and end the epochs in which those are
-        // valid. This step and the next one can end the bootstrap.
+        // Events come before rings and rows, because they begin and end the epochs in which those
+        // are valid. This step and the next one can end the bootstrap.
         busy |= self.receive_events();
         match self.running() {
             Some(mut running) => {
@@ -303,13 +308,14 @@ impl Node {
         busy
     }
 
-    /// Whether [`Node::next_task`] may return one.
+    /// Whether [`Node::next_task`] may return a task.
     #[inline]
     pub fn has_task(&mut self) -> bool {
         self.running().is_some_and(|running| running.has_task())
     }
 
-    /// The next work for the state machine. `None` while another task runs, or if there is none.
+    /// Returns the next task for the state machine, or `None` if there is no work or another task
+    /// is running.
     #[inline]
     pub fn next_task(&mut self) -> Option<Task> {
         self.parts.application.on_front_end_return();
@@ -330,8 +336,8 @@ impl Node {
         }
     }
 
-    /// If outcomes are waiting for the front end, sends what the turn wrote and returns true. The
-    /// caller may then skip [`Node::end_turn`], but never twice in a row.
+    /// If outcomes are waiting for the front end, sends what this iteration wrote and returns true.
+    /// The caller may then skip [`Node::end_turn`], but never twice in a row.
     #[inline]
     pub fn hand_over_replies(&mut self) -> bool {
         let has_replies = !self.parts.clients.sessions.callers.outcomes.is_empty();
@@ -342,13 +348,14 @@ impl Node {
         has_replies
     }
 
-    /// Ends a turn: sends what it wrote, and does the housekeeping that no commit waits for. `busy`
-    /// states whether it had work, tasks included.
+    /// Finishes an iteration by sending what it wrote and doing the housekeeping that no commit
+    /// waits for. `busy` says whether it had any work, including tasks.
     pub fn end_turn(&mut self, mut busy: bool) -> Turn {
         if std::mem::take(&mut self.is_send_postponed) {
             busy |= self.running().is_some_and(|mut running| running.send());
         }
-        // Last, so that one system call per peer carries all that this turn has produced.
+        // Do this last, so that one system call per peer carries everything this iteration
+        // produced.
         let has_events = self.parts.links.finish_turn();
         busy |= has_events;
 
@@ -356,7 +363,7 @@ impl Node {
         let mut next = now + CHECK_INTERVAL;
         if let Some(mut running) = self.running() {
             running.sample(&[Stage::Shipped]);
-            // The lease confirms reads after the next look at the clock.
+            // The lease confirms reads after the clock is next read.
             let timeout = running.core.poll_timeout();
             busy |= timeout <= now + Nanos(1);
             next = running.next_turn(timeout);
@@ -366,7 +373,7 @@ impl Node {
         Turn { busy, next }
     }
 
-    /// Processes the events of the transport. Returns whether there were any.
+    /// Processes the transport's events, and returns whether there were any.
     fn receive_events(&mut self) -> bool {
         let busy = self.parts.links.poll_events();
         if busy {
@@ -416,8 +423,13 @@ impl Node {
             Event::Control { peer, message } => match codec::decode(message) {
                 Ok(message) => self.on_message(peer, message),
                 Err(error) => {
-                    tracing::warn!(%peer, %error, "invalid control message");
-                    links.transport.reset(peer, &format!("a control message is invalid: {error}"));
+                    tracing::warn!(
+                        %peer, %error,
+                        "received an invalid control message; resetting the connection"
+                    );
+                    links
+                        .transport
+                        .reset(peer, &format!("received an invalid control message: {error}"));
                 }
             },
             Event::Written { peer, region } => links.on_written(peer, region),
@@ -434,7 +446,7 @@ impl Node {
                     links.on_completed(core, peer, through);
                 }
             }
-            Event::Stranger { peer, address } => self.on_stranger(peer, address),
+            Event::UnknownPeer { peer, address } => self.on_unknown_peer(peer, address),
         }
     }
 
@@ -445,7 +457,8 @@ impl Node {
             (Phase::Bootstrapping(_), Channel::Data) => links.close_ring(None, peer, env.now()),
             (Phase::Running { .. }, Channel::Control) => {}
             (Phase::Running { core, .. }, Channel::Data) => {
-                // The ring is read first: its records may have been counted as votes (rule B4).
+                // Read the ring first, because its records may have been counted as votes (rule
+                // B4).
                 links.close_ring(Some(core), peer, env.now());
                 core.on_link_down(env.now(), peer);
             }
@@ -476,16 +489,21 @@ impl Node {
             }
             Message::Goodbye { reason, .. } => {
                 let reason = String::from_utf8_lossy(&reason);
-                tracing::error!(peer = %from, %reason, "the peer rejects this replica");
+                tracing::error!(peer = %from, %reason, "the peer rejected this replica");
             }
             message => match self.running() {
                 Some(mut running) => running.on_message(from, message),
-                None => tracing::debug!(peer = %from, "message before the bootstrap ignored"),
+                None => {
+                    tracing::debug!(
+                        peer = %from,
+                        "ignored a message because this replica has not joined a cluster yet"
+                    )
+                }
             },
         }
     }
 
-    /// Fails all requests, when the thread of the replica ends.
+    /// Fails all requests when the replica's thread exits.
     pub(crate) fn stop(&mut self) {
         let Parts { clients, checkpoints, inbox, env, .. } = &mut self.parts;
         clients.fail_all(&Reason::Stopped);
@@ -495,7 +513,7 @@ impl Node {
         // A dropped reply is an unknown outcome.
         clients.limit = None;
         if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
-            bootstrap.fail_acts(&Reason::Stopped);
+            bootstrap.fail_init_requests(&Reason::Stopped);
         }
         checkpoints.worker().stop();
         let callers = &mut clients.sessions.callers;

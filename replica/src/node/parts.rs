@@ -1,4 +1,4 @@
-//! The parts of a replica. Each owns its data; only a turn sees them all.
+//! A replica's components. Each one owns its data, and only the event loop sees all of them.
 
 use crate::client::outcome::Reason;
 use crate::links::Links;
@@ -8,7 +8,7 @@ use crate::node::environment::Environment;
 use crate::node::integrity::divergence::Divergence;
 use crate::node::integrity::scrub::Scrub;
 use crate::node::log::ReplicaLog;
-use crate::node::requests::availability::{Monitor, Occupation};
+use crate::node::requests::availability::{BusyTimer, Monitor};
 use crate::node::requests::batcher::Batcher;
 use crate::node::requests::clients::Clients;
 use crate::node::requests::inbox::Inbox;
@@ -19,7 +19,7 @@ use crate::status::Problem;
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
 use quorate_pmem_log::LogError;
 
-/// What a replica has from its start on, also before the bootstrap of its cluster.
+/// The components that exist from startup, even before the replica has joined a cluster.
 pub(crate) struct Parts {
     pub(crate) env: Environment,
     pub(crate) links: Links,
@@ -30,22 +30,23 @@ pub(crate) struct Parts {
     pub(crate) scrub: Scrub,
     pub(crate) divergence: Divergence,
     pub(crate) inbox: Inbox,
-    /// Whether a command may have arrived after the clock of this turn was read.
+    /// Whether a command may have arrived after this iteration read the clock.
     pub(crate) has_late_arrivals: bool,
     pub(crate) batcher: Batcher,
     pub(crate) monitor: Monitor,
-    pub(crate) occupation: Occupation,
+    pub(crate) busy_timer: BusyTimer,
     pub(crate) throttle: Throttle,
     pub(crate) clients: Clients,
     pub(crate) metrics: Metrics,
-    /// Whether the bootstrap record names this replica, or a check since the start has found it in
+    /// Whether the bootstrap record lists this replica, or a check since startup has found it in
     /// the newest configuration.
     pub(crate) was_member: bool,
     /// Time of the last periodic checks.
     pub(crate) checked_at: Nanos,
 }
 
-/// A replica of a cluster, for one call. Its methods are the steps of a turn: see `turn.rs`.
+/// Borrows a replica that has joined a cluster, for the duration of one call. Its methods are the
+/// event loop's steps; see `turn.rs`.
 pub(crate) struct Running<'a> {
     pub(crate) parts: &'a mut Parts,
     pub(crate) core: &'a mut Paxos,
@@ -56,7 +57,10 @@ impl Parts {
     /// Marks the log as failed, and fails all requests in flight.
     pub(crate) fn stop_serving(&mut self, reason: &str) {
         if self.log.fail(reason) {
-            tracing::error!(reason, "this replica stops voting");
+            tracing::error!(
+                reason,
+                "this replica has stopped voting; fix the cause and restart it"
+            );
             self.clients.fail_all(&Reason::LogFailed);
         }
     }
@@ -83,7 +87,7 @@ impl Running<'_> {
         self.core.on_log_failure();
     }
 
-    /// Tells the core whether the state machine is fit for a leader.
+    /// Tells the core whether the state machine is healthy enough for this replica to lead.
     pub(crate) fn report_application(&mut self) {
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);

@@ -1,12 +1,13 @@
-//! A turn of a running replica: the order of its steps, and the reasons for that order.
+//! One iteration (turn) of a running replica's event loop: the order of its steps, and the reasons
+//! for that order.
 //!
-//! A full [`crate::Node::begin_turn`] runs `read_clock`, `take_input`, `run_timers` and `send`.
-//! Then the state machine runs its tasks, and the turn ends. A reacting turn runs `react` instead
-//! of the middle two, and may postpone `send` until after the tasks.
+//! A full [`crate::Node::begin_turn`] runs `read_clock`, `take_input`, `run_timers` and `send`. The
+//! state machine then runs its tasks, and the iteration ends. On the fast path, `react` replaces
+//! the two middle steps, and `send` may be postponed until after the tasks.
 //!
-//! A step runs only if it is due, and the condition for that stands here, before the call. A commit
-//! takes three turns, of which each needs few steps (decision 39). The steps that it does not need
-//! run after its write has been posted: see [`Running::react`].
+//! Each step only runs if it is due, and the condition for that is written here, next to the call.
+//! This matters for latency, because a commit takes three iterations and each of them needs only a
+//! few steps. The other steps run after the commit's write has been posted; see [`Running::react`].
 
 use crate::client::outcome::Reason;
 use crate::node::integrity::divergence::Agreement;
@@ -24,15 +25,17 @@ use quorate_pmem_log::MediumKind;
 use quorate_transport::Channel;
 use std::sync::atomic::Ordering;
 
-/// Interval of the checks that need no precise time: request timeouts, lost commands, checkpoints.
+/// The interval for checks that don't need precise timing: request timeouts, lost commands and
+/// checkpoints.
 pub(crate) const CHECK_INTERVAL: Nanos = Nanos::from_millis(20);
-/// The same for a quiescent replica without requests.
+/// The check interval for a quiescent replica without requests.
 const IDLE_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 impl Running<'_> {
-    /// Comes first: nothing may rely on a lease by a clock that has jumped (rule R11).
+    /// This step comes first, because nothing may rely on a lease once the clock has jumped (rule
+    /// R11).
     pub(crate) fn read_clock(&mut self, has_jumped: bool) {
-        // The front end has written the replies of the last turn meanwhile.
+        // By now the front end has written the last iteration's replies.
         self.sample(&[Stage::Replied]);
         if has_jumped {
             self.core.on_clock_anomaly();
@@ -42,12 +45,14 @@ impl Running<'_> {
         }
     }
 
-    /// Takes only what has started this turn, so that its write is posted as early as possible.
-    /// With `skips_input` that is the front end's proposals, and otherwise the records, rows and
-    /// requests. Returns false if the turn must take all its input instead.
+    /// The fast path. It only handles whatever triggered this iteration, so that the resulting
+    /// write is posted as early as possible. With `skips_input` that means the front end's
+    /// proposals, and otherwise the records, rows and requests. Returns false if the iteration must
+    /// process all of its input instead.
     ///
-    /// To the protocol, input that is left for the next turn is a message that arrives a little
-    /// later. Timers are different: they must not expire while heartbeats wait unread.
+    /// To the protocol, input that we leave for the next iteration is just a message that arrives a
+    /// little later. Timers are different, because they must not expire while heartbeats are
+    /// waiting to be read.
     #[inline]
     pub(crate) fn react(&mut self, skips_input: bool) -> bool {
         let now = self.parts.env.now();
@@ -59,11 +64,11 @@ impl Running<'_> {
         skips_input || self.take_input(true) || !self.parts.env.shared.requests.is_empty()
     }
 
-    /// Passes everything that has arrived to the core: records and rows, finished fsyncs, results
-    /// of the checkpoint worker. Returns whether there was anything.
+    /// Passes all input to the core: records and rows, finished fsyncs, and the checkpoint worker's
+    /// results. Returns whether there was any.
     ///
-    /// This precedes the timers. After a pause of this process they would otherwise expire although
-    /// the heartbeats that satisfy them are waiting in memory. For `only_found`, see
+    /// This runs before the timers. Otherwise, after the process has been paused, they would expire
+    /// even though the heartbeats that satisfy them are waiting in memory. For `only_found`, see
     /// [`crate::links::Links::receive`].
     pub(crate) fn take_input(&mut self, only_found: bool) -> bool {
         let room = self.room();
@@ -72,7 +77,8 @@ impl Running<'_> {
         links.report_grants(self.core);
         let mut busy = links.receive(self.core, env.now(), room, only_found);
 
-        // The log comes before the checkpoints: one of them may wait for this fsync (rule K9).
+        // The log comes before the checkpoints, because a checkpoint may be waiting for this fsync
+        // (rule K9).
         if self.parts.log.has_sync_thread() && !self.parts.log.is_settled(self.core) {
             busy |= self.poll_durable();
         }
@@ -85,7 +91,7 @@ impl Running<'_> {
         busy
     }
 
-    /// Runs the timers of the core, and the periodic checks.
+    /// Runs the core's timers and the periodic checks.
     pub(crate) fn run_timers(&mut self) {
         let now = self.parts.env.now();
         if now >= self.core.poll_timeout() {
@@ -104,7 +110,7 @@ impl Running<'_> {
     #[inline(never)]
     fn run_checks(&mut self) {
         let now = self.parts.env.now();
-        // An idle log can fail, too: its sync thread also removes segments.
+        // Even an idle log can fail, because its sync thread also removes segments.
         self.poll_durable();
         self.report_application();
         self.parts.check_requests(Some(self.core));
@@ -161,16 +167,17 @@ impl Running<'_> {
         clients.log_reads.serve(&from, env.now())
     }
 
-    /// Admits requests, and sends what this turn has decided. Returns whether there was anything.
+    /// Admits requests and sends what this iteration has decided. Returns whether there was
+    /// anything to do.
     ///
-    /// Requests follow the input and the timers, so that they meet the current leader, and a window
-    /// that this turn's commits have freed. They precede the effects, so that a command leaves in
-    /// the turn in which it arrived.
+    /// Requests come after the input and the timers, so that they see the current leader and the
+    /// window space that this iteration's commits have freed. They come before the effects, so that
+    /// a command is sent in the same iteration in which it arrived.
     pub(crate) fn send(&mut self) -> bool {
         if self.parts.inbox.len() > 0 {
             self.admit_requests();
         }
-        // Once for all reads of this turn, so that they share a confirmation.
+        // Do this once for all of this iteration's reads, so that they share one confirmation.
         self.core.start_reads();
         // A new member needs its channels before anything is sent to it.
         if !self.parts.links.is_following(self.core) {
@@ -188,8 +195,8 @@ impl Running<'_> {
         busy
     }
 
-    /// Whether this leader has just committed all that it had proposed, and no peer or request is
-    /// waiting for it. What [`Running::send`] would do is then only housekeeping.
+    /// Whether this leader has just committed everything that it proposed, and no peer or request
+    /// is waiting for it. In that case [`Running::send`] would only do housekeeping.
     #[inline]
     pub(crate) fn has_only_replies_left(&self) -> bool {
         self.core.is_leader()
@@ -213,17 +220,18 @@ impl Running<'_> {
 
     /// Carries out what the core has decided. Returns whether there was anything.
     fn process_effects(&mut self) -> bool {
-        // The repair of a log is recorded before any row carries its vote.
+        // A log repair must be recorded before any row carries its vote.
         self.process_notices();
 
-        // Heartbeats go first: large records take long to write.
+        // Heartbeats go first, because large records take a long time to write.
         if self.core.has_due_rows() && self.parts.links.is_heartbeat_due(self.core) {
             let flags = self.row_flags();
             self.parts.links.send_heartbeats(self.core, self.parts.env.clock, flags);
         }
         let Parts { links, log, .. } = self.parts;
-        // Delaying records for the spare follower saves system calls, which only TCP makes.
-        // With `file` no follower is spare for long: the faster fsync changes with each write.
+        // Delaying records for the spare follower saves system calls, which only TCP makes. With
+        // `file`, no follower stays spare for long, because the faster fsync changes from write to
+        // write.
         let thrifty = links.has_hints() && log.get().medium() != MediumKind::File;
         let mut busy = self.core.is_leader() && links.ship(self.core, thrifty);
 
@@ -236,12 +244,12 @@ impl Running<'_> {
             busy |= self.flush();
         } else {
             // A settled log has no persist to poll. Finding none lets the core raise its
-            // `log_commit_slot`, so that the next record may carry the commit slot of this turn.
+            // `log_commit_slot`, so that the next record can carry this iteration's commit slot.
             self.core.poll_persist();
         }
 
-        // On a mapped medium the flush is done now. It can have completed a quorum, an election or
-        // a repair, so the notices are due again before the rows leave.
+        // On a memory-mapped backend the flush has already finished. It may have completed a
+        // quorum, an election or a repair, so process notices again before sending rows.
         self.process_notices();
 
         // Rows follow the flush, since they carry the durable vote (rule A5).
@@ -251,19 +259,20 @@ impl Running<'_> {
         }
         let Parts { links, log, env, .. } = self.parts;
         if self.core.has_rare_effects() || !log.peer_reads().is_idle() {
-            // Messages do not wait for the reads of the log, which then add their replies.
+            // Send messages now, so that they don't wait for the log reads, which add their own
+            // replies.
             links.send_messages(self.core);
             log.serve_peer_reads(self.core, env.now());
             links.send_messages(self.core);
         }
-        // Last, since it resets channels on which the calls above may still have sent.
+        // Do this last, since it resets channels that the calls above may still have used.
         links.renew_fenced(self.core);
         busy
     }
 
     /// Votes for a single record before it is copied to a volatile log (rule A5). The core already
-    /// holds it, and such a log survives nothing that the core does not. The caller appends it
-    /// next. If that fails, [`crate::node::log::ReplicaLog`] keeps the record and retries.
+    /// holds it, and a volatile log is no more durable than the core's memory. The caller appends
+    /// it next. If that fails, [`crate::node::log::ReplicaLog`] keeps the record and retries.
     #[inline]
     fn vote_before_append(&mut self) {
         let Some(number) = self.core.sole_pending_persist() else { return };
@@ -281,7 +290,7 @@ impl Running<'_> {
         if application.is_backlogged(self.core, env, divergence) { 0 } else { log.room() }
     }
 
-    /// The flags of a row that the core does not set.
+    /// The row flags that the core does not set.
     fn row_flags(&self) -> RowFlags {
         let is_catching_up = self.parts.throttle.is_catching_up(self.parts.env.now());
         let flag = |flag, is_set| if is_set { flag } else { 0 };
@@ -311,7 +320,7 @@ impl Running<'_> {
             || self.parts.batcher.is_resolution_due(self.core.has_applied_all())
     }
 
-    /// Whether another turn would do nothing, until input arrives or its time has come.
+    /// Whether another iteration would have nothing to do until input arrives or a timer is due.
     #[inline]
     pub(crate) fn is_settled(&self) -> bool {
         let Parts { inbox, log, links, .. } = &*self.parts;
@@ -327,26 +336,28 @@ impl Running<'_> {
             && links.is_following(self.core)
     }
 
-    /// When the next turn is due, unless an event arrives before.
+    /// When the next iteration is due, unless an event arrives first.
     #[inline]
     pub(crate) fn next_turn(&self, core_timeout: Nanos) -> Nanos {
         let Parts { env, log, application, batcher, time, .. } = &*self.parts;
         let now = env.now();
         let is_idle = self.core.is_quiescent()
             && self.parts.is_idle(self.core.applied_slot())
-            && self.parts.monitor.is_hopeless() == self.parts.is_hopeless(Some(self.core))
+            && self.parts.monitor.is_failed_or_removed()
+                == self.parts.is_failed_or_removed(Some(self.core))
             && !self.is_epoch_due();
         let next = now + if is_idle { self.parts.idle_interval() } else { CHECK_INTERVAL };
         let next = next.min(core_timeout);
         let next = log.peer_reads().next_retry().map_or(next, |retry| retry.min(next));
 
-        // The leader commits a time stamp at each deadline of the state machine.
+        // The leader commits a timestamp at each of the state machine's deadlines.
         let Some(deadline_ms) = application.summary().deadline_ms else { return next };
         if !self.core.is_leader() || deadline_ms <= batcher.stamp_ms() {
             return next;
         }
         match deadline_ms.saturating_sub(time.at(now)) {
-            // The deadline has passed, so the leader cannot propose now. An event will change that.
+            // The deadline has already passed, which means that the leader cannot propose right
+            // now. An event will change that.
             0 => next,
             wait_ms => next.min(now + Nanos::from_millis(wait_ms.min(1_000))),
         }
@@ -360,16 +371,17 @@ impl Parts {
         self.clients.sessions.is_due() || self.batcher.has_forwarded()
     }
 
-    /// Moves the requests of other threads to the inbox.
+    /// Moves requests from other threads to the inbox.
     #[inline]
     pub(crate) fn take_requests(&mut self) {
-        // To pop from an empty queue costs a memory fence.
+        // Popping from an empty queue costs a memory fence.
         if !self.env.shared.requests.is_empty() {
             self.take_queued_requests();
         }
     }
 
-    /// Those that arrive meanwhile wait for the next turn, or fast callers could prolong this one.
+    /// Requests that arrive during this call wait for the next iteration. Otherwise fast callers
+    /// could prolong this one indefinitely.
     #[inline(never)]
     fn take_queued_requests(&mut self) {
         self.has_late_arrivals = true;
@@ -393,8 +405,9 @@ impl Parts {
         self.env.now().since(self.checked_at) >= CHECK_INTERVAL
     }
 
-    /// How long a quiescent replica may sleep after this turn. A turn skips the periodic checks and
-    /// the status if they are recent, and its changes must not remain unseen for a minute.
+    /// How long a quiescent replica may sleep after this iteration. An iteration skips the periodic
+    /// checks and the status if they ran recently, and we must not leave its changes unnoticed for
+    /// a minute.
     #[cold]
     fn idle_interval(&self) -> Nanos {
         let now = self.env.now();
@@ -402,8 +415,8 @@ impl Parts {
         if is_complete { IDLE_INTERVAL } else { REPORT_AGE_MAX }
     }
 
-    /// Decides whether this replica can serve, fails the requests that have waited too long, and
-    /// probes for lost commands. `core` is `None` before the bootstrap.
+    /// Decides whether this replica is available, fails requests that have waited too long, and
+    /// probes for lost commands. `core` is `None` until the replica has joined a cluster.
     pub(crate) fn check_requests(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
         self.pause_while_occupied(core);
@@ -417,19 +430,24 @@ impl Parts {
         let is_outage = availability == Availability::Unavailable;
         let expiry = Expiry { now, reason: self.monitor.reason(), is_outage };
         if availability != before {
-            // Before the requests fail: a caller may ask whether to send its client elsewhere.
+            // Publish this before failing requests, since a caller may check it to decide whether
+            // to redirect its client.
             self.env.shared.publish_availability(availability);
             if is_outage && seen.has_cluster {
-                tracing::warn!("this replica cannot serve: its commands do not come back");
+                tracing::warn!(
+                    "this replica is unavailable because it cannot commit writes; see its status \
+                     for the cause"
+                );
             } else if before == Availability::Unavailable {
-                tracing::info!("this replica admits requests again");
+                tracing::info!("this replica is accepting requests again");
             }
         }
 
         let failure = self.failure();
         let Self { clients, inbox, env, .. } = self;
         if !seen.has_cluster && failure.is_some() {
-            // It will never join a cluster, and nothing else would end a `ready` without deadline.
+            // This replica will never join a cluster, and nothing else would end a `ready` without
+            // a deadline.
             inbox.reject_where(
                 |_| failure.clone(),
                 &env.shared.quota,
@@ -449,7 +467,7 @@ impl Parts {
         self.metrics.counters.requests_failed += clients.reads.expire(&expiry);
     }
 
-    /// Stops the timeouts while this replica or its leader executes a long command (rule S17).
+    /// Pauses the timeouts while this replica or its leader executes a long command (rule S17).
     fn pause_while_occupied(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
         // Without a leader the requests wait for an election, whatever else is going on.
@@ -459,7 +477,7 @@ impl Parts {
                 || row.is_some_and(|(row, _)| row.flags.has(RowFlags::OCCUPIED))
         });
         let grace = crate::options::nanos(self.env.options.execution_grace);
-        let time = self.occupation.pause(is_occupied, now, grace);
+        let time = self.busy_timer.pause(is_occupied, now, grace);
         if time > Nanos(0) {
             self.inbox.pause(time);
             self.clients.sessions.pause(time, now);
@@ -467,19 +485,19 @@ impl Parts {
         }
     }
 
-    fn is_hopeless(&self, core: Option<&Paxos>) -> bool {
+    fn is_failed_or_removed(&self, core: Option<&Paxos>) -> bool {
         self.failure().is_some() || core.is_some_and(|core| self.is_removed(core))
     }
 
     fn observe(&self, core: Option<&Paxos>) -> Observation {
         let sessions = &self.clients.sessions;
-        // Reads and the groups of remote clients are no evidence, but their delay is a reason to
-        // look for some. The windows aim at a fifth of the timeout.
+        // Slow reads and slow groups from remote clients don't prove an outage, but they are a
+        // reason to probe. The windows aim for a fifth of the timeout.
         let delay_max = Nanos(self.env.shared.request_timeout.0 / 5);
         let is_delayed = |since| self.env.now().since(since) >= delay_max;
         Observation {
-            is_hopeless: self.is_hopeless(core),
-            // The problem is that of the last status. It may be outdated, which costs a probe.
+            is_failed_or_removed: self.is_failed_or_removed(core),
+            // This problem comes from the last status. If it is stale, that only costs a probe.
             is_suspect: self.metrics.problem.as_ref().is_some_and(may_stop_commands)
                 || sessions.proxy.waiting_since().is_some_and(is_delayed)
                 || self.clients.reads.unconfirmed_since().is_some_and(is_delayed),
@@ -493,20 +511,21 @@ impl Parts {
         }
     }
 
-    /// A part of a long record or message of `peer` arrived.
+    /// Called when part of a long record or message from `peer` has arrived.
     pub(crate) fn on_receiving(&mut self, peer: NodeId, channel: Channel) {
         let now = self.env.now();
         if channel == Channel::Control {
             self.checkpoints.fetch_mut().on_receiving(peer, now);
-            // A message is decoded only when it is whole, so this part may be of any kind. It
-            // therefore only prolongs a catch-up, whose replies can be slow, and never begins one.
+            // A message is only decoded once it is complete, so this part could belong to any kind
+            // of message. It therefore only extends a catch-up, whose replies can be slow, and
+            // never starts one.
             if self.throttle.is_catching_up(now) {
                 self.throttle.on_own_progress(now);
             }
         }
     }
 
-    /// Whether nothing waits for an event that only a later turn can detect.
+    /// Whether nothing is waiting for an event that only a later iteration can detect.
     fn is_idle(&self, applied: Slot) -> bool {
         self.inbox.len() == 0
             && !self.batcher.has_forwarded()

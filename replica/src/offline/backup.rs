@@ -1,4 +1,4 @@
-//! A backup from the storage of a durable state machine, without its replica.
+//! Backs up a durable state machine's storage directly, without a running replica.
 
 use crate::checkpoint::{Contents, IMAGE_PIECE_BYTES, OpenSnapshot, StoredPosition};
 use crate::state::durable::Durable;
@@ -7,16 +7,23 @@ use quorate_pmem_log::BLOCK_BYTES;
 use std::io::{self, Write};
 
 impl Durable {
-    /// Writes the last commit of the storage to `out` as a backup, flushes that, and returns its
-    /// slot. It needs no replica and no log, and so saves a state that no log continues any more.
+    /// Writes the storage's last commit to `out` as a backup, flushes `out`, and returns the
+    /// commit's slot. This needs neither a replica nor a log, so you can use it to rescue a state
+    /// whose log has been lost.
     ///
-    /// Commands that were acknowledged after that commit are missing: about 200 ms or 2 MiB.
+    /// The backup lacks any commands that were acknowledged after that commit, which is up to about
+    /// 200 ms or 2 MiB worth of them.
     ///
     /// # Errors
-    /// If the storage or `out` fails, and [`io::ErrorKind::NotFound`] if the storage is new. What
-    /// was written then cannot be restored.
+    /// Fails if the storage or `out` fails, or with [`io::ErrorKind::NotFound`] if the storage is
+    /// new. The partial output cannot be restored.
     pub fn backup(mut self, mut out: impl Write) -> io::Result<Slot> {
-        let is_new = || io::Error::new(io::ErrorKind::NotFound, "the storage has no commit");
+        let is_new = || {
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                "there is nothing to back up: the storage has never been committed to",
+            )
+        };
         let mut preamble = StoredPosition::stored_in(&mut self)?.ok_or_else(is_new)?.preamble;
         preamble.head.contents = Contents::Files;
         let slot = preamble.head.id.slot;

@@ -1,4 +1,5 @@
-//! Work on the directory of a stopped replica.
+//! Offline tools that work on a stopped replica's data directory: backup, restore, replay, recovery
+//! from quorum loss, and skipping a slot.
 
 mod backup;
 pub(crate) mod recovery;

@@ -1,8 +1,9 @@
-//! Recovery from permanent quorum loss: one surviving replica becomes a new cluster.
+//! Recovers from permanent quorum loss by turning one surviving replica into a new cluster.
 //!
-//! Paxos cannot do this, since the lost members may have chosen values that no survivor has. It
-//! happens offline, on the directories of stopped replicas, and the result has a new cluster ID
-//! (rule N7). `docs/decisions/0021-recovery-makes-a-new-cluster.md` explains what may be lost.
+//! Paxos cannot do this safely, because the lost members may have chosen values that no survivor
+//! has. Recovery therefore runs offline, on the directories of stopped replicas, and gives the
+//! result a new cluster ID (rule N7). `docs/internals/decisions/0021-quorum-loss-recovery.md`
+//! explains what may be lost.
 
 use crate::checkpoint::read_head;
 use bytes::Bytes;
@@ -21,10 +22,10 @@ use std::sync::Arc;
 
 /// Payload bytes per read of a log.
 const READ_BYTES: usize = 1 << 20;
-/// Segment size for opening an existing log, which keeps its own.
+/// The segment size to pass when opening a log. An existing log keeps its own size.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Why a recovery failed. Nothing was changed, unless the message states it.
+/// Why a recovery failed. Nothing was changed unless the message says so.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
@@ -34,33 +35,34 @@ pub enum RecoverError {
     /// A log could not be read or written.
     #[error("{}: {source}", directory.display())]
     Log {
-        /// Directory of the log.
+        /// The log's directory.
         directory: PathBuf,
         /// The cause.
         source: LogError,
     },
     /// The checkpoint store is unreadable.
-    #[error("{}: the checkpoints beside the log cannot be read: {source}", directory.display())]
+    #[error("{}: cannot read the checkpoints: {source}", directory.display())]
     Checkpoints {
-        /// Directory of the store.
+        /// The store's directory.
         directory: PathBuf,
         /// The cause.
         source: io::Error,
     },
     /// A log is corrupt, or was lost in a reboot.
     #[error(
-        "{}: its log may have lost records that it had acknowledged, so its replica could not \
-         vote. Use another directory, or export its data by replaying it",
+        "{}: this log may have lost records that it acknowledged, so its replica could not vote \
+         after a recovery. Recover from another directory, or replay this one to export its data",
         directory.display()
     )]
     IncompleteLog {
         /// The log's directory.
         directory: PathBuf,
     },
-    /// Another survivor has trimmed entries that the first one lacks.
+    /// Another survivor has already trimmed entries that the first survivor is missing.
     #[error(
-        "{}: its commit slot is {commit_slot}, the first directory's is {first_commit_slot}, and \
-         its log does not reach back that far: recover this directory, and merge the other into it",
+        "{}: this directory is too far ahead to merge. Its commit slot is {commit_slot}, but its \
+         log no longer goes back to the first directory's commit slot {first_commit_slot}. \
+         Recover this directory instead, and merge the other one into it",
         directory.display()
     )]
     TooFarAhead {
@@ -71,15 +73,19 @@ pub enum RecoverError {
         /// The first survivor's commit slot.
         first_commit_slot: Slot,
     },
-    /// The survivors are a majority of every configuration that may still decide a slot.
-    #[error("the replicas named are enough for a majority: start them instead of recovering")]
+    /// No recovery is needed: the survivors are a majority of every configuration that may still
+    /// decide a slot.
+    #[error(
+        "no recovery is needed: the given replicas are enough for a majority, so start them \
+         instead"
+    )]
     HasQuorum,
-    /// The directory is not a voter's, so it may hold any part of the data, or none. See
+    /// The directory does not belong to a voter, so it may hold only part of the data, or none. See
     /// [`Recovery::plan_from_non_voter`].
     #[error(
-        "{} is not a voter's directory: it is a replacement disk, a learner's, or was rolled back, \
-         so it may lack any amount of data. Recover from a replica that kept its original disk, and \
-         do not delete any directory before then",
+        "{} is not a voter's directory (it is a replacement disk, belongs to a learner, or was \
+         rolled back), so it may be missing any amount of data. Recover from a replica that kept \
+         its original disk, and do not delete any directory until you have",
         directory.display()
     )]
     NotAVoter {
@@ -96,19 +102,19 @@ pub enum RecoverError {
     },
 }
 
-/// The directory of a surviving replica. It is only read.
+/// A surviving replica's directory, opened read-only.
 struct Survivor {
     directory: PathBuf,
     log: LogReader,
     cluster: u64,
-    /// What an earlier recovery of this directory had planned, if it was interrupted.
+    /// The plan of an earlier recovery of this directory, if that recovery was interrupted.
     interrupted: Option<LostCluster>,
     origin: Option<Origin>,
     /// Every slot up to this one is known to be chosen.
     certain: Slot,
     /// First usable slot of the log.
     log_from: Slot,
-    /// Last slot of the log that is one of `cluster`.
+    /// The last slot in the log that belongs to `cluster`.
     last: Slot,
     /// The membership as of `certain`.
     configurations: Configurations,
@@ -127,22 +133,28 @@ impl Survivor {
 
         let recovered = log.recovered();
         let document = recovered.identity.bootstrap_record.as_ref();
-        let document = document.ok_or_else(|| unfit("it has never been part of a cluster"))?;
-        let record = BootstrapRecord::decode(document)
-            .ok_or_else(|| unfit("its bootstrap record was written by another version"))?;
+        let document = document.ok_or_else(|| {
+            unfit(
+                "this replica has never been part of a cluster; check the path, or use another \
+             replica's directory",
+            )
+        })?;
+        let record = BootstrapRecord::decode(document).ok_or_else(|| {
+            unfit("the bootstrap record was written by another version; use that version's binary")
+        })?;
 
         let store = log.checkpoints().map_err(unreadable)?;
         let (beginning, first) = record.beginning();
         let (covered, configurations) = match newest_membership(&store).map_err(unreadable)? {
-            // The backup from which the cluster started names the members of another cluster.
+            // The backup that the cluster started from lists another cluster's members.
             Some((slot, _)) if slot == beginning => (slot, first),
             found => found.unwrap_or((Slot::ZERO, first)),
         };
 
-        // As at a start, damage that a checkpoint covers loses nothing, but the entries there are
-        // not used.
-        let is_damaged = recovered.end_lost || log.first_damaged_above(covered).is_some();
-        if is_damaged || recovered.lost_by_reboot {
+        // As at startup, corruption in slots that a checkpoint covers loses nothing, but we must
+        // not use the entries there.
+        let is_corrupt = recovered.end_lost || log.first_corrupt_above(covered).is_some();
+        if is_corrupt || recovered.lost_by_reboot {
             return Err(RecoverError::IncompleteLog { directory: directory.to_owned() });
         }
         let mut log_from = store.log_from().max(recovered.valid_from);
@@ -150,7 +162,7 @@ impl Survivor {
             log_from = log_from.max(covered.next());
         }
 
-        // A snapshot that has replaced the log covered chosen slots, even if it is damaged now.
+        // A snapshot that replaced the log only covered chosen slots, even if it is corrupt now.
         let replaced = store.log_from().previous();
         let certain = recovered.commit_slot.max(covered).max(replaced).max(beginning);
         let interrupted = interrupted_recovery(&record, &recovered.identity, certain);
@@ -173,7 +185,8 @@ impl Survivor {
         Ok(survivor)
     }
 
-    /// The highest slot that an open entry proves to be chosen, as it would at a start (rule C7).
+    /// The highest slot that an uncommitted entry proves to be chosen, by the same reasoning as at
+    /// startup (rule C7).
     fn chosen_by_finalization(&self) -> Result<Slot, RecoverError> {
         let mut chosen = Slot::ZERO;
         self.each(self.certain.next(), self.last, &mut |entry| {
@@ -199,8 +212,8 @@ impl Survivor {
         &self.log.recovered().identity
     }
 
-    /// Calls `each` for the entries in the slots `first` to `last`, in order. Missing slots are
-    /// skipped: another survivor may have them.
+    /// Calls `each` for the entries in slots `first` to `last`, in order. Skips missing slots,
+    /// since another survivor may have them.
     fn each(
         &self,
         first: Slot,
@@ -221,7 +234,7 @@ impl Survivor {
         Ok(())
     }
 
-    /// The voter that this disk is, where a configuration names it.
+    /// This disk's identity, as a configuration would list it.
     fn member(&self) -> Member {
         Member { node: self.identity().node, incarnation: self.identity().incarnation }
     }
@@ -231,8 +244,9 @@ impl Survivor {
     }
 }
 
-/// The plan of the recovery that wrote `record` into the intact log of `identity`, if it was
-/// interrupted. Its last step commits the slot after those that it keeps.
+/// If the recovery that wrote `record` into the intact log of `identity` was interrupted, returns
+/// its plan. We can tell because a recovery's last step commits the slot after the ones that it
+/// keeps.
 pub(crate) fn interrupted_recovery(
     record: &BootstrapRecord,
     identity: &Identity,
@@ -242,7 +256,7 @@ pub(crate) fn interrupted_recovery(
     record.recovered_from.filter(|lost| is_recovered_here && commit_slot <= lost.last)
 }
 
-/// Adds `entry` to `configurations` if it is one.
+/// Adds `entry` to `configurations` if it is a configuration.
 fn note(configurations: &mut Configurations, entry: &Entry) {
     if entry.value.kind == ValueKind::Configuration {
         configurations.note(entry.slot, Configuration::decode(&entry.value.bytes));
@@ -259,22 +273,23 @@ fn newest_membership(store: &CheckpointStore) -> io::Result<Option<(Slot, Config
     Ok(Some((newest.id.slot, head.configurations)))
 }
 
-/// A planned recovery and what it may lose. Planning changes nothing.
+/// A planned recovery, which tells you what may be lost before you carry it out. Planning does not
+/// modify any directory.
 pub struct Recovery {
     /// The survivor that becomes the new cluster.
     first: Survivor,
-    /// The replicas whose given directories are voters'.
+    /// The replicas for which a voter's directory was given.
     here: Vec<NodeId>,
-    /// Voters of the open configurations without a directory here.
+    /// Voters of the open configurations for which no directory was given.
     missing: Vec<NodeId>,
-    /// The first open configuration of which the survivors are no quorum.
+    /// The first open configuration in which the survivors do not form a quorum.
     configuration: Configuration,
     may_lose: bool,
     /// The highest commit slot of all survivors.
     certain: Slot,
     /// Values for the slots above `first.certain`.
     values: Vec<Value>,
-    /// Slots among them that no survivor has.
+    /// How many of those slots no survivor has.
     holes: u64,
     /// See [`LostCluster::ballot_min`].
     ballot_min: Ballot,
@@ -296,16 +311,17 @@ impl std::fmt::Debug for Recovery {
 pub struct RecoveredCluster {
     /// Cluster ID.
     pub cluster: u64,
-    /// All slots up to this one are chosen now.
+    /// All slots up to this one are now chosen.
     pub through: Slot,
 }
 
 impl Recovery {
-    /// Plans to recover `directory`, with the help of copies of other survivors.
+    /// Plans the recovery of `directory`. `others` are copies of other survivors' directories,
+    /// which may contribute missing entries.
     ///
     /// # Errors
-    /// [`RecoverError`], also if the survivors can serve by themselves, or if `directory` is not a
-    /// voter's.
+    /// See [`RecoverError`]. In particular, this fails if the survivors still form a quorum, or if
+    /// `directory` does not belong to a voter.
     pub fn plan(directory: &Path, others: &[PathBuf]) -> Result<Self, RecoverError> {
         let plan = Self::plan_from_non_voter(directory, others)?;
         if !plan.here.contains(&plan.node()) {
@@ -314,19 +330,21 @@ impl Recovery {
         Ok(plan)
     }
 
-    /// As [`Recovery::plan`], but accepts a directory that is not a voter's. This is the last
-    /// resort if no voter's directory is left: it may lack any amount of acknowledged data.
+    /// Like [`Recovery::plan`], but accepts a directory that does not belong to a voter. Use this
+    /// only as a last resort when no voter's directory is left, because any amount of acknowledged
+    /// data may be missing.
     ///
     /// # Errors
-    /// [`RecoverError`].
+    /// See [`RecoverError`].
     pub fn plan_from_non_voter(directory: &Path, others: &[PathBuf]) -> Result<Self, RecoverError> {
         Self::plan_with(directory, others, LogReader::open)
     }
 
-    /// As [`Recovery::plan_from_non_voter`], for logs on any medium, such as the simulator's.
+    /// Like [`Recovery::plan_from_non_voter`], for logs on any storage backend, such as the
+    /// simulator's.
     ///
     /// # Errors
-    /// [`RecoverError`].
+    /// See [`RecoverError`].
     #[doc(hidden)]
     pub fn plan_with(
         directory: &Path,
@@ -341,14 +359,16 @@ impl Recovery {
         let newest = all().max_by_key(|survivor| survivor.certain).unwrap_or(&first);
         let entries = surviving_entries(&first, &others, newest)?;
 
-        // The survivors reason as a candidate that has their promises does (rule C3). A change that
-        // one of them has accepted may be chosen, and then its members decide the later slots.
+        // We reason like a candidate that holds the survivors' promises (rule C3). A membership
+        // change that any survivor accepted may have been chosen, in which case its members decide
+        // the later slots.
         let mut known = first.configurations.clone();
         entries.iter().flatten().for_each(|entry| note(&mut known, entry));
         let open = newest.certain.next();
         let survives = |member| all().any(|survivor| survivor.member() == member);
-        // An interrupted recovery has given its entries a ballot that no longer shows which of two
-        // values may be chosen. It must be completed, but promises nothing.
+        // An interrupted recovery has rewritten its entries with a new ballot, so the ballots no
+        // longer show which of two values may have been chosen. We must complete it, but cannot
+        // promise that nothing is lost.
         let is_repeated = all().any(|survivor| survivor.interrupted.is_some());
         let without_quorum = known.deciding(open).find(|it| !it.is_quorum(survives));
         let configuration = without_quorum.or(is_repeated.then(|| known.latest()));
@@ -359,14 +379,15 @@ impl Recovery {
         let voters = known.deciding(open).flat_map(|configuration| &configuration.voters);
         let missing: BTreeSet<NodeId> =
             voters.filter(|voter| !survives(**voter)).map(|voter| voter.node).collect();
-        // Like `missing`, this counts disks and not IDs: a replacement disk has the old replica ID.
+        // Like `missing`, this counts disks rather than IDs, because a replacement disk reuses the
+        // old replica ID.
         let was_voter = |member: &Member| known.iter().any(|(_, it)| it.voters.contains(member));
         let here = all().map(Survivor::member).filter(was_voter).map(|it| it.node).collect();
         let holes = entries.iter().filter(|entry| entry.is_none()).count() as u64;
         let uncertain = entries.iter().skip((newest.certain.0 - first.certain.0) as usize);
         let ballots = uncertain.map(|entry| entry.as_ref().map_or(Ballot::ZERO, |it| it.ballot));
         let earlier = all().filter_map(|survivor| Some(survivor.interrupted?.ballot_min));
-        // If the survivors meet every quorum, each chosen slot keeps its value at any ballot.
+        // If the survivors intersect every quorum, each chosen slot keeps its value at any ballot.
         let highest = Ballot { round: Ballot::ROUND_MAX, node: NodeId(u16::MAX) };
         let ballot_min = if may_lose { ballots.chain(earlier).min() } else { Some(highest) };
         let values = entries.into_iter().map(|it| it.map_or_else(Value::noop, |it| it.value));
@@ -398,7 +419,8 @@ impl Recovery {
         self.first.cluster
     }
 
-    /// The configuration that lost its quorum. During a membership change it may be the new one.
+    /// The configuration that lost its quorum. During a membership change, this may be the new
+    /// configuration.
     #[must_use]
     pub fn configuration(&self) -> &Configuration {
         &self.configuration
@@ -416,46 +438,49 @@ impl Recovery {
         &self.missing
     }
 
-    /// Every slot up to this one is known to be chosen, and remains unchanged.
+    /// Every slot up to this one is known to be chosen, and stays unchanged.
     #[must_use]
     pub fn certain(&self) -> Slot {
         self.certain
     }
 
-    /// The newest slot that a survivor accepted. Slots above [`Recovery::certain`] may have been
-    /// chosen; they keep the value with the highest ballot.
+    /// The newest slot that any survivor accepted. Slots above [`Recovery::certain`] may or may not
+    /// have been chosen, and keep the value with the highest ballot.
     #[must_use]
     pub fn last(&self) -> Slot {
         Slot(self.first.certain.0 + self.values.len() as u64)
     }
 
-    /// Number of slots in between that no survivor has. They become empty.
+    /// The number of slots between [`Recovery::certain`] and [`Recovery::last`] that no survivor
+    /// has. They become empty entries.
     #[must_use]
     pub fn holes(&self) -> u64 {
         self.holes
     }
 
-    /// Whether acknowledged writes may be lost: in a configuration that decides an open slot, the
-    /// missing replicas are enough to choose a value without any survivor.
+    /// Whether acknowledged writes may be lost. This is the case if, in a configuration that
+    /// decides an open slot, the missing replicas could have chosen a value without any survivor.
     #[must_use]
     pub fn may_lose(&self) -> bool {
         self.may_lose
     }
 
-    /// Turns the first directory into a cluster of one replica. `cluster` is its ID: random, and
-    /// not 0. Durable when this returns. If it fails midway, the replica does not start: recover
-    /// it again, with the same survivors.
+    /// Turns the first directory into a single-replica cluster with the ID `cluster`, which must be
+    /// random and not 0. The result is durable when this returns.
+    ///
+    /// If this fails midway, the replica refuses to start until you run the recovery again with the
+    /// same survivors.
     ///
     /// # Errors
-    /// [`RecoverError`].
+    /// See [`RecoverError`].
     pub fn carry_out(self, cluster: u64) -> Result<RecoveredCluster, RecoverError> {
         self.carry_out_with(cluster, open_log)
     }
 
-    /// As [`Recovery::carry_out`], for a log on any medium, as that of the simulator.
+    /// Like [`Recovery::carry_out`], for a log on any storage backend, such as the simulator's.
     ///
     /// # Errors
-    /// [`RecoverError`].
+    /// See [`RecoverError`].
     #[doc(hidden)]
     pub fn carry_out_with(
         self,
@@ -480,17 +505,20 @@ impl Recovery {
 
         let mut writer = Writer::open(&directory, kind, node, open)?;
         if writer.found != (identity, last_slot) {
-            let what = "the directory has changed since the plan was made: run this again".into();
+            let what =
+                "the directory changed after the recovery was planned; run the recovery again"
+                    .into();
             return Err(RecoverError::Unfit { directory, what });
         }
 
-        // An open entry may be the only proof of `certain` (rule C7), and is overwritten below. A
-        // repetition must begin at the same slot: the other logs may not reach back further.
+        // An uncommitted entry may be the only proof of `certain` (rule C7), and we overwrite it
+        // below. If we are interrupted, the retry must begin at the same slot, because the other
+        // logs may not go back any further.
         writer.append(&own_promise, certain)?;
         writer.sync()?;
 
-        // Rule N7: the new cluster ID comes before any value. Without the steps below, the replica
-        // does not start.
+        // Rule N7: write the new cluster ID before any value. The replica refuses to start until
+        // the steps below are done.
         let voters = vec![Member { node, incarnation }];
         let record = BootstrapRecord {
             cluster,
@@ -512,7 +540,7 @@ impl Recovery {
         }
         writer.sync()?;
 
-        // The commit slot of this record declares all entries to be chosen.
+        // This record's commit slot marks all entries as chosen.
         writer.append(&Record::Promise(ballot), through)?;
         writer.close()?;
         Ok(RecoveredCluster { cluster, through })
@@ -525,32 +553,35 @@ fn check_survivors(first: &Survivor, others: &[Survivor]) -> Result<(), RecoverE
     for other in others {
         if other.cluster != first.cluster {
             return Err(other.unfit(format!(
-                "it belongs to cluster {:016x}, the first directory to {:016x}",
+                "this directory belongs to cluster {:016x}, but the first one belongs to cluster \
+                 {:016x}; pass only directories of the same cluster",
                 other.cluster, first.cluster
             )));
         }
         if here.contains(&other.identity().node) {
-            return Err(other.unfit("its replica was named already"));
+            return Err(other.unfit(
+                "a directory of the same replica was already given; pass each replica only once",
+            ));
         }
         here.push(other.identity().node);
     }
     if !first.complete {
         return Err(first.unfit(
-            "slots between its newest valid checkpoint and its commit slot are missing, so its \
-             state is lost: recover another directory",
+            "slots are missing between the newest valid checkpoint and the commit slot, so this \
+             replica's state is lost; recover from another directory",
         ));
     }
     Ok(())
 }
 
-/// The entries above the certain slots of `first`; `None` for a slot that no survivor has.
+/// Returns the entries above `first`'s certain slots, with `None` for a slot that no survivor has.
 /// `newest` is the survivor with the highest certain slot.
 fn surviving_entries(
     first: &Survivor,
     others: &[Survivor],
     newest: &Survivor,
 ) -> Result<Vec<Option<Entry>>, RecoverError> {
-    // Rule P3 among the survivors: in each slot, the value with the highest ballot.
+    // Rule P3 among the survivors: each slot gets the value with the highest ballot.
     let start = first.certain.next();
     let mut entries: BTreeMap<Slot, Entry> = BTreeMap::new();
     for survivor in std::iter::once(first).chain(others) {
@@ -562,7 +593,7 @@ fn surviving_entries(
         })?;
     }
 
-    // A value that is known to be chosen precedes any ballot.
+    // A value that is known to be chosen wins over any ballot.
     let mut count = 0;
     newest.each(start, newest.certain, &mut |entry| {
         count += 1;
@@ -585,11 +616,11 @@ pub(crate) fn open_log(options: &LogOptions) -> Result<(Log, Recovered), OpenErr
     Log::open(options, Incarnation(0), Arc::new(|| {}))
 }
 
-/// The log of a stopped replica, open for writing.
+/// A stopped replica's log, open for writing.
 pub(crate) struct Writer {
     directory: PathBuf,
     log: Log,
-    /// Identity and last slot at the time of opening.
+    /// The log's identity and last slot when it was opened.
     found: (Identity, Slot),
 }
 

@@ -1,11 +1,12 @@
-//! Offline replay: the state of a data directory as of any committed slot.
+//! Offline replay: rebuilds the state of a data directory as of any committed slot.
 //!
-//! A replay does what a restart does (rule K7): it restores the newest valid checkpoint at or below
-//! the slot and applies the log. It changes nothing in the directory. The result can be written as
-//! a backup, which gives a point-in-time restore.
+//! A replay does the same as a restart (rule K7): it restores the newest valid checkpoint at or
+//! below the target slot, and applies the log from there. It never modifies the directory. You can
+//! write the result as a backup, which gives you a point-in-time restore.
 //!
-//! A replica may be running there. The replay can then fail if the replica trims what it reads, or
-//! if the target is at the very end of the log, but it never yields a wrong state.
+//! It is safe to replay the directory of a running replica. The replay may fail if the replica
+//! trims the part being read, or if the target is at the very end of the log, but it never produces
+//! a wrong state.
 
 use crate::checkpoint::{self, Head, Source, read_head, read_preamble};
 use crate::state::replicated_state::{AppliedCommands, Outcomes, ReplicatedState, is_supported};
@@ -33,16 +34,16 @@ pub enum ReplayError {
     #[error("the replay stopped: {0}")]
     Log(#[from] LogError),
     /// The checkpoint store is unreadable.
-    #[error("the checkpoints beside the log cannot be read: {0}")]
+    #[error("cannot read the checkpoints in the data directory: {0}")]
     Checkpoints(#[source] io::Error),
     /// The slot activates a newer protocol version.
     #[error(
-        "slot {0} activates a protocol version that this program does not support: replay with a \
-         newer program, or up to the previous slot"
+        "slot {0} activates a protocol version that this binary does not support; use a newer \
+         binary, or replay only up to the previous slot"
     )]
     Protocol(Slot),
     /// The replica was never a member of a cluster.
-    #[error("this replica has not been part of a cluster yet: there is nothing to replay")]
+    #[error("there is nothing to replay: this replica has never been part of a cluster")]
     NotBootstrapped,
     /// The state machine returned an error.
     #[error("the state machine failed at slot {slot}: {source}")]
@@ -53,16 +54,17 @@ pub enum ReplayError {
         source: io::Error,
     },
     /// The state machine is a [`crate::Durable`].
-    #[error("a durable state machine cannot be replayed: open its storage instead")]
+    #[error("a durable state machine cannot be replayed; open its storage directly instead")]
     Durable,
     /// The bootstrap record is unreadable.
-    #[error("the bootstrap record cannot be read: replay with the version that wrote it")]
+    #[error("cannot read the bootstrap record; replay with the version that wrote this directory")]
     BootstrapRecord,
     /// The slot is above the newest one that is known to be chosen.
     #[error(
-        "slot {asked} is not known to be chosen here: the newest such slot is {chosen}. Values are \
-         accepted up to slot {accepted}, but others may have been chosen. Replay to {chosen}, or \
-         use the directory of a replica with a higher commit slot"
+        "slot {asked} is not known to be committed in this directory, whose commit slot is \
+         {chosen}. The log has entries up to slot {accepted}, but the cluster may have committed \
+         different ones. Replay to slot {chosen}, or use the directory of a replica with a higher \
+         commit slot"
     )]
     NotChosen {
         /// The requested slot.
@@ -74,7 +76,7 @@ pub enum ReplayError {
     },
     /// A slot below the requested one is missing.
     #[error(
-        "slot {asked} cannot be reached: slot {missing} is neither in the log nor in a checkpoint \
+        "cannot replay to slot {asked}: slot {missing} is neither in the log nor in a checkpoint \
          at or below slot {asked} ({why}). Reachable slots: {reachable}"
     )]
     Missing {
@@ -84,17 +86,21 @@ pub enum ReplayError {
         missing: Slot,
         /// Why it is missing.
         why: &'static str,
-        /// Slots that a replay can reach.
+        /// The slots that a replay can reach.
         reachable: String,
     },
     /// The requested time is before the oldest checkpoint, and the log has been trimmed.
-    #[error("the log does not reach back to that time. Reachable slots: {reachable}")]
+    #[error(
+        "the log does not go back to that time; choose a later one. Reachable slots: {reachable}"
+    )]
     TooEarly {
-        /// Slots that a replay can reach.
+        /// The slots that a replay can reach.
         reachable: String,
     },
     /// The slot has fewer commands than [`Target::Before`] assumes.
-    #[error("slot {slot} has no command number {number}")]
+    #[error(
+        "slot {slot} has no command number {number}; commands are numbered from 1 within each slot"
+    )]
     NoSuchCommand {
         /// The requested slot.
         slot: Slot,
@@ -103,19 +109,19 @@ pub enum ReplayError {
     },
     /// No slot was requested, and the log may have lost its newest committed slots.
     #[error(
-        "the end of the log may be lost, and committed slots with it: use the directory of another \
-         replica, or name the slot to replay to. Reachable slots: {reachable}"
+        "the end of the log may have been lost, including committed slots. Use another replica's \
+         directory, or specify the slot to replay to. Reachable slots: {reachable}"
     )]
     EndLost {
-        /// Slots that a replay can reach.
+        /// The slots that a replay can reach.
         reachable: String,
     },
     /// The state machine rejected a valid checkpoint.
-    #[error("the state machine rejects the checkpoint at slot {slot}: {source}")]
+    #[error("the state machine cannot restore the checkpoint at slot {slot}: {source}")]
     Restore {
-        /// Slot of the checkpoint.
+        /// The checkpoint's slot.
         slot: Slot,
-        /// Error of the state machine.
+        /// The state machine's error.
         source: io::Error,
     },
 }
@@ -128,7 +134,8 @@ pub enum Target {
     End,
     /// After this slot.
     Slot(Slot),
-    /// After the last slot whose replicated time is at most this, in milliseconds since 1970.
+    /// After the last slot whose replicated time is at or before this time, in milliseconds
+    /// since 1970.
     Time(u64),
     /// Just before a command, so that the earlier commands of the same slot are applied.
     Before {
@@ -147,15 +154,16 @@ pub struct HistoryStart {
     pub slot: Slot,
     /// Its replicated time, in milliseconds since 1970.
     pub time_ms: u64,
-    /// How far replicated time is behind the time stamps in the log at that slot (rule T6).
+    /// How far replicated time is behind the log's timestamps at that slot (rule T6).
     pub set_back_ms: u64,
 }
 
 impl HistoryStart {
-    /// The oldest state that the log continues without a gap; `None` if there is none.
+    /// Finds the oldest state from which the log continues without a gap, or `None` if there is
+    /// none.
     ///
     /// # Errors
-    /// If the checkpoints cannot be listed.
+    /// Fails if the checkpoints cannot be listed.
     pub fn of(log: &LogReader) -> Result<Option<Self>, ReplayError> {
         let store = log.checkpoints().map_err(ReplayError::Checkpoints)?;
         let contents = Contents::of(&store, log);
@@ -167,7 +175,8 @@ impl HistoryStart {
         });
         // The end of a running replica's log can look corrupt.
         let is_intact = |from| {
-            log.is_live() || log.first_damaged_above(from).is_none_or(|damaged| damaged > newest)
+            log.is_live()
+                || log.first_corrupt_above(from).is_none_or(|corrupted| corrupted > newest)
         };
         let is_continued =
             |start: &Self| start.slot.next() >= contents.first && is_intact(start.slot);
@@ -181,9 +190,9 @@ impl HistoryStart {
 pub struct Replayed {
     /// The slot.
     pub slot: Slot,
-    /// Kind of its value.
+    /// The kind of value in the slot.
     pub kind: ValueKind,
-    /// Commands applied for the first time.
+    /// The number of commands that were applied for the first time.
     pub commands: u64,
     /// [`crate::Status::digest`] after this slot.
     pub digest: u64,
@@ -198,7 +207,7 @@ pub struct Replay<M: AnyStateMachine> {
     chosen: Slot,
     /// Last slot to replay.
     to: Slot,
-    /// The error to return if a replay to a time gets to `to`: the log is unusable after it.
+    /// The error to return if a replay to a time reaches `to`, after which the log is unusable.
     cut_short: Option<ReplayError>,
     /// The command of [`Target::Before`], once the replay has reached it.
     next_command: Option<Vec<u8>>,
@@ -247,23 +256,23 @@ impl<'a> Contents<'a> {
         let recovered = log.recovered();
         let first = store.log_from().max(recovered.valid_from).max(recovered.first_slot);
 
-        // A checkpoint covers only chosen slots, and only a checkpoint removes slots from the log.
-        // That evidence remains when the checkpoint is damaged or gone.
+        // A checkpoint only covers chosen slots, and only a checkpoint removes slots from the log.
+        // That evidence holds even if the checkpoint is now corrupt or gone.
         let covered = store.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
         let chosen =
             recovered.commit_slot.min(recovered.last_slot).max(covered).max(first.previous());
         Self { checkpoints, heads, first, chosen, log }
     }
 
-    /// The last slot that a replay reaches from the checkpoint at `from`. As at a restart, damage
-    /// that this checkpoint covers does not matter.
+    /// The last slot that a replay can reach from the checkpoint at `from`. As in a restart,
+    /// corruption in slots that the checkpoint covers does not matter.
     fn last_reachable(&self, from: Slot) -> Slot {
         if from.next() < self.first {
             return from;
         }
         let recovered = self.log.recovered();
         let last = recovered.commit_slot.min(recovered.last_slot).max(from);
-        self.log.first_damaged_above(from).map_or(last, |damaged| last.min(damaged.previous()))
+        self.log.first_corrupt_above(from).map_or(last, |corrupted| last.min(corrupted.previous()))
     }
 
     /// Checks that the log reaches from the checkpoint at `from` to `to`.
@@ -279,7 +288,7 @@ impl<'a> Contents<'a> {
 
         let why = match missing < self.first {
             true => "the log was trimmed, or a checkpoint replaced it",
-            false => "the log is damaged there, or ends before it",
+            false => "the log is corrupt there, or ends before that slot",
         };
         Err(ReplayError::Missing { asked: to, missing, why, reachable: self.reachable() })
     }
@@ -304,12 +313,12 @@ impl<'a> Contents<'a> {
 }
 
 impl<M: AnyStateMachine> Replay<M> {
-    /// Opens the log in `directory` for a replay to `target`. `machine` must be empty and
-    /// configured like the replica's.
+    /// Opens the log in `directory` for a replay to `target`. `machine` must be empty, and
+    /// configured like the replica's state machine.
     ///
     /// # Errors
-    /// [`ReplayError`]. Corruption on the way is an error even for [`Target::End`], since an
-    /// earlier state could be mistaken for the whole one.
+    /// See [`ReplayError`]. Corruption before the target is an error even for [`Target::End`],
+    /// because an earlier state could otherwise be mistaken for the complete one.
     pub fn open(directory: &Path, mut machine: M, target: Target) -> Result<Self, ReplayError> {
         if machine.as_durable().is_some() {
             return Err(ReplayError::Durable);
@@ -325,7 +334,7 @@ impl<M: AnyStateMachine> Replay<M> {
         let chosen = contents.chosen;
         let end_lost = (recovered.end_lost || recovered.lost_by_reboot)
             .then(|| ReplayError::EndLost { reachable: contents.reachable() });
-        // The log learns that a slot is chosen only from a later record, and there may be none.
+        // The log only learns that a slot is chosen from a later record, and there may not be one.
         let target = match target {
             Target::Before { slot, number: 1 } if slot == chosen.next() => Target::Slot(chosen),
             target => target,
@@ -353,7 +362,7 @@ impl<M: AnyStateMachine> Replay<M> {
             (Target::Time(_), _) if from.next() < contents.first => {
                 return Err(ReplayError::TooEarly { reachable: contents.reachable() });
             }
-            // The slot of that time is not known yet, so later corruption may not matter.
+            // We don't know that time's slot yet, so corruption further on may not matter.
             (Target::Time(_), end_lost) => {
                 cut_short = contents.check_reachable(from, to).err().or(end_lost);
                 to = contents.last_reachable(from);
@@ -394,18 +403,18 @@ impl<M: AnyStateMachine> Replay<M> {
         Ok(())
     }
 
-    /// Applies the log up to the target. Calls `each` after every slot.
+    /// Applies the log up to the target, and calls `each` after every slot.
     ///
     /// # Errors
-    /// [`ReplayError`].
+    /// See [`ReplayError`].
     pub fn run(&mut self, each: &mut dyn FnMut(&Replayed)) -> Result<(), ReplayError> {
         let mut entries = Vec::new();
         while self.applied < self.to {
             let first = self.applied.next();
             self.log.read(first, READ_BYTES, &mut entries)?;
             if entries.first().is_none_or(|entry| entry.slot != first) {
-                let what = "it is not in the log";
-                return Err(LogError::Damaged { slot: first, what }.into());
+                let what = "the slot is missing from the log";
+                return Err(LogError::Corrupt { slot: first, what }.into());
             }
 
             let to = self.to;
@@ -437,7 +446,7 @@ impl<M: AnyStateMachine> Replay<M> {
     }
 
     /// Replays through the slot of [`Target::Before`], and returns whether its command took effect
-    /// there. Call this on a fresh replay, and open another one for the state.
+    /// there. Call this on a fresh replay, and open a second replay to get the state.
     ///
     /// A command can be in the log several times, because a replica resends it after a leader
     /// change or when the state machine has postponed it. Only one copy is executed, and not always
@@ -445,7 +454,7 @@ impl<M: AnyStateMachine> Replay<M> {
     /// command. For any other target, this returns true.
     ///
     /// # Errors
-    /// As [`Replay::run`].
+    /// Same as [`Replay::run`].
     pub fn is_command_executed(mut self) -> Result<bool, ReplayError> {
         let Target::Before { slot, number } = self.target else { return Ok(true) };
         self.to = slot.previous();
@@ -454,7 +463,8 @@ impl<M: AnyStateMachine> Replay<M> {
         let mut entries = Vec::new();
         self.log.read(slot, 0, &mut entries)?;
         let entry = entries.first().filter(|entry| entry.slot == slot);
-        let entry = entry.ok_or(LogError::Damaged { slot, what: "it is not in the log" })?;
+        let entry =
+            entry.ok_or(LogError::Corrupt { slot, what: "the slot is missing from the log" })?;
         executes(&mut self.state, slot, number, &entry.value)
     }
 
@@ -464,8 +474,9 @@ impl<M: AnyStateMachine> Replay<M> {
         self.state.machine_time_ms(stamp.map_or(0, |stamp| u64::from_le_bytes(*stamp)))
     }
 
-    /// Replaces `value` by a batch that ends before its command `number`. That batch has another
-    /// checksum, so the digest shows that this state differs from the one after the whole slot.
+    /// Replaces `value` with a batch that ends before its command `number`. The new batch has a
+    /// different checksum, so the digest shows that this state differs from the state after the
+    /// whole slot.
     fn commands_before(
         &mut self,
         slot: Slot,
@@ -480,17 +491,24 @@ impl<M: AnyStateMachine> Replay<M> {
         Ok(Value::new(ValueKind::Commands, before.freeze()))
     }
 
-    /// Writes the current state to `out` as a backup, and flushes it. Syncing a file is up to the
-    /// caller.
+    /// Writes the current state to `out` as a backup, and flushes `out`. If it is a file, you still
+    /// have to fsync it.
     ///
     /// # Errors
-    /// If `out` fails, if the state machine has no checkpoints, or if no slot has been applied.
+    /// Fails if writing fails, if the state machine does not support checkpoints, or if no slot has
+    /// been applied.
     pub fn backup(&self, out: impl Write) -> io::Result<()> {
         if self.applied == Slot::ZERO {
-            return Err(io::Error::other("there is no state before the first slot"));
+            return Err(io::Error::other(
+                "there is nothing to back up: no slot has been applied yet",
+            ));
         }
         let view = self.state.machine.methods().checkpoint();
-        let view = view.ok_or_else(|| io::Error::other("the state machine has no checkpoints"))?;
+        let view = view.ok_or_else(|| {
+            io::Error::other(
+                "cannot write a backup: the state machine does not support checkpoints",
+            )
+        })?;
         let preamble = self.state.preamble(self.applied, &self.record, checkpoint::Contents::View);
         let mut blocks = BlockSink::new(out, preamble.head.id);
         let mut source = Source::new(preamble, view);
@@ -505,38 +523,39 @@ impl<M: AnyStateMachine> Replay<M> {
         }
     }
 
-    /// The command before which a replay to [`Target::Before`] has stopped.
+    /// The command that a replay to [`Target::Before`] stopped in front of.
     #[must_use]
     pub fn next_command(&self) -> Option<&[u8]> {
         self.next_command.as_deref()
     }
 
-    /// Replica ID of the directory.
+    /// The ID of the replica that the directory belongs to.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.log.recovered().identity.node
     }
 
-    /// Cluster ID of the directory.
+    /// The ID of the cluster that the directory belongs to.
     #[must_use]
     pub fn cluster(&self) -> u64 {
         self.record.cluster
     }
 
-    /// Slot of the checkpoint that the replay started from; 0 without one.
+    /// The slot of the checkpoint that the replay started from, or 0 if it started from the empty
+    /// state.
     #[must_use]
     pub fn from(&self) -> Slot {
         self.from
     }
 
-    /// Commit slot of the directory.
+    /// The directory's commit slot.
     #[must_use]
     pub fn chosen(&self) -> Slot {
         self.chosen
     }
 
-    /// Newest slot with an accepted value. Above [`Replay::chosen`], other values may have been
-    /// chosen.
+    /// The newest slot with an accepted value. Above [`Replay::chosen`], the cluster may have
+    /// chosen different values.
     #[must_use]
     pub fn accepted(&self) -> Slot {
         self.log.recovered().last_slot.max(self.chosen)
@@ -651,7 +670,7 @@ mod tests {
     use crate::state::state_machine::{Context, StateMachine};
     use quorate_consensus::batch::{SessionCommand, put_item};
 
-    /// A batch with these groups, each a session and its commands of one byte.
+    /// Builds a batch from these groups, each given as a session and its one-byte commands.
     fn batch(groups: &[(u64, &str)]) -> BytesMut {
         let mut batch = BytesMut::from(&7u64.to_le_bytes()[..]);
         for (session, commands) in groups {

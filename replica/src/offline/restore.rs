@@ -1,26 +1,29 @@
-//! Restore of a backup: the state of one cluster becomes the initial state of another.
+//! Restores a backup, so that one cluster's state becomes the initial state of a new cluster.
 //!
-//! A backup consists of the blocks of one checkpoint ([`crate::Handle::checkpoint_blocks`]). The
-//! new cluster keeps the state machine, the sessions and replicated time. Its ID, its members and
-//! their storage incarnations are new, so that nothing passes between the two clusters.
+//! A backup consists of the blocks of one checkpoint (see [`crate::Handle::checkpoint_blocks`]).
+//! The new cluster inherits the state machine, the sessions and replicated time. It gets a new
+//! cluster ID, new members and new storage incarnations, so the old and the new cluster cannot talk
+//! to each other.
 //!
-//! A restored directory belongs to no cluster yet. `Handle::init` creates the cluster, and
-//! needs all its members (rule N8). The backup may therefore be restored on one of their machines
-//! or on several, and no replica serves clients before all members have agreed on the backup.
+//! A restored directory does not belong to any cluster yet. `Handle::init` creates the cluster, and
+//! needs all of its members for that (rule N8). You can therefore restore the backup on one member
+//! or on several, and no replica serves clients until all members agree on which backup they start
+//! from.
 //!
-//! Because sessions and replicated time remain, a retried command keeps its first outcome, and keys
-//! whose deadline has passed meanwhile expire with the first batch.
+//! Because sessions and replicated time carry over, a retried command still gets its original
+//! outcome, and keys whose deadline has passed in the meantime expire with the first batch.
 //!
 //! # Why a restore does not create the cluster
 //!
-//! Users of etcd restore each member from the same file, and others restore only one. If the
-//! restore itself created a cluster, the first habit would give three clusters that all serve. With
-//! a bootstrap, both give one.
+//! People who are used to etcd restore every member from the same file, while others restore just
+//! one. If the restore itself created a cluster, the first habit would produce three independent
+//! clusters that all serve clients. With a separate init step, both habits produce one cluster.
 //!
 //! # Why the superblock is written last
 //!
-//! The image becomes the first checkpoint of a new log, and a log with a checkpoint does not open
-//! without its superblock. A replica therefore never starts from an interrupted restore.
+//! The backup becomes the first checkpoint of a new log, and a log with a checkpoint cannot be
+//! opened without its superblock. This ensures that a replica never starts from an interrupted
+//! restore.
 
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Head, Preamble, Source, read_head, read_preamble};
@@ -33,15 +36,15 @@ use quorate_pmem_log::{
 };
 use std::io::{self, Read};
 
-/// The cluster ID in a restored checkpoint, which no cluster has.
+/// The cluster ID in a restored checkpoint. No real cluster has this ID.
 pub(crate) const NO_CLUSTER: u64 = 0;
 
-/// Why a backup was not restored. Its directories are empty again.
+/// Why a backup could not be restored. The target directories are left empty.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The backup is damaged, incomplete, unreadable, or no backup at all.
-    #[error("the backup cannot be used: {0}")]
+    /// The backup is corrupt, incomplete or unreadable, or is not a backup at all.
+    #[error("cannot restore this backup: {0}")]
     Backup(#[source] io::Error),
     /// A directory cannot be used for a new log.
     #[error(transparent)]
@@ -58,20 +61,20 @@ pub enum RestoreError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct RestoredBackup {
-    /// ID of the cluster from which the backup is.
+    /// The ID of the cluster that the backup was taken from.
     pub source: u64,
     /// The last slot in the backup. The new cluster continues after it.
     pub slot: Slot,
 }
 
-/// Writes a backup into the empty directories `members`. `random` returns random numbers other
-/// than 0.
+/// Restores a backup into the empty directories in `members`. `random` must return nonzero random
+/// numbers.
 ///
-/// [`crate::Handle::init`] then creates a new cluster with the state of the backup. Its other
-/// members may have an empty directory or the same backup.
+/// Afterwards, call [`crate::Handle::init`] to create a new cluster with the backup's state. Each
+/// of the other members may have an empty directory or the same backup.
 ///
 /// # Errors
-/// [`RestoreError`].
+/// See [`RestoreError`].
 pub fn restore(
     backup: impl Read,
     members: &[LogOptions],
@@ -80,10 +83,10 @@ pub fn restore(
     restore_into(backup, members.iter().cloned().map(NewLog::create), random)
 }
 
-/// As [`restore`], into logs on any medium, for the simulator.
+/// Like [`restore`], for logs on any storage backend. The simulator uses this.
 ///
 /// # Errors
-/// [`RestoreError`].
+/// See [`RestoreError`].
 #[doc(hidden)]
 pub fn restore_into(
     backup: impl Read,
@@ -93,18 +96,19 @@ pub fn restore_into(
     restore_image(BlockStream::new(backup).map_err(RestoreError::Backup)?, members, random)
 }
 
-/// As [`restore`], for a state from another source than a cluster. `digest` identifies the state:
-/// equal digests must mean equal bytes of `view`. The new cluster continues after slot 1.
+/// Like [`restore`], but for a state that does not come from a Quorate cluster. `digest` identifies
+/// the state, so equal digests must mean that `view` writes equal bytes. The new cluster continues
+/// after slot 1.
 ///
 /// # Errors
-/// [`RestoreError`].
+/// See [`RestoreError`].
 pub fn import(
     view: CheckpointView,
     digest: u64,
     members: &[LogOptions],
     random: impl Fn() -> u64,
 ) -> Result<RestoredBackup, RestoreError> {
-    // As those of any backup, these members are ignored.
+    // These members are ignored, as they are in any backup.
     let voter = Member { node: NodeId(1), incarnation: Incarnation(1) };
     let configurations = Configurations::new(Configuration::of_voters(1, vec![voter]));
     let id = CheckpointId { slot: Slot(1), digest, cluster: NO_CLUSTER };
@@ -142,11 +146,12 @@ fn restore_image(
     restored
 }
 
-/// Restores `machine` from a backup, and creates no replica. Checksums alone do not show that this
-/// version of a program can read it. Returns the ID of the backup, and its replicated time.
+/// Restores a backup into `machine` without creating a replica. Use this to confirm that the
+/// current binary can read the backup, which checksums alone do not show. Returns the backup's ID
+/// and its replicated time.
 ///
 /// # Errors
-/// [`RestoreError::Backup`].
+/// Fails with [`RestoreError::Backup`].
 pub fn check_backup(
     backup: impl Read,
     machine: &mut dyn AnyStateMachine,
@@ -157,11 +162,12 @@ pub fn check_backup(
     Ok((preamble.head.id, preamble.head.machine_time_ms()))
 }
 
-/// Reads a backup to its end and verifies its checksums. `inspect` gets the state machine's bytes,
-/// and may read any number of them. Returns the ID of the backup, and its replicated time.
+/// Reads a backup to the end and verifies its checksums. `inspect` receives the state machine's
+/// bytes, and may read as much of them as it likes. Returns the backup's ID and its replicated
+/// time.
 ///
 /// # Errors
-/// The error of `backup` or `inspect`, or one that describes the corruption.
+/// Returns the error from `backup` or `inspect`, or an error that describes the corruption.
 pub fn verify_backup(
     backup: impl Read,
     inspect: impl FnOnce(&mut dyn Read) -> io::Result<()>,
@@ -194,7 +200,7 @@ fn create(
     Ok(RestoredBackup { source, slot: id.slot })
 }
 
-/// Installs the rest of the image, with another head, as a checkpoint of each log.
+/// Installs the rest of the image, with `head` as its new head, as a checkpoint in each log.
 fn copy_state(mut image: impl Read, head: &Head, logs: &[NewLog]) -> Result<(), RestoreError> {
     let stores = logs.iter().map(|log| log.checkpoints().map_err(RestoreError::Store));
     let mut stores = stores.collect::<Result<Vec<CheckpointStore>, _>>()?;

@@ -1,11 +1,12 @@
-//! Removal of the commands in one slot, on which a state machine panics at every start.
+//! Removes the commands in one slot. This is the way out when they make the state machine panic on
+//! every start.
 
 use crate::offline::recovery::{RecoverError, Writer, open_log};
 use quorate_consensus::{Entry, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{LogReader, MediumKind, Record};
 use std::path::{Path, PathBuf};
 
-/// A slot that can be skipped. Planning changes nothing.
+/// A plan to skip one slot. Planning does not modify the directory.
 #[derive(Debug)]
 pub struct Skip {
     directory: PathBuf,
@@ -16,10 +17,11 @@ pub struct Skip {
 }
 
 impl Skip {
-    /// Plans to skip `slot` in the log of a stopped replica.
+    /// Plans to skip `slot` in a stopped replica's log.
     ///
     /// # Errors
-    /// [`RecoverError`], also if the log or the newest checkpoint leaves nothing to skip.
+    /// See [`RecoverError`]. In particular, this fails if the log has no commands in that slot, or
+    /// if the newest checkpoint already covers it.
     pub fn plan(directory: &Path, slot: Slot) -> Result<Self, RecoverError> {
         let unfit = |what: String| RecoverError::Unfit { directory: directory.to_owned(), what };
         let log = LogReader::open(directory)?;
@@ -30,8 +32,8 @@ impl Skip {
         let newest = checkpoints.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
         if slot <= newest {
             return Err(unfit(format!(
-                "its checkpoint at slot {newest} includes slot {slot}: the command was executed, \
-                 and a start does not repeat it"
+                "there is nothing to skip: the checkpoint at slot {newest} already includes slot \
+                 {slot}, so its commands were executed and will not run again at startup"
             )));
         }
 
@@ -41,9 +43,14 @@ impl Skip {
             RecoverError::Log { directory, source }
         })?;
         let entry = found.into_iter().next().filter(|entry| entry.slot == slot);
-        let entry = entry.ok_or_else(|| unfit(format!("its log does not contain slot {slot}")))?;
+        let entry = entry.ok_or_else(|| {
+            unfit(format!("the log does not contain slot {slot}; check the slot number"))
+        })?;
         if entry.value.kind != ValueKind::Commands {
-            return Err(unfit(format!("slot {slot} contains no commands, or was skipped")));
+            return Err(unfit(format!(
+                "there is nothing to skip: slot {slot} contains no commands, or was already \
+                 skipped"
+            )));
         }
         let recovered = log.recovered();
         Ok(Self {
@@ -55,25 +62,25 @@ impl Skip {
         })
     }
 
-    /// The replica of the directory.
+    /// The ID of the replica that the directory belongs to.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Payload bytes of the slot.
+    /// The size of the slot's payload in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.entry.value.bytes.len()
     }
 
-    /// Replaces the commands by an empty entry. Durable when this returns.
+    /// Replaces the slot's commands with an empty entry. The change is durable when this returns.
     ///
-    /// All replicas must be stopped, and all that have the slot must skip it: otherwise their
-    /// states diverge.
+    /// All replicas must be stopped, and every replica that has the slot must skip it, or their
+    /// states will diverge.
     ///
     /// # Errors
-    /// [`RecoverError`].
+    /// See [`RecoverError`].
     pub fn carry_out(self) -> Result<(), RecoverError> {
         let mut writer = Writer::open(&self.directory, self.medium, self.node, open_log)?;
         let skipped = Entry { value: Value::noop(), ..self.entry };

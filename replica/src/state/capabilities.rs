@@ -1,4 +1,4 @@
-//! What a replica asks its state machine once, at startup.
+//! The properties that a replica queries from its state machine once, at startup.
 
 use crate::state::durable;
 use crate::state::guard::{guard, guard_io};
@@ -9,7 +9,7 @@ use quorate_consensus::Slot;
 use std::any::{Any, TypeId};
 use std::io;
 
-/// A command's description is cut to this length, because it is copied into every status.
+/// A command's description is truncated to this length, because it is copied into every status.
 const DESCRIPTION_BYTES_MAX: usize = 200;
 
 /// The state machine's answers. They stay available while a task has the state machine.
@@ -66,7 +66,7 @@ pub(super) fn check_wrappers(machine: &mut dyn StateMachine) -> io::Result<bool>
     let inner_has_checkpoints = machine.inner_mut().map_or(Ok(false), check_wrappers)?;
     match guard(|| machine.checkpoint().is_some()) {
         Ok(false) if inner_has_checkpoints => Err(io::Error::other(
-            "a wrapper hides the checkpoints of the state machine inside it; implement \
+            "a wrapper hides the checkpoints of the state machine that it wraps; implement \
              `checkpoint` and `restore` on the wrapper",
         )),
         // A panic fails only this checkpoint.

@@ -1,10 +1,10 @@
-//! Compares the digests of the replicas at equal slots (rules D1 and D2).
+//! Detects divergence by comparing the replicas' digests at the same slots (rules D1 and D2).
 //!
-//! A digest chains every value and reply up to its slot, so replicas that differ once differ at all
-//! later slots. Each replica sends two of its digests: the newest, and the newest that a majority
-//! of the voters shares. If the receiver's own digest differs from the majority's at that slot, the
-//! receiver has diverged. If it differs only from the sender's newest digest, one of the two
-//! replicas is wrong, but the comparison does not show which.
+//! A digest chains together every value and reply up to its slot, so once two replicas differ, they
+//! differ at all later slots. Each replica sends two digests: its newest one, and its newest one
+//! that a majority of the voters shares. If the receiver's own digest differs from the majority's
+//! at that slot, the receiver has diverged. If it only differs from the sender's newest digest, one
+//! of the two is wrong, but we cannot tell which.
 
 use super::state_digests::StateDigests;
 use quorate_consensus::{Configuration, Message, Nanos, NodeId, Slot};
@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Minimum time between two messages to the peers.
 const SEND_INTERVAL: Nanos = Nanos::from_millis(100);
-/// Time for a majority to settle a difference, before it is reported as unsettled.
+/// How long a majority has to settle a difference before we report it as unsettled.
 pub(super) const SETTLE_TIMEOUT: Nanos = Nanos::from_millis(1_000);
-/// Digests that are kept below the confirmed slot, and in all. The messages of a peer concern slots
-/// that are up to two intervals old.
+/// How many digests we keep below the confirmed slot, and in total. A peer's messages refer to
+/// slots that are up to two intervals old.
 const HISTORY_MIN: usize = 1 << 10;
 const HISTORY_MAX: usize = 1 << 16;
 
@@ -28,18 +28,18 @@ pub(crate) struct Sample {
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// Its samples of slots that this replica has not applied yet. The oldest ones are kept: a
-    /// replica that lags would never reach the newest.
+    /// The peer's samples for slots that this replica has not applied yet. We keep the oldest ones,
+    /// because a lagging replica would never reach the newest.
     newest: Option<Sample>,
     confirmed: Option<Sample>,
-    /// The highest slot at which it had the digest of this replica.
+    /// The highest slot at which the peer's digest matched ours.
     agreed: Slot,
-    /// The first slot since then at which it had another one, and when that was seen.
+    /// The first later slot at which its digest differed, and when we noticed.
     differs: Option<(Slot, Nanos)>,
 }
 
 impl Peer {
-    /// A peer that has applied its log again can differ at a slot at which it had agreed.
+    /// A peer that has replayed its log can differ at a slot where it agreed before.
     fn on_difference(&mut self, slot: Slot) {
         if slot <= self.agreed {
             self.agreed = Slot::ZERO;
@@ -47,28 +47,28 @@ impl Peer {
     }
 }
 
-/// The digests of this replica, and what is known of those of its peers.
+/// This replica's digests, and what it knows about its peers' digests.
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
-    /// Those of consecutive slots up to `last`.
+    /// The digests of consecutive slots up to `last`.
     history: VecDeque<u64>,
     last: Slot,
     confirmed: Sample,
     peers: BTreeMap<NodeId, Peer>,
-    /// The lowest slot of a sample that waits.
+    /// The lowest slot for which a peer's sample is waiting to be compared.
     awaited: Option<Slot>,
     /// The slots in the last message, and its time.
     sent: [Slot; 3],
     sent_at: Nanos,
-    /// A slot at which a majority has another digest.
+    /// A slot at which a majority has a different digest.
     diverged_at: Option<Slot>,
-    /// The digests of whole states, which travel in the same messages.
+    /// The digests of whole states, which are sent in the same messages.
     pub(crate) states: StateDigests,
 }
 
 impl Digests {
-    /// Starts again, after the state was restored from a checkpoint. Only a rebuild ends a
-    /// divergence: the checkpoint may be one of this replica otherwise.
+    /// Starts over after the state was restored from a checkpoint. Only a rebuild clears a
+    /// divergence, because any other checkpoint may be this replica's own.
     pub(crate) fn on_state_replaced(&mut self, Sample { slot, digest }: Sample, is_rebuilt: bool) {
         let Self { diverged_at, states, .. } = std::mem::take(self);
         self.history.push_back(digest);
@@ -82,7 +82,7 @@ impl Digests {
         self.diverged_at.or(self.states.diverged_at())
     }
 
-    /// The state counts as diverged until a majority shares it at `slot` or above.
+    /// Treats the state as diverged until a majority confirms it at `slot` or later.
     pub(crate) fn suspect(&mut self, slot: Slot) {
         self.diverged_at = Some(slot);
     }
@@ -165,7 +165,7 @@ impl Digests {
         self.message()
     }
 
-    /// The current samples; none before the first slot.
+    /// The current samples, or `None` before the first slot.
     pub(crate) fn message(&self) -> Option<Message> {
         Some(Message::Digest {
             slot: self.last,
@@ -178,7 +178,8 @@ impl Digests {
         })
     }
 
-    /// Finds the highest slot at which a majority of the voters had the digest of this replica.
+    /// Finds the highest slot at which a majority of the voters had the same digest as this
+    /// replica.
     fn confirm(&mut self, own: NodeId, members: &Configuration) {
         let agreed = |node: NodeId| match self.peers.get(&node) {
             _ if node == own => self.last,
@@ -188,7 +189,7 @@ impl Digests {
         let is_majority =
             |slot: &Slot| 2 * slots().filter(|other| other >= slot).count() > slots().len();
         let slot = slots().filter(is_majority).max().unwrap_or_default();
-        // The sample that showed the divergence was one of an earlier majority.
+        // The sample that showed the divergence came from an earlier majority.
         self.diverged_at.take_if(|diverged_at| *diverged_at <= slot);
         if slot < self.confirmed.slot {
             self.confirmed = Sample::default();
@@ -206,12 +207,12 @@ impl Digests {
         [self.last, self.confirmed.slot, self.states.own().slot]
     }
 
-    /// Whether the peers have received the current samples, and no request is to come.
+    /// Whether the peers have received the current samples, and no request is pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.sent == self.current_slots() && self.states.is_idle()
     }
 
-    /// A peer that has differed for a while, at a slot for which no majority sides with this
+    /// A peer that has differed for a while, at a slot for which no majority agrees with this
     /// replica.
     pub(crate) fn unsettled(&self, now: Nanos) -> Option<(NodeId, Slot)> {
         let by_replies = self.peers.iter().find_map(|(node, peer)| {

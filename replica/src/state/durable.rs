@@ -1,6 +1,22 @@
-//! [`DurableStateMachine`]: the interface for applications that keep their state on disk.
+//! The [`DurableStateMachine`] trait, for applications that keep their state on disk.
 //!
-//! `docs/decisions/0044-a-state-on-disk-commits-its-position.md` has the argument.
+//! An in-memory state machine restores a checkpoint and replays the log on every start. For a
+//! database that would mean rewriting all of its files, so a durable state machine instead stores
+//! an opaque position atomically with its data, and resumes from there (rules K11 to K14).
+//!
+//! # Design notes
+//!
+//! * A reply does not wait for the storage's commit, because the log has already made the command
+//!   durable and the state machine is deterministic. One transaction can therefore span 200 ms or 2
+//!   MiB of log, however many clients there are. The price is that queries must see the open
+//!   transaction, and a view needs a commit first.
+//! * The log is trimmed by *markers*, which are checkpoints without the state machine's data. That
+//!   way trimming, the membership history and quorum-loss recovery work the same for both kinds of
+//!   state machine.
+//! * A snapshot is sent straight from the application's files. The receiver stores it before
+//!   installing it, because it has to verify the blocks and survive a crash during `install`.
+//! * This is a separate trait so that simple in-memory state machines need no error handling.
+//!   [`Durable`] adapts it to [`StateMachine`], so there is only one code path for commands.
 
 use crate::checkpoint::view::CheckpointView;
 use crate::state::capabilities::{check_inner, identity};
@@ -14,79 +30,89 @@ use std::cell::OnceCell;
 use std::io::{self, Read, Seek};
 use std::sync::{Arc, OnceLock};
 
-/// A replicated state machine in storage of its own, such as a database. Start it in a [`Durable`].
+/// A replicated state machine that keeps its state in its own storage, such as a database. Wrap it
+/// in a [`Durable`] to start it.
 ///
-/// It is deterministic like a [`StateMachine`]. Commands change the state within an open
-/// transaction, and [`commit`](Self::commit) ends that about five times a second, and before a
-/// [view](Self::view). A reply does not wait for the commit of its command, which the log has
-/// made durable. After a crash the replica applies what followed the last commit, so that each
-/// command takes effect in the storage exactly once.
+/// Like a [`StateMachine`], it must be deterministic. Commands modify the state inside an open
+/// transaction. The replica calls [`commit`](Self::commit) about five times a second, and before
+/// each [view](Self::view). Replies do not wait for that commit, because the log has already made
+/// their commands durable. After a crash, the replica reapplies everything after the last commit,
+/// so each command takes effect in the storage exactly once.
 ///
-/// Commands that arrive during a commit wait until it returns. [`syncer`](Self::syncer) takes the
-/// disk out of that wait.
+/// Commands that arrive during a commit wait until it returns. Implement [`syncer`](Self::syncer)
+/// to keep the fsync out of that wait.
 ///
 /// An error or a panic in a `&self` method or in [`snapshot`](Self::snapshot) fails only that
 /// request. In any other method it takes this replica out of service: the replica drops the state
-/// machine, sends no reply that the failed call wrote, and reports a [`crate::Problem`]. It keeps
-/// voting. So never return an error for an invalid command, which would repeat on every replica:
-/// write an error reply instead.
+/// machine, discards any reply that the failed call wrote, and reports a [`crate::Problem`],
+/// although it keeps voting. Never return an error for an invalid command, because that would
+/// happen on every replica. Write an error reply instead.
 ///
-/// Changes made by the optional methods belong to the open transaction.
+/// Changes that the optional methods make are part of the open transaction.
 pub trait DurableStateMachine: Send + Any {
-    /// The bytes of the last [`commit`](Self::commit), or `None` if the storage is new. Called at
-    /// the start, and after [`install`](Self::install).
+    /// Returns the position that was passed to the last [`commit`](Self::commit), or `None` if the
+    /// storage is new. Called at startup and after [`install`](Self::install).
     ///
     /// # Errors
-    /// If the storage fails. The replica then does not start.
+    /// Return an error if the storage fails. The replica will then not start.
     fn position(&mut self) -> io::Result<Option<Vec<u8>>>;
 
-    /// Applies a committed command within the open transaction, and appends the reply.
+    /// Applies a committed command inside the open transaction, and appends the reply.
     ///
     /// # Errors
-    /// If the storage fails.
+    /// Return an error only if the storage fails.
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) -> io::Result<()>;
 
-    /// Runs a read-only query and appends the reply. It must see the open transaction.
+    /// Runs a read-only query and appends the reply. The query must see the open transaction's
+    /// changes.
     ///
     /// # Errors
-    /// The query fails with [`crate::Reason::QueryFailed`], and the replica continues. So the open
-    /// transaction must be as before, or else the next `apply` or `commit` must fail.
+    /// An error fails the query with [`crate::Reason::QueryFailed`], and the replica carries on.
+    /// You must therefore leave the open transaction intact, or else make the next `apply` or
+    /// `commit` fail.
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> io::Result<()>;
 
-    /// Stores `position` and all changes since the last commit, atomically and durably: the log is
-    /// trimmed up to it. Nothing of the open transaction may survive a crash before this call.
-    /// With [`syncer`](Self::syncer) it need not be durable yet.
+    /// Stores `position` together with all changes since the last commit, atomically and durably.
+    /// The replica relies on this to trim its log. None of the open transaction's changes may
+    /// survive a crash before this call. If you implement [`syncer`](Self::syncer), the commit does
+    /// not have to be durable yet.
     ///
-    /// The position is opaque. It contains the applied slot, the sessions and the replies that
-    /// their clients have not acknowledged: usually some hundred bytes, and at most 128 MiB.
+    /// Treat the position as opaque bytes. It contains the applied slot, the sessions, and the
+    /// replies that clients have not acknowledged yet. It is usually a few hundred bytes, and at
+    /// most 128 MiB.
     ///
     /// # Errors
-    /// If the storage fails.
+    /// Return an error if the storage fails.
     fn commit(&mut self, position: &[u8]) -> io::Result<()>;
 
-    /// Freezes the state of the last commit, with its position, for a peer or a backup. No
-    /// transaction is open, and the previous snapshot has been dropped. Commands wait until this
-    /// returns, so slow work belongs in [`Snapshot::files`].
+    /// Takes a snapshot of the last commit, including its position, for a peer or a backup. When
+    /// this is called, no transaction is open and the previous snapshot has been dropped. Commands
+    /// wait until it returns, so do slow work in [`Snapshot::files`].
     ///
     /// # Errors
-    /// If there is no snapshot now. The replica stays in service, and asks again after 10 s.
+    /// Return an error if you cannot take a snapshot right now. The replica stays in service and
+    /// asks again after 10 s.
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>>;
 
-    /// Discards the open transaction, and replaces the whole state by the files of a snapshot,
-    /// atomically and durably: write them under temporary names, sync them, and rename them, or
-    /// copy their contents in one transaction. Called on another thread, while no other method is
-    /// called and no own snapshot exists.
+    /// Discards the open transaction and replaces the whole state with a snapshot's files,
+    /// atomically and durably. For example, write the files under temporary names, fsync them and
+    /// rename them, or copy their contents in a single transaction.
+    ///
+    /// This runs on another thread. No other method is called in the meantime, and none of this
+    /// state machine's own snapshots exists.
     ///
     /// # Errors
-    /// If the storage fails. The next start of the replica calls this again.
+    /// Return an error if the storage fails. The replica calls this method again the next time it
+    /// starts.
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()>;
 
     /// The state machine that this one wraps. **Return `self` unless you are writing a wrapper.**
-    /// All optional methods forward to it by default: see [`StateMachine::inner`].
-    /// If it is inside an `Arc<Mutex<M>>` or an `Arc<RwLock<M>>`, return that `Arc`.
+    /// All optional methods forward to it by default: see [`StateMachine::inner`]. If the wrapped
+    /// state machine is inside an `Arc<Mutex<M>>` or an `Arc<RwLock<M>>`, return that `Arc`.
     fn inner(&self) -> &dyn DurableStateMachine;
 
-    /// The mutable form of [`inner`](Self::inner). A wrapper that omits it does not start.
+    /// The mutable counterpart of [`inner`](Self::inner). The replica refuses to start if a wrapper
+    /// omits it.
     fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
         None
     }
@@ -103,10 +129,10 @@ pub trait DurableStateMachine: Send + Any {
     /// process. `commit` then only has to be atomic: after a crash, the storage may be at any
     /// commit since the last sync, and the replica keeps its log from that sync on.
     ///
-    /// The replica calls the function after [`position`](Self::position) has returned one. It also
-    /// calls it on another thread, concurrently with commands, before it trims the log. An error
-    /// takes the replica out of service, since a retry could succeed without the lost pages
-    /// (fsync(2)).
+    /// The replica calls the function after [`position`](Self::position) has returned a stored
+    /// position. It also calls it on another thread, concurrently with commands, before it trims
+    /// the log. An error takes the replica out of service, because a retried fsync could report
+    /// success even though pages were lost (see fsync(2)).
     ///
     /// **If the function needs the storage's write lock,** as with redb, begin each transaction at
     /// its first change, and never in `commit` or at startup. Otherwise the function would wait
@@ -168,17 +194,17 @@ pub(super) fn check_wrappers(machine: &mut dyn DurableStateMachine) -> io::Resul
 /// Makes earlier commits durable: see [`DurableStateMachine::syncer`].
 pub type Syncer = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// A frozen state: see [`DurableStateMachine::snapshot`]. It is dropped some seconds after its last
-/// reader has finished, or 30 s after that has fallen silent.
+/// A frozen copy of the state, returned by [`DurableStateMachine::snapshot`]. It is dropped a few
+/// seconds after its last reader has finished, or 30 s after that reader went silent.
 pub trait Snapshot: Send {
-    /// The files that make up the state. They must not change until this snapshot is dropped, and
-    /// are sent from where they are. Equal states need not have equal bytes.
+    /// Returns the files that make up the state. They are sent in place, so they must not change
+    /// until this snapshot is dropped. Equal states do not need to have equal bytes.
     ///
-    /// Called once, on another thread, while commands continue. A storage that cannot freeze its
-    /// own files exports them here.
+    /// This is called once, on another thread, while commands continue. If your storage cannot
+    /// freeze its own files, export them here.
     ///
     /// # Errors
-    /// As [`DurableStateMachine::snapshot`].
+    /// Same as [`DurableStateMachine::snapshot`].
     fn files(&mut self) -> io::Result<Vec<SnapshotFile>>;
 }
 
@@ -193,16 +219,20 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// All of `contents`, usually a [`std::fs::File`] at any position, under a name of at most
-    /// 65,535 bytes. The name means something to the application only.
+    /// Creates a file from `contents`, usually a [`std::fs::File`]. The whole file is sent,
+    /// regardless of its current position. `name` is only meaningful to your application, and may
+    /// be up to 65,535 bytes long.
     pub fn new(name: impl Into<String>, contents: impl Read + Seek + Send + 'static) -> Self {
         Self { name: name.into(), contents: Box::new(contents) }
     }
 
-    /// What precedes the contents in an image: length of the name u16, name, size u64.
+    /// The header before the file's contents in an image: name length (u16), name, file size (u64).
     pub(crate) fn header(&self, size: u64) -> io::Result<Vec<u8>> {
-        let length = u16::try_from(self.name.len())
-            .map_err(|_| io::Error::other("the name of a snapshot's file is too long"))?;
+        let length = u16::try_from(self.name.len()).map_err(|_| {
+            io::Error::other(
+                "a snapshot file's name is longer than 65,535 bytes; use a shorter name",
+            )
+        })?;
         Ok([&length.to_le_bytes()[..], self.name.as_bytes(), &size.to_le_bytes()].concat())
     }
 }
@@ -213,18 +243,18 @@ impl std::fmt::Debug for SnapshotFile {
     }
 }
 
-/// The files of a snapshot, in the order of [`Snapshot::files`], with verified checksums. [`Read`]
-/// returns the contents of the current one.
+/// A snapshot's files, in the order of [`Snapshot::files`], with their checksums verified. Call
+/// [`next_file`](Self::next_file) to move to a file, then use [`Read`] to get its contents.
 pub struct ReceivedFiles<'a> {
     /// Limited to the rest of the current file.
     image: io::Take<&'a mut dyn Read>,
 }
 
 impl ReceivedFiles<'_> {
-    /// Moves to the next file, and returns its name; `None` after the last one.
+    /// Moves to the next file and returns its name, or `None` after the last file.
     ///
     /// # Errors
-    /// If the snapshot cannot be read from the disk of this replica.
+    /// Fails if the snapshot cannot be read from this replica's disk.
     pub fn next_file(&mut self) -> io::Result<Option<String>> {
         io::copy(self, &mut io::sink())?;
         let image = self.image.get_mut();
@@ -259,11 +289,11 @@ impl std::fmt::Debug for ReceivedFiles<'_> {
     }
 }
 
-/// The part of a snapshot's image that contains `files`, in memory. For `quorate-test`: a replica
-/// reads the same bytes block by block.
+/// Builds the part of a snapshot's image that contains `files`, in memory. This is for
+/// `quorate-test`; a replica reads the same bytes block by block.
 ///
 /// # Errors
-/// If a file cannot be read.
+/// Fails if a file cannot be read.
 pub fn pack_files(files: &mut [SnapshotFile]) -> io::Result<Vec<u8>> {
     let mut image = Vec::new();
     for file in files {
@@ -275,19 +305,19 @@ pub fn pack_files(files: &mut [SnapshotFile]) -> io::Result<Vec<u8>> {
     Ok(image)
 }
 
-/// The files in `image`, which has the format of [`pack_files`].
+/// Reads the files in `image`, which was built by [`pack_files`].
 pub fn unpack_files(image: &mut dyn Read) -> ReceivedFiles<'_> {
     ReceivedFiles { image: Read::take(image, 0) }
 }
 
-/// Runs a [`DurableStateMachine`] in a replica. That needs a log that survives a restart.
+/// Lets a replica run a [`DurableStateMachine`]. The replica needs a log that survives a restart.
 pub struct Durable(Adapter);
 
 /// Lets the replica apply commands to both kinds of state machine with the same code.
 struct Adapter {
     machine: Box<dyn DurableStateMachine>,
-    /// The first error of `apply` or `query`, which [`StateMachine`] cannot return. No method is
-    /// called after it, and the task that met it has no result.
+    /// The first error from `apply` or `query`, which [`StateMachine`] has no way to return. No
+    /// method is called after it, and the task that hit it has no result.
     error: OnceCell<io::Error>,
     syncer: OnceCell<Option<Syncer>>,
     /// The error of a sync on another thread. It fails the next task.
@@ -295,7 +325,8 @@ struct Adapter {
 }
 
 impl Durable {
-    /// Wraps `machine`, whose storage must be new, or have been used with this replica's directory.
+    /// Wraps `machine`. Its storage must either be new, or have been used with this replica's data
+    /// directory.
     pub fn new(machine: impl DurableStateMachine) -> Self {
         Self::from(Box::new(machine) as Box<dyn DurableStateMachine>)
     }
@@ -304,8 +335,8 @@ impl Durable {
         &mut *self.0.machine
     }
 
-    /// The stored position, made durable. The last process may not have synced it, and it can
-    /// replace the log (rule K14).
+    /// Returns the stored position after making it durable. The previous process may not have
+    /// synced it, and it can replace the log (rule K14).
     pub(crate) fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
         let position = self.machine().position()?;
         if let Some(sync) = self.0.syncer().filter(|_| position.is_some()) {
@@ -420,8 +451,8 @@ impl StateMachine for Adapter {
         self.machine.privileged_commands()
     }
 
-    /// The view of a marker, which has no bytes of the state. The log is trimmed behind a marker,
-    /// so the commit before it must be durable first (rule K12).
+    /// Returns the view for a marker, which contains none of the state. The log is trimmed up to a
+    /// marker, so the preceding commit must be made durable first (rule K12).
     fn checkpoint(&self) -> Option<CheckpointView> {
         let Some(sync) = self.syncer().cloned() else { return Some(CheckpointView::EMPTY) };
         let failed = Arc::clone(&self.sync_error);

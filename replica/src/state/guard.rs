@@ -1,10 +1,10 @@
-//! [`guard`] is the one way in which a replica calls the application.
+//! Every call from a replica into the application goes through [`guard`].
 //!
 //! The guard turns a panic or an error into a [`Fault`]. What happens next depends on whether the
 //! call could have changed the state:
 //!
 //! * If it could (`apply`, `advance`, `commit`, …), the state may be half updated. The replica
-//!   drops the state machine and keeps only voting.
+//!   drops the state machine and only continues to vote.
 //! * If it could not (`query`, `view`, `checkpoint`, `snapshot`, …), only that request fails. The
 //!   same input reaches every replica, so anything harsher would let one request stop the cluster.
 //! * If it was only a hint (`prepare`, `last_work`, …), the replica uses a safe default.
@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// A panic message is cut to this length, because it is copied into every status.
+/// A panic message is truncated to this length, because it is copied into every status.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 thread_local! {
@@ -62,7 +62,7 @@ impl From<Fault> for io::Error {
 /// Calls the application. Waiting for a replica fails during the call, since it could deadlock.
 ///
 /// # Errors
-/// If the call panics.
+/// Fails if the call panics.
 #[inline]
 pub fn guard<R>(call: impl FnOnce() -> R) -> Result<R, Fault> {
     let was_executing = IS_EXECUTING.replace(true);

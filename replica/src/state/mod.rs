@@ -1,4 +1,5 @@
-//! The replicated state: the state machine of the application, sessions, time and digests.
+//! The replicated state, which consists of the application's state machine, the sessions,
+//! replicated time and the digests.
 
 pub(crate) mod capabilities;
 pub(crate) mod digests;

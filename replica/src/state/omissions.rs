@@ -1,9 +1,9 @@
-//! Which commands in the log did not take effect (rule S12).
+//! Tracks which commands in the log did not take effect (rule S12).
 //!
-//! The log also contains retries, commands behind a gap, and deferred or skipped ones. Whether a
-//! command was executed depends on the session table and on the length of earlier replies, so a
-//! reader of the log cannot work it out. The replicated state therefore notes where runs of omitted
-//! commands begin and end. That is rare: a change of the leader causes a few.
+//! The log also contains retries, commands that followed a gap, and commands that were deferred or
+//! skipped. Whether a command was executed depends on the session table and on the size of earlier
+//! replies, so a log reader cannot work it out. The replicated state therefore records where each
+//! run of omitted commands begins and ends. Such runs are rare; a leader change causes a few.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::Slot;
@@ -13,7 +13,8 @@ use std::collections::VecDeque;
 pub(crate) const RUNS_MAX: usize = 4096;
 const PLACE_BYTES: usize = 12;
 
-/// A slot, and the number of commands of clients before one in its value.
+/// A command's place in the log: its slot, and the number of client commands before it in that
+/// slot.
 pub(crate) type Place = (Slot, u32);
 
 /// The runs of commands that were not executed.
@@ -21,12 +22,12 @@ pub(crate) type Place = (Slot, u32);
 pub(crate) struct Omissions {
     /// The first omitted command of a run, then the next executed one, and so on.
     boundaries: VecDeque<Place>,
-    /// Runs in earlier slots may be forgotten.
+    /// Runs in slots before this one may have been forgotten.
     known_from: Slot,
 }
 
 impl Omissions {
-    /// Notes whether the commands from `place` on are executed.
+    /// Records whether the commands from `place` on are executed.
     #[inline]
     pub(crate) fn note(&mut self, place: Place, is_executed: bool) {
         if is_executed != self.boundaries.len().is_multiple_of(2) {
@@ -43,7 +44,7 @@ impl Omissions {
         }
     }
 
-    /// The first slot for which [`Omissions::is_executed`] is right.
+    /// The first slot for which [`Omissions::is_executed`] is accurate.
     pub(crate) fn known_from(&self) -> Slot {
         self.known_from
     }

@@ -1,20 +1,22 @@
-//! A resolved batch that spans several log entries, and is applied as one (rule S13).
+//! Handles a resolved batch that spans several log entries but is applied as one (rule S13).
 //!
-//! The leader proposes the pieces of the resolved batch, each as a [`Part`] in a slot of its own,
-//! and behind them the batch as it was before. Applying a part only collects it. If all have been
-//! collected, the resolved batch is applied in the place of the original.
+//! The leader splits the resolved batch into pieces, and proposes each piece as a [`Part`] in its
+//! own slot. After them it proposes the original, unresolved batch. Applying a part only collects
+//! it. If all parts have been collected when the original arrives, the resolved batch is applied
+//! instead of the original.
 //!
-//! # Why nothing can come between
+//! # Why nothing can come in between
 //!
-//! The replacements are right only on the state for which they were resolved. A part changes
-//! nothing in that state, and any other value drops what was collected. So does the barrier with
-//! which each leader begins (rule P6), and parts of two leaders are therefore never joined. If
-//! parts are missing, the original is applied, as when a state machine has replaced nothing.
+//! The replacements are only valid for the state that they were resolved against. A part does not
+//! change that state, and any other value discards the parts collected so far. That includes the
+//! barrier that each new leader starts with (rule P6), so parts from two leaders are never joined.
+//! If any part is missing, the original is applied, just as if the state machine had replaced
+//! nothing.
 //!
 //! # Why the original is in the log
 //!
-//! It has the same groups and as many commands as the resolved batch. Readers of the log therefore
-//! need not know of parts, and miss no command.
+//! The original has the same groups and the same number of commands as the resolved batch. Log
+//! readers therefore see every command without having to know about parts.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::Part;
@@ -24,15 +26,15 @@ use std::collections::VecDeque;
 /// Maximum length of a resolved batch. Each replica holds it in memory a few times.
 pub(crate) const RESOLVED_BYTES_MAX: usize = 1 << 30;
 
-/// The parts that were applied since the last other value.
+/// The parts that were applied since the last value of any other kind.
 ///
-/// A checkpoint contains them, since it cannot wait for the last one: a peer may need it before
-/// there is a quorum that commits any further value. A clone shares their bytes.
+/// A checkpoint includes them, because it cannot wait for the last part: a peer may need the
+/// checkpoint before there is a quorum to commit anything further. Clones share the parts' bytes.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Parts {
     /// The batches of the parts, as they are in the log.
     batches: VecDeque<Payload>,
-    /// The length of their pieces together, and that of the whole.
+    /// The total length of the pieces so far, and the length of the whole batch.
     length: usize,
     total: u32,
 }
@@ -43,7 +45,7 @@ impl Parts {
         self.batches.is_empty()
     }
 
-    /// Takes note of the next committed value. Returns the batch to apply in its place, if any.
+    /// Processes the next committed value. Returns the batch to apply instead of it, if any.
     #[inline]
     pub(crate) fn on_value(&mut self, value: &Value) -> Option<Bytes> {
         let is_batch = value.kind == ValueKind::Commands;
@@ -58,8 +60,8 @@ impl Parts {
     #[inline]
     pub(crate) fn add(&mut self, batch: &Payload) -> bool {
         let Some(Part { total, offset, bytes }) = Part::of_batch(batch) else { return false };
-        // A part is out of sequence if a slot before it holds another value, as when an operator
-        // has skipped that slot. Such a part is dropped like those before it, so that the original
+        // A part is out of sequence if a slot before it holds another value, for example because an
+        // operator skipped that slot. We drop it along with the earlier parts, so that the original
         // is applied. It still counts as a part, which has no commands and replaces nothing.
         let follows = (total, offset as usize) == (self.total, self.length);
         if !follows {
@@ -99,7 +101,8 @@ mod tests {
         batch(Part { total: 6, offset, bytes }.to_batch())
     }
 
-    /// What replaces the batch behind these values, with a checkpoint before each.
+    /// Returns what replaces the batch that follows these values, taking a checkpoint before each
+    /// value.
     fn replacement(values: &[Value]) -> Option<Bytes> {
         let mut parts = Parts::default();
         for value in values {

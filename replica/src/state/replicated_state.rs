@@ -30,24 +30,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Everything that is equal on all replicas that have applied the same slots.
+/// Everything that is identical on all replicas that have applied the same slots.
 pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     pub(crate) machine: Box<M>,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
     pub(crate) parts: Parts,
-    /// The newest time stamp of an applied batch, in milliseconds since 1970.
+    /// The newest timestamp of an applied batch, in milliseconds since 1970.
     pub(crate) time_ms: u64,
-    /// How far the time of the state machine is behind the time stamps (rule T6).
+    /// How far the state machine's time is behind the timestamps (rule T6).
     pub(crate) set_back_ms: u64,
     /// See [`crate::Status::digest`].
     pub(crate) digest: u64,
-    /// The last cluster that took over this state from another one; 0 if none did.
+    /// The last cluster that inherited this state from another cluster, or 0 if none did.
     pub(crate) entered: u64,
-    /// What replicas admit from their clients. Committed values are applied whatever their size.
+    /// The size limit for commands that replicas admit from their clients. Committed values are
+    /// applied regardless of their size.
     pub(crate) limit: CommandLimit,
-    /// The last configuration that was applied, and its slot. The core cannot supply it: after a
-    /// restart that knows the configuration at the commit slot only, or not even that (rule C11).
+    /// The last applied configuration and its slot. We cannot get this from the core, because after
+    /// a restart the core only knows the configuration at the commit slot, or not even that (rule
+    /// C11).
     configuration: Option<(Slot, Configuration)>,
     /// Whether the value that was applied last contains [`CompareStates`].
     pub(crate) is_compared: bool,
@@ -56,12 +58,11 @@ pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     pub(super) replies: Replies,
     /// [`REPLY_BUDGET_BYTES`], except in a simulation.
     pub(crate) budget: usize,
-    /// Bytes of replies, or their worth in work, that the value being applied may still add.
+    /// The remaining reply budget for the value being applied, in bytes. Work is charged to it too.
     room: usize,
 }
 
-/// Position of a command in a value, as the distance of its item from the end. Other threads may
-/// read it.
+/// A command's position in a value, as its item's distance from the end. Other threads may read it.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Position(Arc<AtomicUsize>);
 
@@ -81,15 +82,15 @@ struct Place<'a> {
     slot: Slot,
     /// The value in that slot.
     value: &'a Payload,
-    /// Bytes of the value behind the group.
+    /// The number of bytes in the value after the group.
     bytes_after: usize,
-    /// Commands of clients before the group in the value.
+    /// The number of client commands in the value before the group.
     commands_before: u32,
 }
 
 /// Whether a replica that supports protocol versions up to `newest` may apply `value` and later
-/// slots. After a configuration that activates a newer version, commands may be unknown here, and
-/// skipping them would lead to another state than that of the other replicas (rule V3).
+/// slots. After a configuration activates a newer version, there may be commands that this replica
+/// does not know, and skipping them would make it diverge from the others (rule V3).
 pub(crate) fn is_supported(value: &Value, newest: u16) -> bool {
     value.kind != ValueKind::Configuration
         || Configuration::decode(&value.bytes).is_some_and(|known| known.protocol <= newest)
@@ -158,7 +159,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         }
     }
 
-    /// Takes over everything but the state machine from a checkpoint.
+    /// Restores everything except the state machine from a checkpoint.
     pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions, parts }: Preamble) {
         self.time_ms = head.time_ms;
         self.set_back_ms = head.set_back_ms;
@@ -171,7 +172,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         self.resume_configurations(&head.configurations);
     }
 
-    /// Takes over the configurations of a checkpoint.
+    /// Restores the configurations from a checkpoint.
     pub(crate) fn resume_configurations(&mut self, configurations: &Configurations) {
         self.configuration = Some((configurations.latest_slot(), configurations.latest().clone()));
     }
@@ -179,7 +180,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// The configuration in force after the applied slot, in the cluster of `record`.
     pub(crate) fn configurations(&self, record: &BootstrapRecord) -> Configurations {
         let (beginning, mut known) = record.beginning();
-        // The backup from which a cluster starts names the members of another cluster.
+        // The backup that a cluster starts from lists another cluster's members.
         if let Some((slot, configuration)) = &self.configuration
             && *slot > beginning
         {
@@ -206,7 +207,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             configurations: self.configurations(record),
             contents,
         };
-        // The next slot does the same first, so the restored state behaves like this one.
+        // The next slot would do this first anyway, so the restored state behaves like this one.
         let mut sessions = self.sessions.clone();
         sessions.shrink();
         Preamble { head, sessions, omissions: self.omissions.clone(), parts: self.parts.clone() }
@@ -267,7 +268,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
 
         // A part must leave the state as it was when its batch was resolved (rule S13).
         if self.parts.is_empty() {
-            // A panic here is not that of the last command.
+            // A panic from here on must not be blamed on the last command.
             self.position.set(0);
             let time_ms = self.machine_time_ms(self.time_ms);
             self.machine.methods_mut().end_batch(&Context {
@@ -305,8 +306,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         let header = &group.header;
         let session = header.session;
         let first = header.first_sequence + u64::from(duplicates);
-        // Rule S15. A late copy counts as deferred: a sender whose caller still waits sends
-        // another.
+        // Rule S15. A late copy counts as deferred, so the sender resends it if its caller is still
+        // waiting.
         let is_late = self.time_ms > header.deadline_ms;
         let is_deferred =
             is_late || self.room == 0 || self.sessions.backlog(session) >= self.budget;
@@ -373,18 +374,19 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         Ok(())
     }
 
-    /// The time that the state machine gets for a time stamp. An older stamp counts as the newest.
+    /// Converts a timestamp to the time that the state machine sees. An older timestamp counts as
+    /// the newest one so far.
     pub(crate) fn machine_time_ms(&self, stamp_ms: u64) -> u64 {
         stamp_ms.max(self.time_ms).saturating_sub(self.set_back_ms)
     }
 
-    /// Runs queries, each a length-prefixed item, until their replies or their work have spent the
-    /// budget of a read. `applied` is the newest applied slot, `now_ms` the replicated time between
-    /// two time stamps.
+    /// Runs queries, each a length-prefixed item, until their replies or their work use up a read's
+    /// budget. `applied` is the newest applied slot, and `now_ms` is the replicated time,
+    /// extrapolated from the last timestamp.
     ///
     /// # Errors
-    /// The message of a panic, or of the error of a durable state machine. A query cannot change
-    /// the state, which therefore remains usable.
+    /// Fails with the message of a panic, or of a durable state machine's error. A query cannot
+    /// change the state, so the state remains usable.
     pub(crate) fn query(
         &mut self,
         applied: Slot,
@@ -395,14 +397,14 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let ran = guard(|| self.run_queries(&context, queries));
 
-        // Also after a failure: the replies to the next commands use the same buffer.
+        // Do this even after a failure, because the next commands' replies use the same buffer.
         let replies = self.replies.take();
         let error = self.machine.as_durable().and_then(Durable::take_error);
         ran.map_err(|fault| Reason::QueryFailed(fault.to_string()))?;
         error.map_or(Ok(replies), |error| Err(Reason::QueryFailed(error.to_string())))
     }
 
-    /// Takes a view. The arguments and the errors are those of [`ReplicatedState::query`].
+    /// Takes a view. The arguments and errors are the same as for [`ReplicatedState::query`].
     pub(crate) fn view(&self, applied: Slot, now_ms: u64) -> Result<View<AnyView>, Reason> {
         let state = guard_io(|| self.machine.methods().view())
             .map_err(|error| Reason::QueryFailed(error.to_string()))?;
@@ -482,7 +484,7 @@ mod tests {
         }
     }
 
-    /// A batch with the time stamp 1 and one group of one command.
+    /// A batch with the timestamp 1 and one group of one command.
     fn batch(session: u64, sequence: u64) -> Value {
         stamped(1, GroupHeader::new(session, sequence, 1, 2))
     }
@@ -525,7 +527,7 @@ mod tests {
 
     // Rule S11.
     #[test]
-    fn a_fenced_command_behind_a_barrier_has_no_effect() {
+    fn a_fenced_command_after_a_barrier_has_no_effect() {
         let mut state = ReplicatedState::new(Box::new(Counter::default()));
         for (session, idle_ms) in [(7, EPOCH_IDLE_MS), (8, 0)] {
             state.sessions.control(Slot(1), SessionCommand::Open { session, owner: 0, idle_ms });
@@ -541,7 +543,7 @@ mod tests {
 
     // Rule S15.
     #[test]
-    fn a_copy_has_no_effect_behind_a_time_stamp_above_its_deadline() {
+    fn a_copy_has_no_effect_after_a_timestamp_above_its_deadline() {
         let mut state = ReplicatedState::new(Box::new(Counter::default()));
         state.sessions.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
 

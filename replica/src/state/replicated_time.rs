@@ -1,30 +1,31 @@
-//! Replicated time between two time stamps (rules T1, T4 and T6).
+//! Keeps replicated time running between two timestamps (rules T1, T4 and T6).
 //!
-//! All clocks are written as offsets: their time minus the monotonic clock of this replica, in
-//! nanoseconds. The offset of a clock is constant as long as it runs at the right rate.
+//! We represent every clock as an offset in nanoseconds: its time minus this replica's monotonic
+//! clock. A clock's offset stays constant as long as it runs at the right rate.
 //!
-//! A reset does not lower the time stamps: batches in flight, a replayed log or a lagging leader
-//! would raise them again. It widens their distance from the time of the state machine instead. So
-//! this module counts in time stamps, and adds that distance to the wall clocks.
+//! Resetting the time does not lower the timestamps, because batches in flight, a replayed log or a
+//! lagging leader would just raise them again. Instead, a reset increases the distance between the
+//! timestamps and the state machine's time. This module therefore works in timestamps, and adds
+//! that distance to the wall clocks.
 
 use crate::clock::Clock;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::ResetTime;
 
-/// Time that is ahead of a majority runs slower by one part in this many.
+/// When replicated time is ahead of the majority's clocks, it runs slower by one part in this many.
 const SLOWDOWN: i128 = 10;
-/// Lead over a majority that is not corrected: readings of other clocks are late by the delay of a
-/// row.
+/// We don't correct a lead this small, because our readings of the other clocks are late by the
+/// time that a row takes to arrive.
 const TOLERANCE_NANOS: i128 = 100_000_000;
 const NANOS_PER_MS: i128 = 1_000_000;
 
-/// What the wall clocks of a majority of the voters agree on.
+/// The range of time that a majority of the voters' wall clocks agree on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct MajorityClock {
-    /// The latest time that the clocks of a majority have reached.
+    /// The latest time that a majority's clocks have reached.
     reached: i128,
-    /// The earliest time that the clocks of a majority have not passed. Equal to `reached` if the
-    /// clocks of an odd number of voters are known, otherwise later.
+    /// The earliest time that a majority's clocks have not passed. This equals `reached` if we know
+    /// an odd number of voters' clocks, and is later otherwise.
     not_passed: i128,
 }
 
@@ -47,11 +48,11 @@ impl MajorityClock {
     }
 }
 
-/// Replicated time, as this replica continues it from the newest time stamp.
+/// Replicated time, as this replica extrapolates it from the newest timestamp.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicatedTime {
     offset: i128,
-    /// How far the time stamps should be ahead of the wall clocks.
+    /// How far the timestamps should be ahead of the wall clocks.
     set_back: i128,
     adjusted_at: Nanos,
     majority: Option<MajorityClock>,
@@ -60,14 +61,15 @@ pub(crate) struct ReplicatedTime {
 }
 
 impl ReplicatedTime {
-    /// Whether to adjust the time. Once per millisecond, the unit of time stamps, is enough.
+    /// Whether it is time for an adjustment. Once per millisecond is enough, since that is the
+    /// resolution of timestamps.
     pub(crate) fn is_due(&self, now: Nanos) -> bool {
         self.majority.is_none() || now.since(self.adjusted_at) >= Nanos::MILLISECOND
     }
 
-    /// Takes over how far the applied resets have set time back. After a new one, the next
-    /// adjustment starts from the newest time stamp: this replica may have followed wrong clocks
-    /// further than the leader has.
+    /// Adopts the total amount by which the applied resets have set time back. After a new reset,
+    /// the next adjustment starts from the newest timestamp, because this replica may have followed
+    /// wrong clocks further than the leader did.
     pub(crate) fn follow_reset(&mut self, set_back_ms: u64) {
         let set_back = i128::from(set_back_ms) * NANOS_PER_MS;
         if std::mem::replace(&mut self.set_back, set_back) != set_back {
@@ -75,16 +77,16 @@ impl ReplicatedTime {
         }
     }
 
-    /// The reset that returns time to the wall clocks of a majority, if they are known. It moves
-    /// time by at least a millisecond, so that every replica notices it.
+    /// Returns the reset that brings time back to the majority's wall clocks, if we know them. It
+    /// moves time by at least a millisecond, so that every replica notices it.
     pub(crate) fn reset(&self) -> Option<ResetTime> {
         let lead_ms = self.majority?.lead_ms(self.offset - self.set_back).max(1);
         Some(ResetTime { set_back_ms: (self.set_back / NANOS_PER_MS) as u64 + lead_ms as u64 })
     }
 
-    /// Adjusts the time by the newest applied time stamp and by the wall clocks of the voters
-    /// (`None` for an unknown clock). If a majority is later, time steps forward. If a majority is
-    /// earlier, time runs slower.
+    /// Adjusts the time based on the newest applied timestamp and the voters' wall clocks (`None`
+    /// for an unknown clock). If a majority is ahead, time jumps forward. If a majority is behind,
+    /// time slows down.
     pub(crate) fn adjust(
         &mut self,
         now: Nanos,
@@ -106,23 +108,23 @@ impl ReplicatedTime {
         self.offset = self.offset.max(reached);
     }
 
-    /// The time stamp for `now`, in milliseconds since 1970.
+    /// The timestamp for `now`, in milliseconds since 1970.
     pub(crate) fn at(&self, now: Nanos) -> u64 {
         let nanos = i128::from(now.0) + self.offset;
-        // A division with 128 bits is a call.
+        // A 128-bit division compiles to a function call, so avoid it if possible.
         match u64::try_from(nanos) {
             Ok(nanos) => nanos / NANOS_PER_MS as u64,
             Err(_) => u64::try_from(nanos / NANOS_PER_MS).unwrap_or_default(),
         }
     }
 
-    /// How far replicated time is ahead of the wall clocks of a majority, in milliseconds.
+    /// How far replicated time is ahead of the majority's wall clocks, in milliseconds.
     pub(crate) fn skew_ms(&self) -> i64 {
         self.majority.map_or(0, |majority| majority.lead_ms(self.offset - self.set_back))
     }
 
-    /// How far the wall clock of this machine is ahead of those of a majority, in milliseconds;
-    /// negative if it is behind.
+    /// How far this host's wall clock is ahead of the majority's, in milliseconds. Negative if it
+    /// is behind.
     pub(crate) fn clock_skew_ms(&self, clock: Clock) -> i64 {
         self.majority.map_or(0, |majority| majority.lead_ms(clock.offset()))
     }
@@ -178,7 +180,7 @@ mod tests {
         let mut time = ReplicatedTime::default();
         let now = time.adjusted_at;
         time.adjust(now, 3_600_000, [None].into_iter());
-        assert_eq!(time.offset, HOUR, "from a time stamp");
+        assert_eq!(time.offset, HOUR, "from a timestamp");
 
         let right = [Some(0), Some(0), Some(0)];
         assert_eq!(after(&mut time, 10, right), HOUR - SECOND);

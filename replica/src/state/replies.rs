@@ -1,25 +1,26 @@
-//! Replies to one command group or read.
+//! Collects the replies to one command group or read, and limits their total size.
 //!
-//! # Why a budget ends before a command, and never inside it
+//! # Why the budget is only checked between commands
 //!
-//! The size of a reply is known only after its command has taken effect. A limit that shortened or
-//! dropped a reply would lose it, and one that the state machine had to obey would make the outcome
-//! of a command depend on its neighbours. Each command may therefore write a full reply, and a
-//! spent budget only keeps the next one from starting (rule S7):
+//! We only know a reply's size after its command has taken effect. Truncating or dropping the reply
+//! at that point would lose it. And if the state machine had to respect the remaining budget, a
+//! command's outcome would depend on its neighbours. Each command may therefore write a full reply,
+//! and an exhausted budget only prevents the next command from starting (rule S7):
 //!
-//! * If its own request has spent the budget, the rest of that request is *skipped*. The caller
-//!   gets fewer replies than it has sent commands, and can send the others again.
-//! * If other requests have, it is *deferred*: it keeps its sequence number, and its session sends
-//!   it again. The caller notices only the delay.
+//! * If the command's own request used up the budget, the rest of that request is skipped. The
+//!   caller gets fewer replies than it sent commands, and can resend the others.
+//! * If other requests used it up, the command is deferred. It keeps its sequence number, and its
+//!   session resends it. The caller only notices a delay.
 //!
-//! Work ([`crate::StateMachine::last_work`]) is unknown in advance in the same way, and is taken
-//! from the same budget.
+//! The work that a command does ([`crate::StateMachine::last_work`]) is just as unpredictable, and
+//! is charged to the same budget.
 //!
-//! # Why a request has the budget of a batch
+//! # Why a request and a batch have the same budget
 //!
-//! A request that spends its budget has then spent that of its batch, too. So the replies of a
-//! batch can only *end* it: no command is left out while a later one is applied. A leader that
-//! executes the batch ahead, without knowing the replies, relies on that (rule S13).
+//! This way, a request that uses up its own budget has also used up its batch's. Large replies can
+//! therefore only cut a batch short, and never cause one command to be left out while a later one
+//! is applied. A leader that executes a batch in advance, without knowing the replies, relies on
+//! this (rule S13).
 
 use crate::arena;
 use crate::state::guard::guard;
@@ -29,15 +30,16 @@ use quorate_consensus::batch::{Group, put_item, take_item};
 use quorate_consensus::{Payload, ReplyPayload, Value};
 use std::time::Duration;
 
-/// Size of the replies to a request, or to a batch, from which on its further commands are left
-/// out. A session with as many unacknowledged replies waits for a later batch.
+/// Once the replies to a request or a batch reach this size, its remaining commands are left out. A
+/// session with this many bytes of unacknowledged replies has to wait for a later batch.
 pub(crate) const REPLY_BUDGET_BYTES: usize = 16 << 20;
-/// The same for the queries of a read. It is lower, since to repeat them costs no log.
+/// The reply budget for the queries of one read. It is lower because retrying a query does not use
+/// any log space.
 pub(crate) const READ_BYTES_MAX: usize = 2 << 20;
-/// Work that spends a whole budget: of a request, of a batch, or of a read.
+/// The amount of work that uses up the whole budget of a request, a batch or a read.
 pub(crate) const WORK_BUDGET: Duration = Duration::from_millis(40);
 
-/// The bytes of replies that this work counts as.
+/// Converts work to the equivalent number of reply bytes.
 #[inline]
 fn bytes_of(work: Duration) -> usize {
     if work.is_zero() {
@@ -57,14 +59,14 @@ pub(crate) struct Replies {
     items: BytesMut,
 }
 
-/// The part of a group that is due.
+/// The part of a group that still has to be applied.
 pub(crate) struct DueCommands<'a> {
     pub(crate) group: &'a Group<'a>,
-    /// Commands at its start that were applied before.
+    /// The number of commands at the group's start that were already applied.
     pub(crate) duplicates: u32,
     /// The value that contains the group.
     pub(crate) value: &'a Payload,
-    /// Size of the replies, with their work, from which on no further command starts; above 0.
+    /// Once the replies and their work reach this size, no further command starts. Always above 0.
     pub(crate) room: usize,
 }
 
@@ -73,17 +75,17 @@ pub(crate) struct Applied {
     pub(crate) replies: ReplyPayload,
     /// The index in the group at which it stopped.
     pub(crate) end: u32,
-    /// What the replies and the work take from the budget.
+    /// How much of the budget the replies and the work have used.
     pub(crate) spent: usize,
 }
 
 impl Replies {
-    /// Makes room for `bytes` more, so that most replies need no allocation.
+    /// Reserves space for `bytes` more, so that most replies need no allocation.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         arena::reserve(&mut self.items, bytes);
     }
 
-    /// Whether the replies so far leave room for another query of the same read.
+    /// Whether the replies so far leave enough budget for another query in the same read.
     pub(crate) fn has_room_for_query(&self) -> bool {
         self.items.len() < READ_BYTES_MAX
     }
@@ -149,7 +151,7 @@ impl Replies {
     }
 }
 
-/// The first items, as many as `next` holds.
+/// Fills `next` with as many of the first items as fit.
 pub(crate) fn next_items<'a, 'b>(
     mut items: &'a [u8],
     next: &'b mut [&'a [u8]; PREPARED],

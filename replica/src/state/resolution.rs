@@ -1,20 +1,21 @@
-//! Commands that the leader executes ahead of the commit (rule S13).
+//! Lets the leader execute commands before they are committed, and replace them with their effects
+//! (rule S13).
 //!
-//! The leader holds back a batch with such a command until it has applied all earlier slots. Its
-//! state is then the one that every replica will have before that batch. The state machine replaces
-//! the commands by their effects, and the leader proposes the batch.
+//! The leader holds back a batch with such a command until it has applied all earlier slots. At
+//! that point its state is the same that every replica will have just before the batch. The state
+//! machine replaces the commands with their effects, and the leader proposes the result.
 //!
-//! # Why the leader applies the batch to a stand-in first
+//! # Why the leader does a dry run first
 //!
-//! An effect is right only behind exactly the commands that it was computed behind. But a batch
-//! also has duplicates, gaps, and groups of sessions that are closed, expire or are deferred. To
-//! predict those here would take a second copy of the rules for sessions. Instead
-//! [`ReplicatedState::apply`] itself runs the batch, on a copy of the sessions and with a state
-//! machine that only notes which commands reach it.
+//! An effect is only valid after exactly the commands that preceded it when it was computed. But a
+//! batch can also contain duplicates, gaps, and groups whose sessions are closed, expiring or
+//! deferred. Predicting those here would mean duplicating the session rules. Instead we run
+//! [`ReplicatedState::apply`] itself on the batch, with a copy of the sessions and a dummy state
+//! machine that only records which commands reach it.
 //!
-//! The real run differs from this dry run in the replies and the work, and those can only end a
-//! batch early (see `replies.rs`). So every replica applies the commands that were passed to the
-//! state machine, in that order, up to some point, and nothing before or between them.
+//! The real run only differs from this dry run in its replies and work, and those can only cut a
+//! batch short (see `replies.rs`). Every replica therefore applies a prefix of the commands that
+//! were passed to the state machine, in the same order, with nothing before or between them.
 
 use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};
@@ -53,10 +54,11 @@ pub(crate) fn has_unresolved(batch: &Value, is_unresolved: fn(&[u8]) -> bool) ->
 /// The state machine of a dry run.
 struct Recorder {
     position: Position,
-    /// The [`Position`] of each command that it has got.
+    /// The [`Position`] of each command that it has received.
     due: Vec<usize>,
-    /// Something else than a command has changed the state. [`crate::StateMachine::resolve`] could
-    /// not know that, so it does not get the commands that follow.
+    /// Whether something other than a command has changed the state.
+    /// [`crate::StateMachine::resolve`] would not know about that change, so it does not get the
+    /// commands that follow.
     is_interrupted: bool,
 }
 
@@ -85,15 +87,15 @@ impl StateMachine for Recorder {
 }
 
 impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
-    /// The batch for `slot` with the replacements of the state machine. It grows to at most
-    /// [`RESOLVED_BYTES_MAX`]. All earlier slots must be applied.
+    /// Returns the batch for `slot` with the state machine's replacements. It grows to at most
+    /// [`RESOLVED_BYTES_MAX`]. All earlier slots must have been applied.
     pub(crate) fn resolve(&mut self, slot: Slot, batch: &Value) -> Value {
         let Some((stamp, mut rest)) = batch.bytes.split_at_checked(BATCH_HEADER_BYTES) else {
             return batch.clone();
         };
         let (due, time_ms) = self.dry_run(slot, batch);
-        // A position is the distance of a command from the end of the batch, which `apply` knows
-        // from the bytes that it has left. It stores that in a cell which the recorder shares.
+        // A position is a command's distance from the end of the batch, which `apply` knows from
+        // the bytes that remain. It stores that in a cell that it shares with the recorder.
         let command_at = |from_end: &usize| take_item(&mut &rest[rest.len() - from_end..]);
         let commands: Vec<&[u8]> = due.iter().filter_map(command_at).collect();
 
@@ -106,7 +108,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         );
         let mut replacements = due.into_iter().zip(replacements.unwrap_or_default()).peekable();
 
-        // The other commands stay in the batch: their senders learn from the log what to repeat.
+        // The other commands stay in the batch, because their senders learn from the log what to
+        // resend.
         let mut bytes = BytesMut::with_capacity(batch.bytes.len());
         let mut encoded = BytesMut::new();
         bytes.put_slice(stamp);
@@ -127,16 +130,16 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             bytes[start..][..GROUP_HEADER_BYTES].copy_from_slice(&encoded);
         }
         if bytes.len() > RESOLVED_BYTES_MAX {
-            // It is too long to hold. The commands are applied as they are, which
-            // `crate::StateMachine::resolve` obliges a state machine to handle, equally at each
-            // replica.
+            // The result is too large. Apply the original commands instead, which
+            // `crate::StateMachine::resolve` requires a state machine to handle identically on
+            // every replica.
             return batch.clone();
         }
         Value::new(ValueKind::Commands, bytes.freeze())
     }
 
-    /// Returns the [`Position`] of each command of `batch` that would reach the state machine if no
-    /// reply were long, and the replicated time at which it would.
+    /// Returns the [`Position`] of each command in `batch` that would reach the state machine if
+    /// all replies were small, and the replicated time at which they would.
     fn dry_run(&mut self, slot: Slot, batch: &Value) -> (Vec<usize>, u64) {
         let position = Position::default();
         let recorder =
@@ -148,8 +151,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         copy.entered = self.entered;
         copy.budget = self.budget;
 
-        // The table may have thousands of sessions. They affect each other only when it shrinks,
-        // which the next slot would do first anyway, and when one is opened.
+        // The table may have thousands of sessions. They only affect each other when one is opened,
+        // and when the table shrinks, which the next slot would do first anyway.
         self.sessions.shrink();
         let named = || groups(batch).map(|group| group.header.session);
         copy.sessions = if named().any(|session| session == CONTROL_SESSION) {
@@ -212,7 +215,7 @@ mod tests {
 
     // Rule S13.
     #[test]
-    fn commands_behind_another_change_of_the_state_are_not_resolved() {
+    fn commands_after_another_state_change_are_not_resolved() {
         let changes =
             [NewCluster { cluster: 1 }.to_group(), ResetTime { set_back_ms: 1 }.to_group()];
         for change in changes {

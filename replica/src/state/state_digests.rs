@@ -1,25 +1,26 @@
-//! Compares the states of the replicas themselves (rule D4).
+//! Detects divergence by comparing the replicas' entire states (rule D4).
 //!
-//! The digest of rule D1 shows a difference only when a reply depends on it. A value that has
-//! changed in memory, and that is only read, would be served for good, and enter every checkpoint
-//! and backup of its replica.
+//! The digest from rule D1 only reveals a difference once a reply depends on it. Without this
+//! module, a value that was corrupted in memory and is only ever read would be served indefinitely,
+//! and would end up in all of that replica's checkpoints and backups.
 //!
 //! # Why a command in the log starts the comparison
 //!
-//! States are comparable at equal slots only, but each replica takes its checkpoints when its own
-//! disk and clock demand them, and must be able to without a quorum. So a checkpoint only causes
-//! the command [`quorate_consensus::batch::CompareStates`]. Every replica takes a view of its state
-//! after that slot, and its checkpoint worker computes the checksum without writing anything. A
-//! digest that commands kept up to date would cost each of them, and miss faulty memory.
+//! States can only be compared at the same slot. But each replica takes checkpoints when its own
+//! disk and clock require them, and must be able to do so without a quorum. A checkpoint therefore
+//! only triggers the command [`quorate_consensus::batch::CompareStates`]. Every replica takes a
+//! view of its state after that command's slot, and its checkpoint worker computes a checksum of
+//! the view without writing anything. Maintaining a digest incrementally would slow down every
+//! command, and would not catch faulty memory.
 //!
-//! Only the leader's checkpoints cause the command by themselves. Otherwise each replica would read
-//! its whole state once for each checkpoint of each of its peers.
+//! Only the leader's checkpoints trigger the command automatically. Otherwise every replica would
+//! read its whole state for each checkpoint that any peer takes.
 
 use super::digests::SETTLE_TIMEOUT;
 use quorate_consensus::{Configuration, Nanos, NodeId, Slot};
 use std::collections::BTreeMap;
 
-/// Pause between the last sample and the next request. Only the newest samples are compared, so
+/// The pause between the last sample and the next request. We only compare the newest samples, so
 /// they need time to reach all replicas, however frequent checkpoints are.
 const REQUEST_DELAY: Nanos = Nanos::from_millis(250);
 /// Time after which a replica that waits for a verdict on its state requests another comparison.
@@ -35,25 +36,26 @@ pub(crate) struct StateSample {
     pub(crate) digest: u64,
 }
 
-/// Whether two samples prove that the states differ. Those of different formats prove nothing: they
-/// meet during a rolling upgrade.
+/// Whether two samples prove that the states differ. Samples with different formats, as during a
+/// rolling upgrade, prove nothing.
 fn contradict(one: StateSample, other: StateSample) -> bool {
     one.slot == other.slot && one.format == other.format && one.digest != other.digest
 }
 
-/// The newest digest of the state at each replica. The default sample stands for none.
+/// The newest state digest from each replica. The default sample means that there is none.
 #[derive(Debug, Default)]
 pub(crate) struct StateDigests {
     own: StateSample,
     peers: BTreeMap<NodeId, StateSample>,
-    /// The slot of the newest view. It is above that of `own` while the worker reads the view.
+    /// The newest view's slot. It is above `own`'s slot while the worker is reading the view.
     begun: Slot,
     /// The last new sample or request.
     changed_at: Nanos,
     is_wanted: bool,
-    /// Set until a majority has the state of this replica, or a rebuild has replaced that state.
+    /// Stays set until a majority has the same state as this replica, or a rebuild has replaced the
+    /// state.
     diverged_at: Option<Slot>,
-    /// Whether the present samples show a majority with another state.
+    /// Whether the current samples show a majority with a different state.
     is_outvoted: bool,
     /// Whether they show a majority with this state.
     is_confirmed: bool,
@@ -68,17 +70,19 @@ impl StateDigests {
         self.diverged_at
     }
 
-    /// The state counts as diverged until a comparison clears it. After a restart rule D1 cannot do
-    /// that: the replica may have restored the difference from its own checkpoint.
+    /// Treats the state as diverged until a comparison clears it. After a restart, rule D1 cannot
+    /// clear it, because the replica may have restored the difference from its own checkpoint.
     pub(crate) fn suspect(&mut self, slot: Slot) {
         self.diverged_at = Some(slot);
         self.is_wanted = true;
     }
 
-    /// The state was restored from a checkpoint, which ends the computation of its digest.
+    /// Called when the state was restored from a checkpoint, which cancels the computation of its
+    /// digest.
     ///
-    /// A rebuild (rule D3) has taken that checkpoint from a peer, so the verdict on the old state
-    /// no longer applies. An own checkpoint may contain the difference, and the verdict remains.
+    /// In a rebuild (rule D3) the checkpoint came from a peer, so the verdict on the old state no
+    /// longer applies. This replica's own checkpoint may still contain the difference, so in that
+    /// case the verdict stands.
     pub(crate) fn on_state_replaced(&mut self, is_rebuilt: bool) {
         self.own = StateSample::default();
         self.begun = Slot::ZERO;
@@ -90,21 +94,22 @@ impl StateDigests {
         self.is_wanted = true;
     }
 
-    /// The leader takes a checkpoint at `slot`. If that is the slot of a comparison, another one
-    /// would add a slot, which would make another checkpoint due, and an idle cluster never rest.
+    /// Called when the leader takes a checkpoint at `slot`. If that slot was itself a comparison,
+    /// we don't start another. It would add a slot, which would make another checkpoint due, and an
+    /// idle cluster would never settle.
     pub(crate) fn on_checkpoint(&mut self, slot: Slot) {
         self.is_wanted |= slot > self.begun;
     }
 
-    /// Whether to send the command that starts a comparison. If it is lost, the next checkpoint
-    /// repeats it; only a replica that is out of service cannot wait for that.
+    /// Whether to send the command that starts a comparison. If the command is lost, the next
+    /// checkpoint sends it again. Only a replica that is out of service cannot wait that long.
     pub(crate) fn is_request_due(&self, now: Nanos) -> bool {
         let pause = now.since(self.changed_at);
         (self.is_wanted && pause >= REQUEST_DELAY) || (self.is_undecided() && pause >= RETRY_DELAY)
     }
 
-    /// Whether a suspect replica needs another comparison. One whose digest is being computed does
-    /// not: the worker's result wakes it.
+    /// Whether a suspect replica needs another comparison. It does not while its digest is being
+    /// computed, because the worker's result will wake it.
     fn is_undecided(&self) -> bool {
         self.diverged_at.is_some() && !self.is_outvoted && self.begun == self.own.slot
     }
@@ -118,7 +123,7 @@ impl StateDigests {
         self.changed_at = now;
     }
 
-    /// The worker has got the view at `slot`.
+    /// Records that the worker has received the view at `slot`.
     pub(crate) fn on_begun(&mut self, slot: Slot) {
         self.begun = slot;
     }
@@ -134,13 +139,13 @@ impl StateDigests {
         }
     }
 
-    /// Decides by the present samples whether this replica, `own`, has diverged.
+    /// Uses the current samples to decide whether this replica, `own`, has diverged.
     pub(crate) fn compare(&mut self, own: NodeId, members: &Configuration) {
         self.peers.retain(|node, _| members.names(*node));
         let has_majority = |sample: StateSample| {
             let has_it = |node: NodeId| {
-                // This counts without a digest, too. It then is a majority only as the sole voter,
-                // whose state is by definition that of the cluster.
+                // This replica counts even without a digest. It can then only be a majority as the
+                // sole voter, whose state is the cluster's state by definition.
                 if node == own {
                     return self.own == sample;
                 }
@@ -160,7 +165,7 @@ impl StateDigests {
         }
     }
 
-    /// A peer that has had another state for a while, with no majority for this replica.
+    /// A peer whose state has differed for a while, without a majority agreeing with this replica.
     pub(crate) fn unsettled(&self, now: Nanos) -> Option<(NodeId, Slot)> {
         let (peer, _) = self.peers.iter().find(|(_, other)| contradict(**other, self.own))?;
         let is_overdue = !self.is_confirmed && now.since(self.changed_at) >= SETTLE_TIMEOUT;
@@ -177,7 +182,7 @@ mod tests {
         StateSample { slot: Slot(slot), format, digest }
     }
 
-    /// Replica 1 of as many voters as there are samples gets them.
+    /// Gives the samples to replica 1, in a cluster with one voter per sample.
     fn compare(digests: &mut StateDigests, samples: &[StateSample]) {
         let member = |node| Member { node: NodeId(node), incarnation: Incarnation(1) };
         let members = Configuration::of_voters(1, (1..=samples.len() as u16).map(member).collect());

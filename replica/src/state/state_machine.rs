@@ -1,4 +1,4 @@
-//! [`StateMachine`]: the interface that applications implement.
+//! The [`StateMachine`] trait, which applications implement.
 
 use crate::checkpoint::view::CheckpointView;
 use crate::state::durable::Durable;
@@ -11,28 +11,32 @@ use std::time::Duration;
 /// The slot and the time at which a command or query runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Context {
-    /// Slot of the command; for a query, the newest applied slot.
+    /// The command's slot. For a query, this is the newest applied slot.
     pub slot: Slot,
-    /// Milliseconds since 1970. For a command, the leader's time stamp for its batch: the same on
-    /// every replica, and it decreases only by [`crate::Handle::reset_time`]. For a query, the same
-    /// time as this replica continues it from the newest time stamp; only for display.
+    /// Replicated time in milliseconds since 1970. Use this instead of the system clock.
+    ///
+    /// For a command, it is the timestamp that the leader gave its batch. It is the same on every
+    /// replica, and never decreases except through [`crate::Handle::reset_time`]. For a query, it
+    /// is this replica's own estimate, extrapolated from the newest timestamp, so use it only for
+    /// display.
     pub time_ms: u64,
-    /// Size that the reply should not exceed, the same on every replica and for every request. A
-    /// longer one still reaches a caller in this process. A remote client gets
-    /// [`crate::Reason::ReplyDropped`], although the command has taken effect.
+    /// The size that the reply should not exceed. It is the same on every replica and for every
+    /// request. A larger reply still reaches a caller in this process, but a remote client gets
+    /// [`crate::Reason::ReplyDropped`] even though the command has taken effect.
     pub reply_bytes_max: usize,
 }
 
 /// See [`Context::reply_bytes_max`].
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// A frozen state of any type: see [`StateMachine::view`].
+/// A read-only snapshot of the state, of any type. See [`StateMachine::view`].
 pub type AnyView = Box<dyn Any + Send>;
 
-/// Selects commands. It is a plain function because it runs while the state machine may be busy.
+/// A predicate over commands. It is a plain function because it may run while the state machine is
+/// busy.
 pub type CommandFilter = fn(&[u8]) -> bool;
 
-/// Names a command for the operator: see [`StateMachine::describer`].
+/// Returns a command's name for operators. See [`StateMachine::describer`].
 pub type Describer = fn(&[u8]) -> String;
 
 /// Returns `inner`, unless that is `machine` itself.
@@ -49,58 +53,70 @@ pub(super) fn wrapped<'a, M: Any + ?Sized, I: Any + ?Sized>(
     (!is_same).then_some(inner)
 }
 
-/// A replicated state in memory. For a state on disk, implement [`crate::DurableStateMachine`].
+/// An in-memory state machine that Quorate replicates. If your state is on disk, implement
+/// [`crate::DurableStateMachine`] instead.
 ///
-/// Every replica applies the same commands in the same order, so the methods must be deterministic:
-/// no clocks, no randomness, and no hash-order iteration that affects a reply. At startup the
-/// replica restores its newest checkpoint and applies the log from there.
+/// Every replica applies the same commands in the same order, so your methods must be
+/// deterministic. Don't read clocks or use randomness, and don't let a hash map's iteration order
+/// affect a reply. At startup, the replica restores its newest checkpoint and replays the log from
+/// there.
 ///
-/// Three methods are required. The replica calls whichever of the others you implement:
+/// Only [`apply`](Self::apply), [`query`](Self::query) and [`inner`](Self::inner) are required. The
+/// other methods enable optional features:
 ///
 /// | for | implement |
 /// | --- | --- |
-/// | trimming the log, and backups | [`checkpoint`](Self::checkpoint), [`restore`](Self::restore) |
+/// | log trimming and backups | [`checkpoint`](Self::checkpoint), [`restore`](Self::restore) |
 /// | leases and expiry | [`next_deadline_ms`](Self::next_deadline_ms), [`advance`](Self::advance) |
 /// | long reads that do not block commands | [`view`](Self::view) |
 /// | revisions or fencing tokens | [`enter_new_cluster`](Self::enter_new_cluster) |
 ///
-/// While a method runs, the replica keeps voting and sending heartbeats, but it answers no other
-/// request. A method must not wait for a replica: [`crate::Pending::wait`] fails immediately there.
+/// While one of your methods runs, the replica keeps voting and sending heartbeats, but does not
+/// answer other requests. A method must never wait for a replica, because that could deadlock.
+/// [`crate::Pending::wait`] fails immediately if you try.
 ///
 /// # Panics and errors
 ///
-/// If a `&self` method fails, at most the request that caused the call fails. Such a method must
-/// therefore not change the state, even through a lock or a cell. If a `&mut self` method fails,
-/// the state is unknown: the replica executes nothing more until it restarts, and
-/// [`crate::Status::problem`] says why.
+/// If a `&self` method panics or returns an error, at most the request that caused the call fails.
+/// The replica assumes that the state is still intact, so these methods must not modify it, not
+/// even through a lock or a cell.
+///
+/// If a `&mut self` method fails, the state may be half updated. The replica stops executing
+/// commands and queries until it is restarted, and [`crate::Status::problem`] says why.
 pub trait StateMachine: Send + Any {
-    /// Applies a committed command, exactly once, and appends the reply. Answer an invalid command
-    /// with an error reply in your own format: a panic would repeat on every replica.
+    /// Applies a committed command and appends the reply to `reply`. Each command is applied
+    /// exactly once.
+    ///
+    /// If the command is invalid, write an error reply in your own format. Don't panic, because the
+    /// same command would make every replica panic.
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut);
 
-    /// Runs a short read-only query and appends the reply. Use [`view`](Self::view) for long ones.
+    /// Runs a short read-only query and appends the reply to `reply`. Use [`view`](Self::view) for
+    /// long reads.
     ///
-    /// Commands wait while it runs, and then go first for as long as it took. A query is skipped if
-    /// its caller has dropped the [`crate::Pending`] or has timed out. A panic fails the query with
-    /// [`crate::Reason::QueryFailed`].
+    /// Commands wait while a query runs, and afterwards get priority for as long as the query took.
+    /// A query is skipped if it has timed out or its caller has dropped the [`crate::Pending`]. A
+    /// panic fails the query with [`crate::Reason::QueryFailed`].
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut);
 
     /// The state machine that this one wraps. **Return `self` unless you are writing a wrapper.**
     ///
-    /// The optional methods forward to it by default, so a wrapper cannot silently disable its
-    /// timers or its access checks. This method is required so that the compiler asks the question.
+    /// By default, the optional methods forward to the wrapped state machine, so that a wrapper
+    /// cannot silently disable its timers or access checks. This method has no default so that you
+    /// cannot forget it when you write a wrapper.
     ///
     /// A wrapper must also implement [`inner_mut`](Self::inner_mut) and `checkpoint`, or the
     /// replica refuses to start. `checkpoint` and `restore` are not forwarded, because only you
     /// know whether the wrapper has replicated state of its own. A wrapper that changes the format
-    /// of commands must also override the methods that look at commands. One that omits `restore`
-    /// fails at its first restore, and leaves the checkpoint intact.
+    /// of commands must also override the methods that look at commands. If a wrapper omits
+    /// `restore`, its first restore fails, but the checkpoint stays intact.
     ///
     /// **If the wrapped state machine is behind a lock, return the lock**, as in `&self.0`.
     /// `Arc<Mutex<M>>` and `Arc<RwLock<M>>`, with the locks from `std::sync`, are state machines
     /// that forward every method to `M`. Returning `self` instead would disable `M`'s timers and
     /// access checks. Other threads may use the lock to read the state, but must not change it, and
-    /// commands wait while they hold it. With any other lock, forward every method yourself.
+    /// commands wait while they hold it. With any other kind of lock, you have to forward every
+    /// method yourself.
     ///
     /// ```
     /// # use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};
@@ -125,8 +141,8 @@ pub trait StateMachine: Send + Any {
     /// ```
     fn inner(&self) -> &dyn StateMachine;
 
-    /// The mutable form of [`inner`](Self::inner). Only wrappers implement it, and it must never
-    /// return `self`.
+    /// The mutable counterpart of [`inner`](Self::inner). Only wrappers implement this method, and
+    /// it must never return `self`.
     fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
         None
     }
@@ -137,77 +153,89 @@ pub trait StateMachine: Send + Any {
         Ok(())
     }
 
-    /// Freezes the current state for a checkpoint. Commands wait until this returns, so share the
-    /// data (`Arc`, a persistent structure) instead of copying it. Another thread serializes the
-    /// view while commands continue. The replica also calls this at startup, and drops the view.
+    /// Takes a snapshot of the current state for a checkpoint.
     ///
-    /// `None` declines this checkpoint, and a panic fails it. The replica asks again after 10 s or
-    /// at the next request. Without checkpoints the log is never trimmed, and a replica that lost
-    /// its disk replays all of it.
+    /// Commands wait until this method returns, so share the data (with an `Arc` or a persistent
+    /// data structure) rather than copying it. Another thread then serializes the view while
+    /// commands continue. The replica also calls this method once at startup, and drops the view
+    /// without serializing it.
+    ///
+    /// Return `None` to decline this checkpoint; a panic makes it fail. Either way, the replica
+    /// asks again after 10 s, or when someone requests a checkpoint. Without checkpoints the log is
+    /// never trimmed, and a replica that has lost its disk must replay all of it.
     fn checkpoint(&self) -> Option<CheckpointView> {
         None
     }
 
-    /// Replaces the whole state with a checkpoint, whose checksums are already verified. It runs on
-    /// another thread, while no other method is called. It may drop the old state first, because
-    /// only another `restore` can follow an error.
+    /// Replaces the whole state with the contents of a checkpoint. The checksums have already been
+    /// verified.
+    ///
+    /// This runs on another thread, and no other method is called in the meantime. You may drop the
+    /// old state first to save memory, because after an error the only method that can be called is
+    /// `restore` again.
     ///
     /// # Errors
-    /// If the format is not supported, for example because a newer version wrote it. The replica
-    /// then tries an older checkpoint, and stops voting if none works.
+    /// Return an error if you cannot read the format, for example because a newer version wrote it.
+    /// The replica then tries an older checkpoint, and stops voting if none can be restored.
     fn restore(&mut self, _image: &mut dyn Read) -> io::Result<()> {
         let message = "the state machine does not implement `restore`";
         Err(io::Error::new(io::ErrorKind::Unsupported, message))
     }
 
-    /// The next time at which the state changes without a command, in replicated milliseconds since
-    /// 1970. The leader then commits a timestamp, and every replica calls
-    /// [`advance`](Self::advance). Linearizable reads wait for that if it is more than 50 ms late.
+    /// Returns the next time at which the state changes without a command, for example because a
+    /// lease expires. The unit is replicated milliseconds since 1970. At that time the leader
+    /// commits a timestamp, and every replica calls [`advance`](Self::advance). If that is more
+    /// than 50 ms late, linearizable reads wait for it.
     ///
-    /// This is called after each batch. A deadline in the past is due 4 ms after the last
-    /// timestamp. So `advance` may leave work for its next call, and a deadline that is never
-    /// removed costs 250 slots per second. A panic counts as a deadline one second ahead.
+    /// This is called after each batch. A deadline in the past becomes due 4 ms after the last
+    /// timestamp. This lets `advance` leave work for its next call, but it also means that a
+    /// deadline that you never clear costs 250 slots per second. A panic counts as a deadline one
+    /// second ahead.
     fn next_deadline_ms(&self) -> Option<u64> {
         wrapped(self, self.inner())?.next_deadline_ms()
     }
 
-    /// Replicated time has advanced to `time_ms`. This is called before a batch's commands, even if
-    /// no deadline is due.
+    /// Called when replicated time has advanced to `time_ms`. The call comes before a batch's
+    /// commands, even if no deadline is due.
     ///
     /// # Leases and outages
     ///
-    /// Time also passes while the cluster has no quorum, when no client can renew a lease. To
-    /// detect that, keep the last `time_ms` in the state, and while there are leases, ask for a
-    /// deadline at most half a second later. A call that comes much later marks the end of an
-    /// outage: give each lease its full duration again from then.
+    /// Time also passes while the cluster has no quorum, when clients cannot renew their leases. To
+    /// keep leases from expiring because of an outage, store the last `time_ms` in your state, and
+    /// while there are leases, ask for a deadline at most half a second later. If a call comes much
+    /// later than that, an outage has just ended, and you can give each lease its full duration
+    /// again.
     fn advance(&mut self, time_ms: u64) -> io::Result<()> {
         self.inner_mut().map_or(Ok(()), |inner| inner.advance(time_ms))
     }
 
-    /// [`crate::Handle::reset_time`] has set replicated time back by `by_ms`. Subtract that from
-    /// stored deadlines to keep their remaining time. Otherwise they expire that much later.
+    /// Called when [`crate::Handle::reset_time`] has set replicated time back by `by_ms`. Subtract
+    /// `by_ms` from your stored deadlines to preserve their remaining time. Otherwise they will
+    /// expire that much later.
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
         self.inner_mut().map_or(Ok(()), |inner| inner.set_time_back(by_ms))
     }
 
-    /// All of this slot's commands, if it had any, are applied, and no reply has been sent yet.
-    /// Every replica gets this call between the same commands, so it may change the state.
+    /// Called after all of a slot's commands (if any) have been applied, and before any of their
+    /// replies is sent. Every replica makes this call between the same two commands, so it may
+    /// change the state.
     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
         self.inner_mut().map_or(Ok(()), |inner| inner.end_batch(context))
     }
 
-    /// The state continues in a new cluster, after a restore from a backup or a recovery from
-    /// quorum loss. This is called before that cluster's first command, at replicated `time_ms`.
+    /// Called when the state moves to a new cluster, after a restore from a backup or a recovery
+    /// from quorum loss. The call comes before the new cluster's first command, at replicated time
+    /// `time_ms`.
     ///
-    /// The old cluster may have executed commands that this state lacks. If you hand out revisions
-    /// or fencing tokens, skip those that it may have used.
+    /// The old cluster may have executed commands that are missing from this state. If you hand out
+    /// revisions or fencing tokens, skip past any that the old cluster may have used.
     fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
         self.inner_mut().map_or(Ok(()), |inner| inner.enter_new_cluster(time_ms))
     }
 
-    /// Freezes the current state for [`crate::Handle::view`], for example by cloning a persistent
-    /// collection. Commands wait until this returns, so it must not copy much. A view may still be
-    /// in use when `restore` is called.
+    /// Takes a read-only snapshot of the current state for [`crate::Handle::view`], for example by
+    /// cloning a persistent collection. Commands wait until this returns, so avoid copying much
+    /// data. A view may still be in use when `restore` is called.
     ///
     /// # Errors
     /// An error or a panic fails the read with [`crate::Reason::QueryFailed`].
@@ -215,49 +243,55 @@ pub trait StateMachine: Send + Any {
         wrapped(self, self.inner()).map_or_else(no_view, |inner| inner.view())
     }
 
-    /// A function that names a slow or failing command in the status and the logs. By default they
-    /// show only its length, because commands may contain secrets. Called once, at startup.
+    /// Returns a function that names a slow or failing command in the status and the logs. By
+    /// default only the command's length is shown, because commands may contain secrets. Called
+    /// once, at startup.
     fn describer(&self) -> Option<Describer> {
         wrapped(self, self.inner())?.describer()
     }
 
-    /// Selects the commands that only a replica's own process may propose. A remote client gets
-    /// [`crate::Reason::Privileged`] if the filter returns `true` or panics, and the command never
-    /// enters the log. Called once, at startup.
+    /// Returns a filter for commands that only a replica's own process may propose. If the filter
+    /// returns `true` or panics, the remote client gets [`crate::Reason::Privileged`] and the
+    /// command never enters the log. Called once, at startup.
     fn privileged_commands(&self) -> Option<CommandFilter> {
         wrapped(self, self.inner())?.privileged_commands()
     }
 
-    /// Lets the replicas compare their whole states at the leader's checkpoints and at requested
-    /// ones. Otherwise a difference shows only when a reply depends on it. Called once, at startup.
+    /// Return `Some` to let the replicas compare their entire states whenever the leader takes a
+    /// checkpoint or someone requests one. Without this, a divergence is only detected once it
+    /// affects a reply. Called once, at startup.
     ///
-    /// `Some` is a promise that **equal states serialize to equal bytes** on every replica that
-    /// returns the same number, even after a `restore`. A replica whose bytes differ from the
-    /// majority's stops serving. So change the number whenever the encoding changes, and return
-    /// `None` if it depends on anything else, such as the order of a `HashMap`. A wrapper does not
-    /// inherit this promise.
+    /// By returning `Some`, you promise that **equal states serialize to equal bytes** on every
+    /// replica that returns the same number, even after a `restore`. A replica whose bytes differ
+    /// from the majority's stops serving clients. Change the number whenever you change the
+    /// encoding, and return `None` if the bytes depend on anything else, such as a `HashMap`'s
+    /// iteration order. A wrapper does not inherit this promise.
     fn checkpoint_format(&self) -> Option<u32> {
         None
     }
 
-    /// Replaces commands before the leader proposes them, for example a script with its effects.
-    /// Only the leader calls this, so it need not be deterministic, but **it must leave the state
-    /// as it was.** Unless [`unresolved_commands`](Self::unresolved_commands) has a filter, it is
-    /// also called at startup, without commands. Returning `None` there turns the feature off.
+    /// Lets the leader replace commands before it proposes them, for example to replace a script
+    /// with its effects. Only the leader calls this method, so it does not have to be
+    /// deterministic, but **it must leave the state unchanged.**
     ///
-    /// `commands` are the next batch's commands, in order. This state precedes them, and precedes
-    /// [`advance`](Self::advance) to the time in `context`. The result has each command's
-    /// replacement or `None`, and may end early. Together, the replacements may be `room` bytes
-    /// longer than their commands, which is about 1 GiB. A batch that grows by more than the
-    /// command size limit spans several slots, and is applied in the last one. Log readers then see
-    /// the original commands, and otherwise the replacements.
+    /// Unless [`unresolved_commands`](Self::unresolved_commands) returns a filter, this is also
+    /// called once at startup with no commands. Returning `None` from that call turns the feature
+    /// off.
     ///
-    /// If the batch commits, every replica applies exactly these commands to this state, at the
-    /// time in `context`. Long replies or heavy work may end the batch early, and its remaining
-    /// commands are then passed here again. So a replacement always meets the state that it was
-    /// computed for.
+    /// `commands` are the next batch's commands, in order. The state is the one just before that
+    /// batch, so [`advance`](Self::advance) has not yet been called for the time in `context`.
+    /// Return a replacement or `None` for each command; the list may be shorter than `commands`. In
+    /// total, the replacements may be up to `room` bytes (about 1 GiB) longer than the commands
+    /// that they replace. If the batch grows by more than the command size limit, it spans several
+    /// slots and is applied in the last one. In that case log readers see the original commands;
+    /// otherwise they see the replacements.
     ///
-    /// `apply` must still handle unreplaced commands. It gets them if the replacements exceed
+    /// If the batch commits, every replica applies exactly these commands to this same state, at
+    /// the time in `context`. Long replies or heavy work may end the batch early, in which case its
+    /// remaining commands are passed to this method again. A replacement is therefore always
+    /// applied to the state that it was computed for.
+    ///
+    /// `apply` must still handle the original commands. It receives them if the replacements exceed
     /// `room`, or if they follow `enter_new_cluster` or `set_time_back` in the same batch.
     fn resolve(
         &mut self,
@@ -268,22 +302,25 @@ pub trait StateMachine: Send + Any {
         self.inner_mut()?.resolve(context, commands, room)
     }
 
-    /// Limits [`resolve`](Self::resolve) to batches that contain a selected command. This matters
-    /// for throughput, because such a batch waits until all earlier ones are applied. A filter that
-    /// panics does not select the command. Called once, at startup.
+    /// Returns a filter that limits [`resolve`](Self::resolve) to batches with at least one
+    /// matching command. This matters for throughput, because a batch that needs resolving must
+    /// wait until all earlier batches are applied. If the filter panics, the command does not
+    /// match. Called once, at startup.
     fn unresolved_commands(&self) -> Option<CommandFilter> {
         wrapped(self, self.inner())?.unresolved_commands()
     }
 
-    /// Replaces [`apply`](Self::apply) for a command of at least 256 KiB that fills seven eighths
-    /// of its log entry. You may keep `command` instead of copying it: it shares the entry's
-    /// receive buffer, which is at most twice the entry's size. The default calls `apply`.
+    /// Called instead of [`apply`](Self::apply) for a command of at least 256 KiB that fills at
+    /// least seven eighths of its log entry. The default calls `apply`.
+    ///
+    /// You can keep `command` rather than copy it. It shares the entry's receive buffer and keeps
+    /// all of it alive, but that buffer is at most twice the entry's size.
     fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
         self.apply(context, &command, reply);
     }
 
-    /// Announces the next commands, unless there is only one. Prefetch the memory that they need
-    /// here, so that their cache misses overlap. A panic is ignored.
+    /// Announces the commands that are about to be applied, if there is more than one. You can
+    /// prefetch the memory that they need, so that their cache misses overlap. A panic is ignored.
     fn prepare(&self, commands: &[&[u8]]) {
         if let Some(inner) = wrapped(self, self.inner()) {
             inner.prepare(commands);
@@ -297,12 +334,12 @@ pub trait StateMachine: Send + Any {
         }
     }
 
-    /// The cost of the last command or query, as its duration on a typical machine.
+    /// Returns the cost of the last command or query, expressed as its duration on a typical host.
     ///
-    /// A batch ends after 40 ms of work, and its other commands move to later batches. This keeps
-    /// many expensive commands from becoming one entry that occupies every replica for minutes. For
-    /// a command, the result **must be the same on every replica**: count steps, and never read a
-    /// clock. A panic counts as zero.
+    /// A batch ends after 40 ms of work, and its remaining commands move to later batches. This
+    /// prevents many expensive commands from ending up in one entry that blocks every replica for
+    /// minutes. For a command, the result **must be the same on every replica**, so count steps and
+    /// never read a clock. A panic counts as zero.
     fn last_work(&self) -> Duration {
         wrapped(self, self.inner()).map_or(Duration::ZERO, |inner| inner.last_work())
     }
@@ -342,8 +379,8 @@ impl StateMachine for Box<dyn StateMachine> {
     }
 }
 
-/// What a replica can run: any [`StateMachine`], a [`Durable`], or a `Typed`. Do not implement this
-/// trait yourself.
+/// Anything that a replica can run: any [`StateMachine`], a [`Durable`], or a `Typed`. Do not
+/// implement this trait yourself.
 ///
 /// `Durable` is deliberately not a `StateMachine`. A wrapper around it would hide its storage from
 /// the replica, which would then never commit. Wrap the [`crate::DurableStateMachine`] instead.
@@ -382,10 +419,10 @@ impl<M: StateMachine> AnyStateMachine for M {
     }
 }
 
-/// The default of every `view` method.
+/// The default implementation of the `view` methods.
 ///
 /// # Errors
-/// Always.
+/// Always fails.
 pub fn no_view() -> io::Result<AnyView> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "the state machine does not implement `view`"))
 }

@@ -28,18 +28,18 @@ pub struct Quantiles {
     pub p999: u64,
     /// Maximum.
     pub max: u64,
-    /// The same values for monitoring.
+    /// The same values as a histogram, for monitoring.
     pub buckets: Buckets,
 }
 
-/// A histogram with fixed buckets. Unlike quantiles, the difference of two is that of the time
-/// between them, and those of several replicas can be added.
+/// A histogram with fixed buckets. Unlike quantiles, histograms can be subtracted to get the values
+/// for a time interval, and added up across replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Buckets {
     /// Sum of all values.
     pub sum: u64,
-    /// Number of values in each bucket of [`BUCKET_BOUNDS`], without those in the buckets before.
+    /// The number of values in each bucket of [`BUCKET_BOUNDS`]. The counts are not cumulative.
     pub counts: [u64; BUCKET_BOUNDS.len()],
 }
 
@@ -67,8 +67,8 @@ impl Buckets {
         difference
     }
 
-    /// Estimates a quantile by interpolation within a bucket, as Prometheus does. `None` without
-    /// values.
+    /// Estimates a quantile by interpolating within a bucket, as Prometheus does. Returns `None` if
+    /// there are no values.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<u64> {
         let total: u64 = self.counts.iter().sum();
@@ -92,10 +92,10 @@ const RUNS_MAX: usize = 4096;
 #[derive(Debug)]
 pub(crate) struct Distribution {
     totals: Totals,
-    /// Counts of the smallest values that are not in `totals` yet. Only where a commit takes
-    /// microseconds does the cost of recording it matter.
+    /// Counts of the smallest values that are not in `totals` yet. The cost of recording a value
+    /// only matters when commits take microseconds.
     small: [u64; 16],
-    /// Larger values that are not in `totals` yet, each with its count. The requests of a batch
+    /// Larger values that are not in `totals` yet, each with its count. Requests in the same batch
     /// mostly have the same latency.
     runs: Vec<(u64, u64)>,
 }
@@ -107,7 +107,7 @@ pub(crate) struct Totals(Arc<Mutex<(Histogram<u64>, Buckets)>>);
 
 impl Distribution {
     pub(crate) fn new() -> Self {
-        // One microsecond to one hour at two digits: 20 KiB, never growing.
+        // One microsecond to one hour with two significant digits uses a fixed 20 KiB.
         let histogram =
             Histogram::new_with_max(3_600_000_000, 2).expect("the bounds are legal constants");
         let totals = Totals(Arc::new(Mutex::new((histogram, Buckets::default()))));

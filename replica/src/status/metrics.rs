@@ -1,4 +1,4 @@
-//! The metrics of a replica in the text format of Prometheus.
+//! A replica's metrics in the Prometheus text format.
 
 mod page;
 
@@ -12,7 +12,7 @@ fn flag(is_set: bool) -> f64 {
 }
 
 impl Page {
-    /// The metrics of a replica.
+    /// Creates a page with the replica's metrics.
     #[must_use]
     pub fn new(status: &Status) -> Self {
         let mut page = Self::default();
@@ -30,7 +30,7 @@ impl Page {
         self.family(
             Kind::Gauge,
             "quorate_build_info",
-            "Always 1; the label has the version.",
+            "Always 1; the label holds the version.",
             [(build, 1.0)],
         );
 
@@ -39,7 +39,7 @@ impl Page {
         self.family(
             Kind::Gauge,
             "quorate_role",
-            "1 for the current role of the replica, 0 for the others.",
+            "1 for the replica's current role, 0 for the other roles.",
             roles.map(role),
         );
 
@@ -47,7 +47,7 @@ impl Page {
         self.family(
             Kind::Gauge,
             "quorate_durability_info",
-            "Always 1; the labels describe the durability.",
+            "Always 1; the labels describe how durable the log is.",
             [(durability, 1.0)],
         );
 
@@ -60,20 +60,33 @@ impl Page {
             ),
             (
                 "quorate_diverged",
-                "1 if the state of the replica differs from that of a majority.",
+                "1 if the replica's state has diverged from the majority's.",
                 flag(status.diverged),
             ),
-            ("quorate_votes", "1 if the replica has a vote.", flag(status.votes)),
-            ("quorate_leader", "ID of the current leader; 0: none.", f64::from(leader)),
-            ("quorate_ballot_round", "Round of the current ballot.", status.ballot.round as f64),
+            (
+                "quorate_votes",
+                "1 if the replica's votes count toward a quorum.",
+                flag(status.votes),
+            ),
+            (
+                "quorate_leader",
+                "ID of the current leader, or 0 if there is none.",
+                f64::from(leader),
+            ),
+            (
+                "quorate_ballot_round",
+                "Round of the current ballot, similar to a Raft term.",
+                status.ballot.round as f64,
+            ),
             (
                 "quorate_clock_skew_seconds",
-                "Lead of this machine's clock over those of a majority.",
+                "How far this host's clock is ahead of the majority's clocks; negative if behind.",
                 status.clock_skew_ms as f64 / 1e3,
             ),
             (
                 "quorate_time_skew_seconds",
-                "Lead of the time by which keys expire over the clocks of a majority.",
+                "How far replicated time, which drives key expiry, is ahead of the majority's \
+                 clocks.",
                 status.time_skew_ms as f64 / 1e3,
             ),
             ("quorate_commit_slot", "Last committed slot.", status.commit_slot.0 as f64),
@@ -81,15 +94,19 @@ impl Page {
             ("quorate_last_slot", "Last accepted slot.", status.last_slot.0 as f64),
             (
                 "quorate_waiting_requests",
-                "Requests that wait for a leader or for room.",
+                "Requests waiting for a leader or for capacity.",
                 status.waiting_requests as f64,
             ),
             (
                 "quorate_commands_in_flight",
-                "Commands that are not yet applied.",
+                "Commands that were submitted but not yet applied.",
                 status.commands_in_flight as f64,
             ),
-            ("quorate_window_bytes", "Log entries in memory.", status.window_bytes as f64),
+            (
+                "quorate_window_bytes",
+                "Size of the log entries held in memory.",
+                status.window_bytes as f64,
+            ),
         ]);
     }
 
@@ -103,20 +120,20 @@ impl Page {
         });
         family(
             Kind::Gauge,
-            "quorate_peer_carrier_fallback",
-            "1 if a channel to the peer uses TCP instead of RDMA or shared memory.",
+            "quorate_peer_transport_fallback",
+            "1 if a channel to the peer fell back to TCP from RDMA or shared memory.",
             |peer| flag(peer.link.is_fallback()),
         );
         family(
             Kind::Gauge,
             "quorate_peer_lag_slots",
-            "Slots that the peer has not accepted yet; 0 unless this replica leads.",
+            "Slots that the peer has not accepted yet; 0 unless this replica is the leader.",
             |peer| peer.lag.unwrap_or(0) as f64,
         );
         family(
             Kind::Gauge,
             "quorate_peer_queued_bytes",
-            "Bytes in the send queues to the peer.",
+            "Bytes queued for sending to the peer.",
             |peer| peer.link.queued_bytes as f64,
         );
         family(
@@ -128,13 +145,13 @@ impl Page {
         family(
             Kind::Gauge,
             "quorate_peer_last_contact_seconds",
-            "Time since the last contact; -1: never.",
+            "Time since the last contact with the peer, or -1 if there was none.",
             |peer| peer.last_contact_ms.map_or(-1.0, |ms| ms as f64 / 1e3),
         );
         family(
             Kind::Counter,
             "quorate_peer_reconnects_total",
-            "Channels rebuilt after a failure.",
+            "Times that a channel to the peer was reconnected after a failure.",
             |peer| peer.link.reconnects as f64,
         );
     }
@@ -142,15 +159,19 @@ impl Page {
     fn replica_counters(&mut self, status: &Status) {
         let counters = &status.counters;
         self.counters([
-            ("quorate_commands_applied_total", "Applied commands.", counters.commands_applied),
+            (
+                "quorate_commands_applied_total",
+                "Commands applied to the state machine.",
+                counters.commands_applied,
+            ),
             (
                 "quorate_commands_deduplicated_total",
-                "Repeated commands that were skipped.",
+                "Retried commands that were skipped as duplicates.",
                 counters.commands_deduplicated,
             ),
             (
                 "quorate_session_gaps_total",
-                "Command groups rejected because an earlier one was lost.",
+                "Command groups rejected because an earlier group of their session was lost.",
                 counters.session_gaps,
             ),
             (
@@ -166,13 +187,13 @@ impl Page {
             ("quorate_reads_total", "Linearizable reads.", counters.reads),
             (
                 "quorate_scrub_passes_total",
-                "Complete passes of the scrub over the log and the checkpoints.",
+                "Completed scrub passes over the log and checkpoints.",
                 counters.scrub_passes,
             ),
             (
-                "quorate_scrub_damage_total",
-                "Damaged entries and checkpoints that the scrub found.",
-                counters.scrub_damage,
+                "quorate_scrub_corruptions_total",
+                "Corrupt log entries and checkpoints found by the scrub.",
+                counters.scrub_corruptions,
             ),
             ("quorate_stale_reads_total", "Stale reads.", counters.stale_reads),
             (
@@ -187,7 +208,7 @@ impl Page {
             ),
             (
                 "quorate_leader_changes_total",
-                "Observed changes of the leader.",
+                "Leader changes seen by this replica.",
                 counters.leader_changes,
             ),
         ]);
@@ -197,22 +218,22 @@ impl Page {
         let latencies = &status.latencies;
         self.latency(
             "quorate_request_duration_seconds",
-            "Time from the submission of a write at this replica to its reply.",
+            "Time from submitting a write to this replica until its reply.",
             &latencies.request,
         );
         self.latency(
             "quorate_commit_duration_seconds",
-            "Time from the proposal of a batch to its commit, as leader.",
+            "Time from proposing a batch until it commits, measured on the leader.",
             &latencies.commit,
         );
         self.latency(
             "quorate_log_fsync_duration_seconds",
-            "Duration of an fsync of the log.",
+            "Duration of log fsyncs.",
             &latencies.log_fsync,
         );
 
         let name = "quorate_stage_duration_seconds";
-        let help = "Time from the arrival of a sampled write at the leader to each of its stages.";
+        let help = "Time from a sampled write's arrival at the leader until it reaches each stage.";
         self.head(Kind::Histogram, name, help);
         for (stage, latency) in &status.stages {
             self.histogram(name, &format!("stage=\"{stage}\""), &latency.buckets, latency.count);
@@ -244,7 +265,7 @@ impl Page {
                 "Bytes written to the log.",
                 status.log.bytes_written,
             ),
-            ("quorate_log_fsyncs_total", "Fsyncs of the log.", status.log.flushes),
+            ("quorate_log_fsyncs_total", "Log fsyncs.", status.log.flushes),
         ]);
     }
 
@@ -252,18 +273,18 @@ impl Page {
         self.family(
             Kind::Gauge,
             "quorate_history_first_slot",
-            "Earliest slot that a replay can reach.",
+            "Earliest slot that an offline replay can reach.",
             checkpoints.history_slot.map(|slot| (String::new(), slot.0 as f64)),
         );
         self.family(
             Kind::Gauge,
             "quorate_history_first_time_seconds",
-            "Earliest time that a replay can reach, since 1970; 0: the creation of the cluster.",
+            "Earliest Unix time that an offline replay can reach, or 0 for the cluster's creation.",
             checkpoints.history_time_ms.map(|time_ms| (String::new(), time_ms as f64 / 1e3)),
         );
         self.gauges([
-            ("quorate_checkpoints_kept", "Valid checkpoints.", checkpoints.kept as f64),
-            ("quorate_checkpoints_bad", "Damaged checkpoints.", checkpoints.bad as f64),
+            ("quorate_checkpoints_kept", "Number of valid checkpoints.", checkpoints.kept as f64),
+            ("quorate_checkpoints_bad", "Number of corrupt checkpoints.", checkpoints.bad as f64),
             (
                 "quorate_checkpoint_newest_slot",
                 "Slot of the newest checkpoint.",
@@ -276,17 +297,17 @@ impl Page {
             ),
             (
                 "quorate_checkpoint_taking",
-                "1 while a checkpoint is written.",
+                "1 while a checkpoint is being written.",
                 flag(checkpoints.taking_bytes.is_some()),
             ),
             (
                 "quorate_checkpoint_receiving",
-                "1 while a checkpoint is fetched from a peer.",
+                "1 while a checkpoint is being fetched from a peer.",
                 flag(checkpoints.receiving.is_some()),
             ),
             (
                 "quorate_checkpoint_restoring",
-                "1 while the state is restored from a checkpoint.",
+                "1 while the state is being restored from a checkpoint.",
                 flag(checkpoints.restoring),
             ),
         ]);

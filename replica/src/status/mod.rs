@@ -1,4 +1,4 @@
-//! The status of a replica: a snapshot for operators, metrics and tests.
+//! A replica's status, for operators, metrics and tests.
 
 pub(crate) mod distribution;
 pub mod metrics;
@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-/// A replica at one moment.
+/// A snapshot of a replica's status.
 ///
-/// Its JSON form is the reply to `QUORATE STATUS`. Replicas of different versions read each
-/// other's: a field that is added later needs `#[serde(default)]`.
+/// `QUORATE STATUS` returns this as JSON. Replicas of different versions read each other's status,
+/// so any field that is added later needs `#[serde(default)]`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
@@ -30,38 +30,39 @@ pub struct Status {
     pub node: NodeId,
     /// Process ID.
     pub process: u32,
-    /// Cluster ID; none before the bootstrap.
+    /// The cluster ID, or `None` until the replica has joined a cluster.
     #[serde(with = "json::optional_hex")]
     pub cluster: Option<u64>,
     /// The cluster from which this one was recovered after a permanent quorum loss.
     #[serde(with = "json::optional_hex")]
     pub recovered_from: Option<u64>,
-    /// Active protocol version; 0 before the bootstrap.
+    /// The active protocol version, or 0 until the replica has joined a cluster.
     pub protocol: u16,
     /// Newest protocol version that this replica supports.
     pub supported_protocol: u16,
     /// Current role.
     pub role: RoleName,
-    /// The leader that this replica follows, or itself.
+    /// The current leader, which may be this replica.
     pub leader: Option<NodeId>,
     /// Current ballot.
     pub ballot: Ballot,
-    /// Newest slot that is known to be chosen, with all slots below it.
+    /// The slot up to which this replica knows that all slots are committed.
     pub commit_slot: Slot,
     /// Newest slot applied to the state machine.
     pub applied_slot: Slot,
     /// Newest slot with an accepted value.
     pub last_slot: Slot,
-    /// The newest slot that this replica has made durable, with all slots below it.
+    /// The slot up to which this replica has made all slots durable.
     #[serde(default)]
     pub durable_slot: Slot,
-    /// Time since the commit slot last advanced; `None` if it has not since the start.
+    /// Time since the commit slot last advanced, or `None` if it has not advanced since startup.
     #[serde(default)]
     pub last_commit_ms: Option<u64>,
-    /// Whether this replica can serve.
+    /// Whether this replica can serve requests.
     #[serde(default)]
     pub availability: Availability,
-    /// Time since a command of this replica last came back; `None` if none has since the start.
+    /// Time since a command from this replica was last committed and applied here, or `None` if
+    /// that has not happened since startup.
     #[serde(default)]
     pub last_reply_ms: Option<u64>,
     /// See [`crate::Handle::set_app_tag`].
@@ -71,36 +72,37 @@ pub struct Status {
     /// have the same digest, unless the state machine is not deterministic.
     #[serde(with = "json::hex")]
     pub digest: u64,
-    /// Whether a majority of the voters has another digest at some slot. This replica then serves
-    /// no client and does not lead until [`crate::Handle::rebuild`].
+    /// Whether this replica's digest differs from the majority's at some slot. If so, it does not
+    /// serve clients or become leader until you call [`crate::Handle::rebuild`].
     #[serde(default)]
     pub diverged: bool,
     /// Whether this replica's votes count.
     pub votes: bool,
-    /// Whether this replica leads and serves linearizable reads under a lease.
+    /// Whether this replica is the leader and serves linearizable reads under a lease.
     pub holds_lease: bool,
-    /// Newest known configuration; none before the bootstrap.
+    /// The newest known configuration, or `None` until the replica has joined a cluster.
     pub configuration: Option<Configuration>,
-    /// The addresses of the members, in the order of their IDs: from the configuration, else from
-    /// the builder of this replica. The first change of members replicates the latter.
+    /// The members' addresses, sorted by ID. They come from the configuration or, if it has none,
+    /// from this replica's builder. The first membership change replicates the builder's addresses.
     #[serde(default)]
     pub addresses: Vec<Address>,
-    /// Log medium.
+    /// The log's storage backend.
     pub medium: MediumKind,
-    /// What an acknowledged write survives at this replica.
+    /// Which failures an acknowledged write survives on this replica.
     pub durability: Durability,
-    /// How far the wall clock of this machine is ahead of those of a majority, in milliseconds;
-    /// negative if it is behind.
+    /// How far this host's wall clock is ahead of the majority's clocks, in milliseconds. Negative
+    /// if it is behind.
     #[serde(default)]
     pub clock_skew_ms: i64,
-    /// The same for replicated time, by which keys and sessions expire.
+    /// How far replicated time, which drives key and session expiry, is ahead of the majority's
+    /// clocks, in milliseconds.
     #[serde(default)]
     pub time_skew_ms: i64,
     /// Whether writes are rejected here because the log failed or cannot grow.
     #[serde(default)]
     pub log_blocked: bool,
-    /// What is wrong; `None` if the replica is healthy. In JSON the key `unhealthy_reason` has its
-    /// text.
+    /// What is wrong, or `None` if the replica is healthy. In JSON, the message is under the key
+    /// `unhealthy_reason`.
     #[serde(flatten, with = "problem::keys")]
     pub problem: Option<Problem>,
     /// The other replicas.
@@ -111,73 +113,76 @@ pub struct Status {
     pub commands_in_flight: usize,
     /// Payload bytes of the log in memory.
     pub window_bytes: usize,
-    /// Counters since the start.
+    /// Counters since startup.
     pub counters: Counters,
-    /// Counters of the log since the start.
+    /// Log counters since startup.
     pub log: LogStatistics,
-    /// Checkpoints, and the log that remains beside them.
+    /// The checkpoints, and how much of the log is kept.
     pub checkpoints: CheckpointStatus,
-    /// Latencies since the start.
+    /// Latencies since startup.
     pub latencies: Latencies,
-    /// Where the latency of writes went while this replica was leader.
+    /// A breakdown of write latency, measured while this replica was the leader.
     #[serde(default)]
     pub stages: BTreeMap<Stage, StageLatency>,
-    /// Commands per proposed batch since the start.
+    /// Commands per proposed batch since startup.
     pub batch_commands: Quantiles,
 }
 
 impl Status {
-    /// The members that have an address for clients, each with that address.
+    /// Iterates over the members that have a client address, together with that address.
     pub fn client_addresses(&self) -> impl Iterator<Item = (NodeId, &String)> {
         self.addresses.iter().filter(|at| !at.client.is_empty()).map(|at| (at.node, &at.client))
     }
 
-    /// Whether the state is thousands of slots behind the log, as after a restart. A command would
-    /// wait until all those are applied.
+    /// Whether the state is thousands of slots behind the log, as it can be after a restart. A new
+    /// command would have to wait until all of those slots are applied.
     #[must_use]
     pub fn is_replaying(&self) -> bool {
         self.applied_slot.0 + quorate_consensus::LATE_SLOTS < self.commit_slot.0
     }
 
-    /// The text of [`Status::problem`], for people; empty if the replica is healthy.
+    /// The message for [`Status::problem`], or an empty string if the replica is healthy.
     #[must_use]
     pub fn unhealthy_reason(&self) -> String {
         self.problem.as_ref().map(ToString::to_string).unwrap_or_default()
     }
 }
 
-/// Whether a replica can serve: whether the commands that it proposes come back to it, committed
-/// and applied (rule S16). It is the one answer for everything that steers clients, whatever the
-/// cause. [`Status::problem`] names the cause.
+/// Whether a replica can serve requests, which means that the commands it proposes get committed
+/// and applied on it in time (rule S16).
+///
+/// Use this to decide where to send clients, whatever the cause of an outage is.
+/// [`Status::problem`] tells you the cause.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Availability {
-    /// Nothing has come back since the start, and it is too early to conclude anything.
+    /// No command has completed since startup, and it is too early to tell whether the replica
+    /// works.
     #[default]
     Starting,
-    /// Its commands come back, or it is idle and has no reason to doubt that they would. This lasts
-    /// through an election.
+    /// Commands are completing, or the replica is idle and has no reason to think that they would
+    /// not. A replica stays in this state during a normal election.
     Serving,
-    /// Nothing has come back for a request timeout, or for 3 s without a leader, or the replica has
-    /// failed. It keeps probing, and serves again as soon as a probe returns in time.
+    /// No command has completed for a request timeout (or for 3 s without a leader), or the replica
+    /// has failed. It keeps sending probes, and serves again as soon as one completes in time.
     Unavailable,
 }
 
 impl Availability {
-    /// By discriminant.
+    /// All variants, indexed by discriminant.
     pub(crate) const ALL: [Self; 3] = [Self::Starting, Self::Serving, Self::Unavailable];
 }
 
-/// Checkpoints of a replica.
+/// The status of a replica's checkpoints.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct CheckpointStatus {
     /// Whether the state machine supports checkpoints. Without them the log is never trimmed.
     pub supported: bool,
-    /// Valid checkpoints on disk.
+    /// The number of valid checkpoints on disk.
     pub kept: usize,
-    /// Damaged checkpoints on disk.
+    /// The number of corrupt checkpoints on disk.
     pub bad: usize,
     /// Slot of the newest checkpoint; 0 if there is none.
     pub newest_slot: Slot,
@@ -185,32 +190,32 @@ pub struct CheckpointStatus {
     pub newest_bytes: u64,
     /// Slot of the oldest checkpoint; 0 if there is none.
     pub oldest_slot: Slot,
-    /// Bytes written so far of the checkpoint that is being taken.
+    /// How many bytes have been written so far, if a checkpoint is being taken.
     pub taking_bytes: Option<u64>,
     /// Whether the state machine is being restored from a checkpoint.
     pub restoring: bool,
     /// Progress of the checkpoint that is being fetched from a peer.
     pub receiving: Option<Receiving>,
-    /// Checkpoints taken since the start.
+    /// Checkpoints taken since startup.
     pub taken: u64,
-    /// Checkpoints that failed since the start.
+    /// Checkpoints that failed since startup.
     pub failed: u64,
-    /// Checkpoints fetched from peers since the start.
+    /// Checkpoints fetched from peers since startup.
     pub received: u64,
     /// First slot that peers can fetch from the log.
     pub log_first: Slot,
-    /// The earliest slot whose state an offline replay can rebuild; 0 is the empty state before the
-    /// first command. `None` if there is none, as with a log in memory.
+    /// The earliest slot that an offline replay can reach, where 0 is the empty state before the
+    /// first command. `None` if there is no such slot, as with an in-memory log.
     pub history_slot: Option<Slot>,
     /// Replicated time at `history_slot`, in milliseconds since 1970; 0 for the initial state.
     pub history_time_ms: Option<u64>,
-    /// Disk space of the log.
+    /// The log's disk usage in bytes.
     pub log_disk_bytes: u64,
     /// Why the last checkpoint failed; empty if it succeeded.
     pub error: String,
 }
 
-/// Progress of a checkpoint that is fetched from a peer.
+/// The progress of a checkpoint that is being fetched from a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Receiving {
@@ -240,7 +245,7 @@ pub struct PeerStatus {
     pub node: NodeId,
     /// Connection to the peer.
     pub link: LinkStatus,
-    /// Milliseconds since the last contact; none before the first.
+    /// Milliseconds since the last contact, or `None` if there has been none.
     pub last_contact_ms: Option<u64>,
     /// Whether the fields below were received over an earlier connection. The peer may have lost
     /// state in a restart since then.
@@ -249,12 +254,13 @@ pub struct PeerStatus {
     pub commit_slot: Slot,
     /// The peer's applied slot.
     pub applied_slot: Slot,
-    /// Slots for which the peer's vote is missing; none unless this replica leads.
+    /// How many slots the peer has not voted for yet. `None` unless this replica is the leader.
     pub lag: Option<u64>,
-    /// Slots among them that were already sent to the peer; none unless this replica leads.
+    /// How many of those slots have already been sent to the peer. `None` unless this replica is
+    /// the leader.
     pub in_flight: Option<u64>,
     /// Whether a completed RDMA write counts as the peer's vote (decision 23); false unless this
-    /// replica leads.
+    /// replica is the leader.
     pub passive: bool,
     /// Ballot and slot of the peer's newest durable vote.
     pub vote: (Ballot, Slot),
@@ -277,11 +283,11 @@ pub struct PeerStatus {
 pub struct Counters {
     /// Complete passes of the scrub over the log and the checkpoints.
     pub scrub_passes: u64,
-    /// Damaged entries and checkpoints that the scrub found.
-    pub scrub_damage: u64,
+    /// Corrupt log entries and checkpoints that the scrub found.
+    pub scrub_corruptions: u64,
     /// Commands applied to the state machine.
     pub commands_applied: u64,
-    /// Retried commands that had been applied before and returned their first outcome.
+    /// Retried commands that had already been applied, and returned their original outcome.
     pub commands_deduplicated: u64,
     /// Command groups rejected because an earlier group of their session is missing.
     pub session_gaps: u64,
@@ -299,7 +305,7 @@ pub struct Counters {
     pub elections_won: u64,
     /// Changes of the known leader.
     pub leader_changes: u64,
-    /// Iterations of the replica's loop.
+    /// Event loop iterations.
     pub steps: u64,
     /// Times that the replica's thread blocked.
     pub parks: u64,
@@ -310,11 +316,11 @@ pub struct Counters {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Latencies {
-    /// From the submission of a client's request at this replica to its reply.
+    /// From submitting a request to this replica until its reply.
     pub request: Quantiles,
-    /// From the proposal of a batch to its commit, as leader.
+    /// From proposing a batch until it commits, measured on the leader.
     pub commit: Quantiles,
-    /// Fsync of the log, or the flush of its cache lines.
+    /// The duration of a log fsync, or of a cache line flush.
     pub log_fsync: Quantiles,
 }
 
@@ -338,10 +344,11 @@ impl Histograms {
     }
 }
 
-/// A status whose quantiles are computed by its first reader, and not by the replica's thread.
+/// A status whose quantiles are computed by its first reader, which keeps that work off the
+/// replica's thread.
 type LazyStatus = LazyLock<Status, Box<dyn FnOnce() -> Status + Send>>;
 
-/// The newest status. The replica's thread renews it a few times per second.
+/// The newest status. The replica's thread updates it a few times per second.
 #[derive(Debug)]
 pub(crate) struct SharedStatus(Mutex<Arc<LazyStatus>>);
 

@@ -1,241 +1,267 @@
-//! [`Problem`]: what is wrong with a replica.
+//! The health problems that a replica can report. See [`Problem`].
 
 use quorate_consensus::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
-/// The most important problem of a replica. Programs match on the variant. Its text is for people:
-/// one line with the fault and its remedy, and its wording may change. The remedy is in words,
-/// so that an application can add its own command for it.
+/// The most urgent problem that a replica has.
+///
+/// Match on the variant in code. The message is a single line for people that says what is wrong
+/// and how to fix it, and its wording may change. Messages describe the remedy in general terms, so
+/// that your application can append its own command for it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
-#[allow(missing_docs, reason = "the text of each variant describes it and its fields")]
+#[allow(missing_docs, reason = "each variant's message describes the variant and its fields")]
 pub enum Problem {
     #[error("this replica was stopped")]
     Stopped,
-    #[error("this replica panicked")]
+    #[error(
+        "this replica panicked and has stopped; look for the panic message in the process's \
+         output, then restart it"
+    )]
     Panicked,
     #[error(
-        "the cluster uses a protocol version that this replica does not support: start a newer \
-         program"
+        "the cluster uses a newer protocol version than this replica supports; upgrade this \
+         replica's binary"
     )]
     Outdated,
     #[error(
-        "the cluster uses protocol version {active}, and this replica supports only {supported}: \
-         it does not vote. Start a newer version"
+        "the cluster uses protocol version {active}, but this replica only supports up to \
+         {supported}, so it cannot vote. Upgrade its binary"
     )]
     ProtocolTooOld { active: u16, supported: u16 },
 
     #[error(
-        "the log failed ({cause}): this replica does not vote. Check its disk, then restart it"
+        "the log failed ({cause}), so this replica has stopped voting. Check its disk, then \
+         restart it"
     )]
     LogFailed { cause: String },
     #[error(
-        "the log cannot grow: {cause}. Free disk space, or raise the limit that is named; the \
-         replica resumes by itself"
+        "the log cannot grow: {cause}. Free up disk space or raise the limit that was hit; the \
+         replica resumes automatically"
     )]
     LogFull { cause: String },
     #[error(
-        "the disk has made nothing durable for {seconds} s, so this replica does not vote. Check \
-         the disk, and do not stop another replica; it resumes by itself"
+        "no write to the log has reached the disk for {seconds} s, so this replica cannot vote. \
+         Check the disk, and do not stop another replica in the meantime. It resumes \
+         automatically when the disk responds"
     )]
     DiskStalled { seconds: u64 },
     #[error(
-        "{cause} (slot {slot}): this replica still votes, and lagging peers use another log. \
-         Check its disk; at the next start its peers repair the damaged part"
+        "part of the log is unreadable at slot {slot} ({cause}). This replica still votes, and \
+         lagging peers catch up from another replica. Check its disk; the corrupt part is \
+         repaired from its peers at the next restart"
     )]
     LogUnreadable { slot: Slot, cause: String },
     #[error(
-        "{parts} damaged part(s) of the log: this replica does not vote until it has received {}. \
-         Start all replicas with their own directories",
-        if *.end_lost { "everything that a leader has" } else { "the lost entries from its peers" }
+        "the log is corrupt in {parts} place(s), so this replica cannot vote until it has {}. \
+         Make sure that all replicas are running, each with its existing data directory",
+        if *.end_lost { "fully caught up with a leader" } else { "refetched the lost entries" }
     )]
-    LogDamaged { parts: usize, end_lost: bool },
+    LogCorrupt { parts: usize, end_lost: bool },
     #[error(
-        "the RDMA device of this passive follower was reset, and may have lost acknowledged \
-         writes: until it has caught up, it can only elect the leader that wrote them. Do not \
-         stop another replica before then"
+        "this passive follower's RDMA device was reset and may have lost acknowledged writes. \
+         Until the replica has caught up, it can only vote for the leader that sent those writes, \
+         so do not stop another replica yet"
     )]
     WritesInDoubt,
     #[error(
-        "the machine was restarted, and the medium of the log does not survive that: the newest \
-         records may be missing, so this replica does not vote. If the others serve writes, start \
-         it with an empty directory. If not, keep the directory, and recover the cluster. The \
-         media `file` and `dax` avoid this"
+        "the host rebooted, and the log's storage backend does not survive a reboot. The newest \
+         records may be missing, so this replica cannot vote. If the other replicas still accept \
+         writes, restart this one with an empty data directory. Otherwise keep the directory and \
+         recover the cluster. The `file` and `dax` backends survive reboots"
     )]
     LogLostByReboot,
     #[error(
-        "the scrub found damage in the log: check the disk. The next checkpoint replaces the \
-         damaged part, or else the peers do at the next start"
+        "the background scrub found corruption in the log; check the disk. The next checkpoint \
+         replaces the corrupt part, or the peers repair it at the next restart"
     )]
-    ScrubFoundDamage,
+    ScrubFoundCorruption,
 
     #[error(
-        "the state of this replica differs from that of a majority at slot {slot}: it serves no \
-         client. {}",
+        "this replica's state diverged from the majority's at slot {slot}, so it has stopped \
+         serving clients. {}",
         if *.can_rebuild { REBUILD } else { REPLACE }
     )]
     Diverged { slot: Slot, can_rebuild: bool },
-    #[error("the state is being rebuilt from the checkpoint of a peer")]
+    #[error(
+        "this replica is rebuilding its state from a peer's checkpoint, and will serve clients \
+         again when that is done"
+    )]
     Rebuilding,
     #[error(
-        "the states of this replica and of replica {peer} differ at slot {slot}, and no majority \
-         agrees with this one: start the voters that are down, and check that the state machine \
-         is deterministic"
+        "this replica's state differs from replica {peer}'s at slot {slot}, and no majority has \
+         confirmed that this one is right. Start any voters that are down, and check that the \
+         state machine is deterministic"
     )]
     StatesDiffer { peer: NodeId, slot: Slot },
     #[error(
-        "{cause}. This replica votes, but it executes no further command. Start a repaired \
-         program, or skip the slot on all replicas"
+        "{cause}. This replica still votes, but has stopped executing commands. Deploy a fixed \
+         binary, or skip the slot on every replica"
     )]
     StateMachineFailed { cause: String },
     #[error(
-        "the storage of the state machine failed ({cause}). This replica executes no further \
-         command, and its log grows. Repair the storage and restart the replica. If a peer has the \
-         state, it may also restart with empty storage"
+        "the state machine's storage failed ({cause}). This replica has stopped executing \
+         commands, and its log keeps growing. Repair the storage and restart the replica. If a \
+         peer has the state, you can also restart it with empty storage"
     )]
     StorageFailed { cause: String },
     #[error(
-        "the storage of the state machine is at slot {stored}, the log begins at slot {log_first}, \
-         and no peer has offered the state: start a replica that has it, or restore a backup"
+        "the state machine's storage is at slot {stored}, but the log only starts at slot \
+         {log_first}, and no peer has offered a snapshot to close the gap. Start a replica that \
+         has the state, or restore a backup"
     )]
     StateMissing { stored: Slot, log_first: Slot },
-    #[error("the state machine has executed {subject} for {seconds} s")]
+    #[error(
+        "the state machine has been executing {subject} for {seconds} s; other requests wait \
+         until it finishes"
+    )]
     StateMachineSlow { subject: String, seconds: u64 },
     #[error(
-        "the front end has occupied the replica's thread for {seconds} s: no command is executed"
+        "the front end (the code that serves client connections) has blocked the replica's thread \
+         for {seconds} s; no commands run until it returns"
     )]
     FrontEndSlow { seconds: u64 },
-    #[error("the state is being restored from a checkpoint; reads wait for it")]
+    #[error("this replica is restoring its state from a checkpoint; reads wait until that is done")]
     Restoring,
     #[error(
         "{cause}. This replica does not vote or serve clients. The checkpoint is intact: fix or \
          upgrade the binary so that it can restore it, then restart the replica"
     )]
     RestoreFailed { cause: String },
-    #[error("the last checkpoint failed ({cause}): the log grows until one succeeds")]
+    #[error(
+        "the last checkpoint failed ({cause}). The replica retries automatically, but the log \
+         keeps growing until a checkpoint succeeds"
+    )]
     CheckpointFailed { cause: String },
 
     #[error(
-        "this replica belongs to no cluster yet{}. It joins its cluster when a member reaches it; \
-         a new member must be added first. Only if there is no cluster, initialize one",
+        "this replica has not joined a cluster yet{}. It joins automatically once an existing \
+         member connects to it, but a new member must be added to the cluster first. Initialize a \
+         cluster only if none exists yet",
         no_contact(.missing)
     )]
     NoCluster { missing: Vec<NodeId> },
     #[error(
-        "replica {peer} of an existing cluster tries to reach this one, which cannot verify its \
-         certificate without its address: list it among the members, and restart this replica"
+        "replica {peer} of an existing cluster is trying to connect, but this replica cannot \
+         verify its certificate without knowing its address. Add it to this replica's member \
+         list, then restart this replica"
     )]
     UnknownPeer { peer: NodeId },
     #[error(
-        "this directory was restored from a backup, but the other replicas already have a cluster \
-         that did not start from it. To restore the backup, stop all of them, empty all their \
-         directories, and only then start them. To join them, empty this one"
+        "this data directory was restored from a backup, but the other replicas already form a \
+         cluster that was not created from that backup. To use the backup, stop all of those \
+         replicas and empty all of their directories before you start any of them again. To join \
+         their cluster instead, empty this directory"
     )]
     BackupNotUsed,
     #[error(
-        "replicas {one} and {other} were restored from different backups, and this one has {}: \
-         stop each replica with a wrong backup, and empty its directory",
-        .own.map_or("none".into(), |slot| format!("the one that ends at slot {slot}"))
+        "replicas {one} and {other} were restored from different backups (this replica has {}). \
+         Stop each replica that has the wrong backup, and empty its data directory",
+        .own.map_or("none".into(), |slot| format!("the backup that ends at slot {slot}"))
     )]
     BackupsDiffer { one: NodeId, other: NodeId, own: Option<Slot> },
-    #[error("this replica is not a member: add it to the cluster")]
+    #[error("this replica is not a member of the cluster; add it as a member")]
     NotMember,
-    #[error("this replica was removed from the cluster; it can be shut down")]
+    #[error("this replica was removed from the cluster; you can shut it down")]
     Removed,
     #[error(
-        "this replica lost its voting state (new disk, rolled-back directory, or `memory` \
-         durability and a restart): it does not vote until it is made a member again. Replace \
-         member {node} by itself"
+        "this replica lost its voting state (new disk, rolled-back data directory, or a restart \
+         with `memory` durability). It cannot vote until you re-add it under the same ID ({node})"
     )]
     VoteLost { node: NodeId },
     #[error(
-        "this replica lost its voting state (its directory was rolled back: replica {peer} has its \
-         vote for slot {slot}): it does not vote until it is made a member again. Replace member \
-         {node} by itself"
+        "this replica lost its voting state because its data directory was rolled back (replica \
+         {peer} received its vote for slot {slot}, which is no longer on disk). It cannot vote \
+         until you re-add it under the same ID ({node})"
     )]
     RolledBack { node: NodeId, peer: NodeId, slot: Slot },
 
-    #[error("no leader: fewer than a majority of the replicas can reach each other")]
+    #[error(
+        "no leader: fewer than a majority of the replicas can reach each other. Start any \
+         replicas that are down, and check the network between them"
+    )]
     NoLeader,
     #[error(
-        "no write has committed for {seconds} s: too few voters are up, or their disks hang. Start \
-         those that are down"
+        "no write has committed for {seconds} s because too few voters are up, or their disks are \
+         stalled. Start any voters that are down, and check the disks of the others"
     )]
     NoCommit { seconds: u64 },
     #[error(
-        "no command of this replica has come back for {seconds} s, although it knows a leader: it \
-         serves no client. Check its network, also the MTU, and whether it is far behind"
+        "this replica knows a leader but has not completed a write for {seconds} s, so it has \
+         stopped serving clients. Check its network (including the MTU), and whether it is \
+         lagging far behind"
     )]
     NoReply { seconds: u64 },
     #[error(
-        "writes are slowed so that replica {peer} can catch up. Wait, or check its disk and its \
-         link; stopping or removing it ends this"
+        "writes are throttled so that replica {peer} can catch up. Wait for it, or check its disk \
+         and network. Stopping or removing that replica also ends the throttling"
     )]
     WritesSlowed { peer: NodeId },
     #[error(
-        "leases are suspended for some seconds: the clock of this machine or of a peer deviates \
-         by more than clock_drift_ppm. A majority confirms reads meanwhile"
+        "leader leases are suspended for a few seconds because this host's or a peer's clock \
+         drifted by more than clock_drift_ppm. Reads still work, but need a quorum round trip in \
+         the meantime"
     )]
     LeasesSuspended,
     #[error(
-        "the clock of this machine is {} s {} those of a majority: check its time synchronization. \
-         The replicated time is right as long as a majority is",
+        "this host's clock is {} s {} the majority's clocks; check its time synchronization. \
+         Replicated time stays correct as long as a majority of the clocks are correct",
         .ahead_ms.unsigned_abs() / 1_000,
         if *.ahead_ms > 0 { "ahead of" } else { "behind" }
     )]
     ClockSkew { ahead_ms: i64 },
     #[error(
-        "replicated time is {} s ahead of the clocks of a majority, so absolute deadlines pass \
-         that much too early. It needs ten times as long to return by itself. If the clocks are \
-         right now, reset the time",
+        "replicated time is {} s ahead of the majority's clocks, so absolute deadlines expire \
+         that much too early. It corrects itself, but that takes ten times as long. If the clocks \
+         are correct now, you can reset the time instead",
         .ahead_ms / 1_000
     )]
     TimeAhead { ahead_ms: u64 },
     #[error(
-        "the link to replica {peer} uses tcp instead of {configured}, and returns by itself when \
-         that works: {cause}"
+        "the link to replica {peer} fell back from {configured} to tcp, and will switch back \
+         automatically when possible: {cause}"
     )]
-    CarrierFallback { peer: NodeId, configured: String, cause: String },
+    TransportFallback { peer: NodeId, configured: String, cause: String },
 
-    /// A problem that this library does not define. It comes from a newer version, or from an
-    /// application that adds its own problems to the status.
+    /// A problem that this version of the library does not define. It comes from a newer version,
+    /// or from an application that adds its own problems to the status.
     #[error("{text}")]
     Other { text: String },
 }
 
 impl Problem {
-    /// Whether the replica still serves clients and counts for a majority, also after the restart
-    /// of another one.
+    /// Whether this is only a warning: the replica still serves clients and counts toward a
+    /// majority, even if another replica restarts.
     #[must_use]
     pub fn is_warning(&self) -> bool {
         use Problem::*;
         matches!(
             self,
             LogUnreadable { .. }
-                | ScrubFoundDamage
+                | ScrubFoundCorruption
                 | CheckpointFailed { .. }
                 | WritesSlowed { .. }
                 | LeasesSuspended
                 | ClockSkew { .. }
                 | TimeAhead { .. }
-                | CarrierFallback { .. }
+                | TransportFallback { .. }
         )
     }
 }
 
-const REBUILD: &str = "Keep a copy of its directory for analysis, then rebuild it from a peer";
-const REPLACE: &str = "Start it with an empty directory, and make it a member again";
+const REBUILD: &str = "Keep a copy of its data directory for analysis, then rebuild it from a peer";
+const REPLACE: &str = "Restart it with an empty data directory, then re-add it as a member";
 
 fn no_contact(missing: &[NodeId]) -> String {
     let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
     match missing.is_empty() {
         true => String::new(),
-        false => format!(", and has no contact to replica {}", missing.join(", ")),
+        false => format!(" and cannot reach replica {}", missing.join(", ")),
     }
 }
 
-/// The two keys of a problem in the JSON of a status: `problem` for programs, `unhealthy_reason`
+/// Serializes a problem as two keys in the status JSON: `problem` for tools, and `unhealthy_reason`
 /// for people.
 pub(super) mod keys {
     use super::Problem;
@@ -291,7 +317,7 @@ mod tests {
         let problem = Some(Problem::VoteLost { node: NodeId(2) });
         let written = keys::serialize(&problem, serde_json::value::Serializer).unwrap();
         assert_eq!(written["problem"], json!({ "kind": "vote_lost", "node": 2 }));
-        assert!(written["unhealthy_reason"].as_str().unwrap().contains("Replace member 2"));
+        assert!(written["unhealthy_reason"].as_str().unwrap().contains("the same ID (2)"));
         assert_eq!(keys::deserialize(written).unwrap(), problem);
 
         let newer = json!({ "problem": { "kind": "on_fire" }, "unhealthy_reason": "run" });

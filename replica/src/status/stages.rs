@@ -1,4 +1,5 @@
-//! Where the latency of writes goes: the leader follows one batch at a time through its stages.
+//! Breaks down write latency. The leader samples one batch at a time, and records when it reaches
+//! each stage.
 
 use crate::status::distribution::Buckets;
 use quorate_consensus::{Nanos, Slot};
@@ -7,28 +8,29 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Minimum time between two samples.
 const SAMPLE_INTERVAL: Nanos = Nanos::from_millis(10);
-/// Number of samples behind the percentiles.
+/// The number of recent samples that the percentiles are computed from.
 const RECENT_SAMPLES: usize = 100;
 
-/// A point on the path of a write at the leader, after the leader has received it.
+/// A milestone that a write passes on the leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Stage {
-    /// Its batch has a slot.
+    /// The write's batch has been assigned a slot.
     Proposed,
     /// The transport has sent the batch to a follower.
     Shipped,
-    /// The leader's own log is durable. The followers can be faster, and commit without it.
+    /// The batch is durable in the leader's own log. The followers can be faster and commit it
+    /// before then.
     Persisted,
-    /// The first vote of a follower has arrived.
+    /// The first follower's vote has arrived.
     Voted,
     /// A quorum has voted.
     Committed,
     /// The state machine has applied the batch.
     Applied,
-    /// The replica's thread has passed the replies on: to the sockets of a [`crate::FrontEnd`], or
-    /// to the threads that wait for them.
+    /// The replica's thread has handed over the replies, either to a [`crate::FrontEnd`]'s sockets
+    /// or to the threads that are waiting for them.
     Replied,
 }
 
@@ -50,18 +52,19 @@ impl std::fmt::Display for Stage {
     }
 }
 
-/// Microseconds from the arrival of a write at the leader's thread to one [`Stage`].
+/// The time in microseconds from a write's arrival on the leader's thread until it reaches one
+/// [`Stage`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct StageLatency {
     /// Median of the last 100 samples. The leader takes at most 100 per second.
     pub p50: u64,
-    /// 99th percentile of the same.
+    /// 99th percentile of the last 100 samples.
     pub p99: u64,
     /// Number of samples since the start.
     pub count: u64,
-    /// All of these samples.
+    /// A histogram of all samples.
     pub buckets: Buckets,
 }
 
@@ -105,7 +108,7 @@ impl Stages {
         self.sample.as_ref().map(|sample| sample.slot)
     }
 
-    /// The sample is at `stage`, or beyond. The first report counts.
+    /// Records that the sample has reached or passed `stage`. Only the first report counts.
     pub(crate) fn reach(&mut self, stage: Stage, now: Nanos) {
         let Some(sample) = &mut self.sample else { return };
         sample.reached_at[stage as usize].get_or_insert(now);
@@ -116,7 +119,7 @@ impl Stages {
         }
     }
 
-    /// Drops the sample: under another leader, its slot may get another value.
+    /// Drops the sample, because another leader may put a different value in its slot.
     pub(crate) fn abandon(&mut self) {
         self.sample = None;
     }

@@ -1,14 +1,14 @@
 //! The threads that run replicas.
 //!
-//! The *main* thread runs the turns and, between them, the tasks of the state machines and the
-//! front end. If one of these takes long, a *standby* thread runs the turns meanwhile, and nothing
-//! else: the replicas vote, send heartbeats and reply to requests that need no state machine. As
-//! long as all tasks are short, the standby thread only checks the [`Handover`] 50 times per
-//! second. While the replicas are idle, it blocks.
+//! The main thread runs the event loop. Between iterations, it also runs the state machines' tasks
+//! and the front end. If one of those takes a long time, a standby thread takes over the event
+//! loop, but nothing else. The replicas then keep voting, sending heartbeats and answering requests
+//! that don't need the state machine. As long as all tasks are short, the standby thread only
+//! checks the [`Handover`] 50 times per second, and it blocks while the replicas are idle.
 //!
-//! A thread of its own for the state machine would be simpler, but cost each command two thread
-//! switches, about 10 µs. Here a short command pays for a lock without contention and two atomic
-//! exchanges per slot.
+//! Giving the state machine its own thread would be simpler, but each command would then pay for
+//! two thread switches, about 10 µs. In our design, a short command only pays for an uncontended
+//! lock and two atomic exchanges per slot.
 
 use super::front_end::FrontEnd;
 use super::handover::{Handover, State};
@@ -27,15 +27,15 @@ use std::sync::mpsc::sync_channel;
 use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
 
-/// The standby thread takes over between one and two of these intervals after a task began.
+/// The standby thread takes over once a task has run for between one and two of these intervals.
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of intervals without a task after which the standby thread blocks until the next one.
 const WATCHES_MAX: u32 = 50;
-/// Time that tasks may take in one turn, before others have their turn.
+/// How long tasks may run in one iteration before other work gets a chance.
 const TASKS_PER_TURN: Duration = Duration::from_millis(10);
 
-/// Polls without work after which a turn runs in any case, for the timers and the sockets. They
-/// take a few microseconds.
+/// After this many polls without work, we run an iteration anyway, for the timers and the sockets.
+/// That many polls take a few microseconds.
 const POLLS_PER_TURN: u32 = 64;
 
 /// How the main thread waits for work.
@@ -51,7 +51,7 @@ pub enum Polling {
 struct Service {
     front_end: Box<dyn FrontEnd>,
     client: LocalClient,
-    /// Whether the next pass is due.
+    /// Whether the front end's next pass is due.
     has_work: bool,
 }
 
@@ -60,7 +60,7 @@ impl Service {
         Self { front_end, client: LocalClient::default(), has_work: false }
     }
 
-    /// Follows a turn. Returns whether a pass is due.
+    /// Called after an iteration. Returns whether a pass is due.
     #[inline]
     fn poll(&mut self, replicas: &mut impl Replicas) -> bool {
         self.has_work |= replicas.exchange(&mut self.client);
@@ -73,23 +73,23 @@ impl Service {
         self.front_end.run(&mut self.client);
     }
 
-    /// Follows a pass. Outcomes that it has left, and rejections, make the next one due.
+    /// Called after a pass. Unconsumed outcomes and rejections make another pass due.
     #[inline]
     fn submit(&mut self, replicas: &mut impl Replicas) {
         self.has_work = replicas.exchange(&mut self.client);
     }
 }
 
-/// What the threads run: one replica, or many.
+/// The one or more replicas that a [`Driver`] runs.
 pub trait Replicas: Send + 'static {
     /// Work for a state machine.
     type Task: Send;
 
-    /// Whether [`Replicas::begin_turn`] visits many replicas, and may take longer than a turn
-    /// should. The tasks then get as much time as it took, and 10 ms more.
+    /// Whether [`Replicas::begin_turn`] visits many replicas, and may therefore take longer than an
+    /// iteration normally should. The tasks then get as much time as it took, plus 10 ms.
     const IS_MANY: bool = false;
 
-    /// Whether a replica may hold a lease, and so needs both clocks in every turn.
+    /// Whether a replica may hold a lease, and therefore needs both clocks read in every iteration.
     fn uses_leases(&self) -> bool {
         true
     }
@@ -99,7 +99,7 @@ pub trait Replicas: Send + 'static {
         true
     }
 
-    /// Whether [`Replicas::next_task`] may return one.
+    /// Whether [`Replicas::next_task`] may return a task.
     fn has_task(&mut self) -> bool {
         true
     }
@@ -112,16 +112,16 @@ pub trait Replicas: Send + 'static {
     /// See [`crate::Node::take_back`].
     fn take_back(&mut self, _client: &mut LocalClient) {}
 
-    /// Runs a turn up to the tasks. Returns whether there was anything to do.
+    /// Runs an iteration up to the tasks. Returns whether there was anything to do.
     fn begin_turn(&mut self, clock: Clock) -> bool;
 
-    /// The next task of this turn.
+    /// The next task in this iteration.
     fn next_task(&mut self) -> Option<Self::Task>;
 
-    /// Runs a task, on a thread that does not hold the replicas.
+    /// Runs a task. The calling thread does not hold the replicas' lock.
     fn run(task: &mut Self::Task);
 
-    /// Takes back what a task has used.
+    /// Takes back a finished task.
     fn complete(&mut self, task: Self::Task);
 
     /// See [`crate::Node::hand_over_replies`].
@@ -129,19 +129,19 @@ pub trait Replicas: Send + 'static {
         false
     }
 
-    /// Ends a turn. `busy` states whether it had work, tasks included.
+    /// Finishes an iteration. `busy` says whether it had any work, including tasks.
     fn end_turn(&mut self, busy: bool) -> Turn;
 
-    /// Whether the descriptor of the front end may have new input.
+    /// Whether the front end's file descriptor may have new input.
     fn take_readable(&mut self) -> bool {
         true
     }
 
-    /// Blocks until there is work, or until the timeout. Returns at once if `interrupted` holds;
-    /// [`Replicas::waker`] must be called when it begins to hold.
+    /// Blocks until there is work or the timeout expires. Returns immediately if `interrupted`
+    /// returns true. Whoever makes it true must also call [`Replicas::waker`].
     fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool);
 
-    /// Ends [`Replicas::park`] early.
+    /// Returns a waker that interrupts [`Replicas::park`].
     fn waker(&self) -> Arc<dyn Wake>;
 
     /// Whether the replicas must stop.
@@ -153,7 +153,8 @@ pub trait Replicas: Send + 'static {
 
 /// What the two threads share.
 struct Shared<R: Replicas> {
-    /// `None` once the replicas have stopped. Only the thread that holds the lock runs turns.
+    /// `None` once the replicas have stopped. Only the thread that holds this lock runs the event
+    /// loop.
     replicas: Mutex<Option<R>>,
     handover: Handover,
     waker: Arc<dyn Wake>,
@@ -161,7 +162,7 @@ struct Shared<R: Replicas> {
     start: Instant,
 }
 
-/// The threads of one replica, or of many. Dropping it does not stop them.
+/// The threads that run one or more replicas. Dropping the driver does not stop them.
 #[derive(Debug)]
 pub struct Driver {
     /// The main thread, the standby thread and their launcher; `None` once they are joined.
@@ -172,7 +173,7 @@ impl Driver {
     /// Starts the threads.
     ///
     /// # Errors
-    /// When the system cannot create a thread, or the core is not available.
+    /// Fails if the system cannot create a thread, or the core is not available.
     pub fn start<R: Replicas>(
         name: &str,
         replicas: R,
@@ -217,7 +218,8 @@ impl Driver {
                 }
                 Err(error) => drop(placed.send(Err(error))),
             };
-            // A panic here is a defect of this library. It must not keep the files of the replicas.
+            // A panic here is a bug in this library. Even then, we must release the replicas'
+            // files.
             let outcome = catch_unwind(AssertUnwindSafe(run));
             shared.discard();
             watcher.unpark();
@@ -234,14 +236,14 @@ impl Driver {
         Ok(driver)
     }
 
-    /// Whether the main thread runs.
+    /// Whether the main thread is still running.
     pub fn is_running(&self) -> bool {
         self.threads.as_ref().is_some_and(|[main, ..]| !main.is_finished())
     }
 
-    /// Waits until the replicas have stopped. They must be stopping already, and awake. That
-    /// includes the task of a state machine that is still busy, unless the caller is a state
-    /// machine, or runs on one of these threads.
+    /// Waits until the replicas have stopped. They must already have been told to stop and woken
+    /// up. This also waits for a state machine task that is still running, unless the caller is a
+    /// state machine or runs on one of the driver's threads.
     pub fn join(&mut self) {
         let Some([main, standby, launcher]) = self.threads.take() else { return };
         let caller = std::thread::current().id();
@@ -249,7 +251,7 @@ impl Driver {
         if guard::is_executing() || is_own {
             return;
         }
-        // The panic hook has reported a panic of a thread.
+        // If a thread panicked, the panic hook has already reported it.
         standby.thread().unpark();
         let _ = standby.join();
         let _ = main.join();
@@ -271,8 +273,8 @@ impl<R: Replicas> Shared<R> {
         drop(held);
     }
 
-    /// The main thread. It holds the replicas, except during a task or a pass of the front end. The
-    /// standby thread may stop and drop them meanwhile.
+    /// The main thread. It holds the replicas' lock except during a task or a front end pass, when
+    /// the standby thread may stop and drop them.
     fn run(&self, standby: &Thread, mut service: Option<Service>, polling: Polling) {
         let mut spin = match polling {
             Polling::Adaptive(limit) => Some(Spin::new(nanos(limit))),
@@ -292,15 +294,15 @@ impl<R: Replicas> Shared<R> {
                 let Some(replicas) = held.as_mut() else { return };
                 replicas.complete(task);
                 busy = true;
-                // Many short tasks would not alert the standby thread, and still delay the votes.
+                // Many short tasks would delay the votes without ever alerting the standby thread.
                 if !replicas.has_task() || self.since(clock) > 2 * protocol_time + TASKS_PER_TURN {
                     break;
                 }
             }
 
             let Some(replicas) = held.as_mut() else { return };
-            // A reply, and the proposal that often follows it, go before the housekeeping. The next
-            // turn makes up for it while that proposal is in flight.
+            // A reply, and the proposal that often follows it, take priority over housekeeping. The
+            // next iteration catches up on that while the proposal is in flight.
             has_skipped_end = !has_skipped_end && replicas.hand_over_replies();
             if has_skipped_end && let Some(service) = &mut service {
                 replicas.exchange(&mut service.client);
@@ -315,7 +317,7 @@ impl<R: Replicas> Shared<R> {
                 return;
             }
 
-            // The front end follows the turn, so that it writes the replies of these tasks.
+            // The front end runs after the iteration, so that it can write these tasks' replies.
             let mut is_due = service.as_mut().is_some_and(|service| service.poll(replicas));
             if !is_due {
                 match &mut spin {
@@ -327,7 +329,7 @@ impl<R: Replicas> Shared<R> {
                             replicas.park(self.until(turn), &|| false);
                             continue;
                         }
-                        // The awaited client or peer may need this core.
+                        // The client or peer that we are waiting for may need this core.
                         std::thread::yield_now();
                     }
                 }
@@ -355,7 +357,7 @@ impl<R: Replicas> Shared<R> {
         held
     }
 
-    /// Polls until a turn or a pass of the front end is due. Returns whether it is the pass.
+    /// Polls until an iteration or a front end pass is due. Returns true if it is the pass.
     #[inline(never)]
     fn poll_until_work(replicas: &mut R, mut service: Option<&mut Service>) -> bool {
         for _ in 0..POLLS_PER_TURN {
@@ -396,7 +398,7 @@ impl<R: Replicas> Shared<R> {
         self.lock()
     }
 
-    /// The standby thread. It ends after the replicas.
+    /// The standby thread. It exits once the replicas have stopped.
     fn stand_by(&self, mut service: Option<Service>) {
         let mut idle_looks = 0;
         loop {
@@ -410,7 +412,7 @@ impl<R: Replicas> Shared<R> {
             if self.handover.look() == State::TakenOver {
                 self.take_over(&mut service);
             } else if idle_looks > WATCHES_MAX && self.handover.sleep() {
-                // The next task ends this, or the end of the main thread.
+                // The next task wakes us, or the main thread's exit.
                 std::thread::park();
                 idle_looks = 0;
             }
@@ -421,7 +423,7 @@ impl<R: Replicas> Shared<R> {
         self.replicas.try_lock().is_some_and(|replicas| replicas.is_none())
     }
 
-    /// Runs turns until the main thread has ended its task.
+    /// Runs the event loop until the main thread has finished its task.
     fn take_over(&self, service: &mut Option<Service>) {
         let has_ended = || self.handover.state() != State::TakenOver;
         while !has_ended() {
@@ -443,7 +445,7 @@ impl<R: Replicas> Shared<R> {
             {
                 service.run();
                 service.submit(replicas);
-                // No outcome may stay here, since this thread may not run another turn.
+                // Don't leave any outcomes here, since this thread may not run another iteration.
                 replicas.take_back(&mut service.client);
                 service.has_work = false;
             } else if !turn.busy {

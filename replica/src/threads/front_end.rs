@@ -1,27 +1,28 @@
-//! A service that runs on the thread of a replica.
+//! [`FrontEnd`], a service that runs on the replica's own thread.
 
 use crate::client::local_client::LocalClient;
 use std::fmt;
 use std::os::fd::BorrowedFd;
 
-/// A service, for example an event loop for client connections, that runs between the turns of a
-/// replica, on its thread. A command then reaches the replica, and its reply the service, without a
-/// thread switch.
+/// A service that runs on the replica's thread, between iterations of its event loop. A typical
+/// front end handles client connections. Commands and replies then pass between the service and the
+/// replica without a thread switch.
 ///
-/// The front end is dropped when the replica stops. Proposals without an outcome may have taken
-/// effect then. A panic of the front end stops the replica.
+/// The front end is dropped when the replica stops. Any proposals that have no outcome at that
+/// point may have taken effect. If the front end panics, the replica stops.
 ///
 /// # Reads, and work from other threads
 ///
-/// Queries use a [`crate::Handle`], which exists once the replica has started: pass it in through a
-/// `OnceLock`. Poll the [`crate::Pending`] as a future in [`FrontEnd::poll`], with `Waker::noop()`:
-/// that call follows the turn that has answered it. To wait for it fails at once.
+/// Queries go through a [`crate::Handle`]. The handle only exists once the replica has started, so
+/// pass it in through a `OnceLock`. Poll the [`crate::Pending`] as a future from
+/// [`FrontEnd::poll`]. `Waker::noop()` is enough, because `poll` is called after the iteration that
+/// answers the query. Blocking on the `Pending` fails immediately.
 ///
-/// Another thread or a timer wakes the front end through its [descriptor](FrontEnd::descriptor).
+/// Other threads and timers can wake the front end through its [descriptor](FrontEnd::descriptor).
 ///
 /// # Example
 ///
-/// Each datagram of one byte becomes a command, and its reply goes back.
+/// This front end proposes each one-byte datagram as a command, and sends the reply back.
 ///
 /// ```
 /// use quorate_replica::{FrontEnd, LocalClient};
@@ -58,37 +59,41 @@ use std::os::fd::BorrowedFd;
 /// }
 /// ```
 pub trait FrontEnd: Send + 'static {
-    /// A descriptor that becomes readable when there is new work, for example that of an epoll
-    /// instance. It ends the wait of an idle replica. Without one, the front end is polled only
-    /// while the thread runs: always on a [dedicated core](crate::NodeOptions::dedicated_core).
+    /// A file descriptor that becomes readable when there is new work, such as an epoll instance.
+    /// It wakes up an idle replica. Without a descriptor, the front end is only polled while the
+    /// replica's thread is awake, which is always the case on a [dedicated
+    /// core](crate::NodeOptions::dedicated_core).
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
     }
 
-    /// Collects events without blocking. Returns whether there is work. Follows each turn, and each
-    /// poll between two turns, so it must be short. The replica is locked meanwhile: it does not
-    /// vote, and sends no heartbeats.
+    /// Collects events without blocking, and returns whether there is work to do.
     ///
-    /// `is_readable` is false if the descriptor has had no new input since the last call. That
-    /// saves a system call, unless the last call left input behind.
+    /// This is called after every event loop iteration and every poll in between, so it must be
+    /// fast. The replica is locked during the call, and cannot vote or send heartbeats.
+    ///
+    /// `is_readable` is false if the descriptor has had no new input since the last call. You can
+    /// then skip a system call, unless the last call left input unread.
     fn poll(&mut self, is_readable: bool) -> bool;
 
-    /// Does some of the work. Also called after each turn for as long as `client` has outcomes. The
-    /// next turn waits for it, so it should return within a millisecond; after a second the status
-    /// reports [`crate::Problem::FrontEndSlow`].
+    /// Does some of the pending work. This is also called after each iteration for as long as
+    /// `client` has outcomes. The next iteration waits for it, so it should return within a
+    /// millisecond. After a second, the status reports [`crate::Problem::FrontEndSlow`].
     fn run(&mut self, client: &mut LocalClient);
 
-    /// The thread is about to block, and [`FrontEnd::poll`] pauses. A front end that polls memory
-    /// must get its events in another way from now on. It must be as short as `poll`.
+    /// Called when the thread is about to block, which pauses the calls to [`FrontEnd::poll`]. A
+    /// front end that polls memory must get its events some other way from now on. This must be as
+    /// fast as `poll`.
     fn on_idle(&mut self) {}
 
-    /// A front end for the standby thread, which runs the turns while the state machine or
-    /// [`FrontEnd::run`] occupies the replica's thread. It should pass its work to other threads:
-    /// nothing watches it. Without one, events and outcomes wait for the replica's thread. Called
-    /// once.
+    /// Returns a second front end for the standby thread, which runs the event loop while the state
+    /// machine or [`FrontEnd::run`] blocks the replica's thread. Nothing takes over if the standby
+    /// front end blocks too, so it should hand its work to other threads. Without a standby front
+    /// end, events and outcomes wait for the replica's thread. Called once.
     ///
-    /// Each outcome, and each `is_readable`, goes to the one of the two that runs next, whichever
-    /// has made the proposal. They must therefore share their IDs, callers and events.
+    /// Each outcome and each `is_readable` goes to whichever of the two front ends runs next,
+    /// regardless of which one made the proposal. They must therefore share their IDs, callers and
+    /// events.
     fn standby(&self) -> Option<Box<dyn FrontEnd>> {
         None
     }

@@ -1,8 +1,9 @@
-//! Which of the two threads of a driver runs the turns.
+//! Decides whether the main thread or the standby thread runs the event loop.
 
 use super::atomic::{AtomicU8, Ordering};
 
-/// What the main thread does, and how much of it the standby thread has seen.
+/// What the main thread is doing, and how much of that the standby thread has seen. A "look" is one
+/// of the standby thread's periodic checks.
 ///
 /// ```text
 ///  Working ──look──► Watched ──look──► TakenOver     a task runs
@@ -12,22 +13,23 @@ use super::atomic::{AtomicU8, Ordering};
 ///  Dormant ◄──sleep── Idle ◄────look─── Turning      no task runs
 /// ```
 ///
-/// A new task always begins as `Working`. Two looks that find a task are therefore never confused
-/// with two different tasks.
+/// A new task always begins as `Working`. The standby thread can therefore never mistake two short
+/// tasks for one long one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum State {
-    /// The main thread runs the turns. A task has ended since the last look.
+    /// The main thread runs the event loop. A task has finished since the last look.
     Turning,
-    /// The main thread runs the turns. There was no task since the last look.
+    /// The main thread runs the event loop. There has been no task since the last look.
     Idle,
-    /// As `Idle`, and the standby thread blocks until the next task.
+    /// Like `Idle`, but the standby thread is blocked until the next task.
     Dormant,
     /// A task has begun since the last look.
     Working,
-    /// The last look has found this task.
+    /// The last look saw this task.
     Watched,
-    /// Two looks have found this task. The standby thread runs the turns until it ends.
+    /// Two looks have seen this task. The standby thread runs the event loop until the task
+    /// finishes.
     TakenOver,
 }
 
@@ -48,8 +50,8 @@ impl State {
     }
 }
 
-/// The [`State`] that both threads share. It decides who *should* run the turns. The lock of the
-/// replicas ensures that only one does.
+/// The [`State`] that both threads share. It decides which thread should run the event loop, while
+/// the replicas' lock ensures that only one does.
 #[derive(Debug)]
 pub(crate) struct Handover(AtomicU8);
 
@@ -58,20 +60,21 @@ impl Handover {
         Self(AtomicU8::new(State::Idle as u8))
     }
 
-    /// The main thread begins a task. Returns whether it must unpark the standby thread.
+    /// Called when the main thread starts a task. Returns whether it must unpark the standby
+    /// thread.
     #[must_use]
     pub(crate) fn begin_task(&self) -> bool {
         self.replace(State::Working) == State::Dormant
     }
 
-    /// The main thread has ended its task. Returns whether it must wake the replicas: the standby
-    /// thread may be blocked in them, with their lock.
+    /// Called when the main thread has finished its task. Returns whether it must wake the
+    /// replicas, because the standby thread may be blocked in them while holding their lock.
     #[must_use]
     pub(crate) fn end_task(&self) -> bool {
         self.replace(State::Turning) == State::TakenOver
     }
 
-    /// The periodic look of the standby thread. Returns the new state.
+    /// The standby thread's periodic check. Returns the new state.
     pub(crate) fn look(&self) -> State {
         let next = |found| Some(State::of(found).after_look() as u8);
         let (Ok(found) | Err(found)) =

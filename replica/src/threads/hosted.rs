@@ -1,4 +1,4 @@
-//! A replica on the threads of a [`super::Driver`].
+//! Adapts a replica to run on a [`super::Driver`]'s threads.
 
 use super::driver::Replicas;
 use crate::client::local_client::LocalClient;
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// A replica that threads drive. When it is dropped, also by a panic, its handles report it as
-/// stopped and its queued requests fail.
+/// A replica that is driven by threads. When it is dropped, even by a panic, its handles report it
+/// as stopped and its queued requests fail.
 #[derive(Debug)]
 pub struct Hosted {
-    /// Dropped first: the replica counts as stopped once its files are released.
+    /// Dropped first, so that the replica only counts as stopped once its files are released.
     node: Node,
     guard: StopGuard,
 }
@@ -35,7 +35,8 @@ impl Drop for Hosted {
 }
 
 impl Hosted {
-    /// Gives the checkpoint worker of `node` a thread. `start` is that of the driver's clock.
+    /// Wraps `node`, and gives its checkpoint worker a thread. `start` is the start of the driver's
+    /// clock.
     #[must_use]
     pub fn new(node: Node, start: Instant) -> Self {
         node.drive_checkpoints();
@@ -43,7 +44,8 @@ impl Hosted {
         Self::stepped(node)
     }
 
-    /// Without threads and clocks, for a simulator. It runs [`Node::checkpoint_steps`] itself.
+    /// Wraps `node` without threads or clocks, for a simulator, which must run
+    /// [`Node::checkpoint_steps`] itself.
     #[must_use]
     pub fn stepped(node: Node) -> Self {
         Self { guard: StopGuard(Arc::clone(node.shared())), node }
@@ -55,15 +57,15 @@ impl Hosted {
         &self.node
     }
 
-    /// Makes clients wake the transport from now on. Returns whether the replica may be left alone:
-    /// false if a request arrived before.
+    /// Makes clients wake the transport from now on. Returns whether the replica may sleep, which
+    /// is false if a request has already arrived.
     #[must_use]
     pub fn announce_park(&self) -> bool {
         self.guard.0.parking.announce();
         self.guard.0.requests.is_empty()
     }
 
-    /// The replica runs turns again: clients need not wake it.
+    /// Records that the replica is running again, so clients no longer need to wake it.
     pub fn end_park(&self) {
         self.guard.0.parking.end();
     }

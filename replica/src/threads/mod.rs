@@ -1,10 +1,11 @@
 //! The threads that drive a replica, and the lock-free protocols between them.
 //!
-//! `ARCHITECTURE.md` has the table of all threads. [`crate::Runner`] drives one replica. The types
-//! here are for programs that drive many on the same threads, as the shards of `quorate` do.
+//! [`crate::Runner`] drives a single replica. Use the types in this module to drive many replicas
+//! on the same threads, as `quorate-shards` does. `ARCHITECTURE.md` explains the threading
+//! model.
 //!
-//! `handover` and `parking` depend on nothing but `atomic`. `tests/loom.rs` compiles the same
-//! files with the atomics of loom, and explores all their interleavings.
+//! `handover` and `parking` only depend on `atomic`, so that `tests/loom.rs` can compile the same
+//! files with loom's atomics and explore all of their interleavings.
 
 mod driver;
 pub(crate) mod front_end;

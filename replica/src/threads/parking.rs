@@ -3,32 +3,33 @@
 
 use super::atomic::{AtomicBool, Ordering, fence};
 
-/// Whether a thread is blocked, or about to block, so that others wake it only then.
+/// Tracks whether a thread is blocked or about to block, so that other threads only wake it when
+/// necessary.
 ///
-/// The thread announces that it will block, and then looks for work a last time. Others publish
-/// their work, and then look at the announcement. The memory fence between the two steps on each
-/// side ensures that at least one of them sees the other (Dekker's protocol).
+/// The thread announces that it will block, and then checks for work one last time. Other threads
+/// publish their work, and then check the announcement. Each side has a memory fence between its
+/// two steps, which ensures that at least one side sees the other (Dekker's protocol).
 #[derive(Debug, Default)]
 pub struct Parking {
     is_parked: AtomicBool,
 }
 
 impl Parking {
-    /// The thread is about to block. It must look for work after this call.
+    /// Announces that the thread is about to block. It must check for work after this call.
     pub fn announce(&self) {
-        // A store would do, but loom does not order it behind the swap of an earlier waker. The
-        // thread is about to make a system call, so the exchange costs nothing.
+        // A store would be enough, but loom does not order it after an earlier waker's swap. The
+        // thread is about to make a system call, so the cost of the exchange is negligible.
         self.is_parked.swap(true, Ordering::AcqRel);
         fence(Ordering::SeqCst);
     }
 
-    /// The thread runs again.
+    /// Records that the thread is running again.
     pub fn end(&self) {
         self.is_parked.store(false, Ordering::Relaxed);
     }
 
-    /// Called after work was published. Returns whether the caller must wake the thread: of several
-    /// callers only one has to.
+    /// Call this after publishing work. Returns whether the caller must wake the thread. If there
+    /// are several callers, only one of them has to.
     #[must_use]
     pub fn needs_wake(&self) -> bool {
         fence(Ordering::SeqCst);

@@ -1,4 +1,4 @@
-//! A replica with threads of its own.
+//! [`Runner`], which runs one replica on its own threads.
 
 use super::driver::{Driver, Polling};
 use super::front_end::FrontEnd;
@@ -18,16 +18,16 @@ impl Runner {
     /// Starts the threads. For `spin`, see [`crate::NodeOptions::spin`].
     ///
     /// # Errors
-    /// When the system cannot create a thread.
+    /// Fails if the system cannot create a thread.
     pub fn start(node: Node, spin: Duration) -> std::io::Result<Self> {
         Self::start_with(node, spin, None)
     }
 
-    /// The same as [`Runner::start`], with an event loop that runs between the turns.
+    /// Like [`Runner::start`], with a front end that runs between the event loop's iterations.
     ///
     /// # Errors
-    /// Also when the transport cannot wait for the descriptor of the front end, or if the dedicated
-    /// core is not available.
+    /// Also fails if the transport cannot wait on the front end's file descriptor, or if the
+    /// dedicated core is not available.
     pub fn start_with(
         mut node: Node,
         spin: Duration,
@@ -51,16 +51,16 @@ impl Runner {
         self.handle.clone()
     }
 
-    /// Whether the replica runs. It ends only by [`Runner::stop`], or by a panic of this library or
-    /// of the front end.
+    /// Whether the replica is running. It only stops through [`Runner::stop`], or if this library
+    /// or the front end panics.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.driver.is_running() && !self.handle.is_stopped()
     }
 
-    /// Stops the replica and releases its files. Requests in flight fail. Waits for the end of its
-    /// threads: afterwards the state machine is dropped. A call from the state machine or the front
-    /// end does not wait.
+    /// Stops the replica and releases its files. Requests in flight fail. This waits for the
+    /// threads to exit, so the state machine has been dropped when it returns. If you call it from
+    /// the state machine or the front end, it does not wait.
     pub fn stop(&mut self) {
         self.handle.shared.stop();
         self.driver.join();

@@ -1,17 +1,17 @@
-//! Adaptive polling: decides whether a thread without work polls again or blocks.
+//! Adaptive polling, which decides whether an idle thread keeps polling or blocks.
 
 use quorate_consensus::Nanos;
 
-/// The credit stays within this number of spin times, above and below zero.
+/// The credit is capped at this many spin times, both above and below zero.
 const CREDIT_MAX: i64 = 32;
-/// A thread without credit earns one spin time by this number of waits, and then tries again.
+/// A thread without credit earns one spin time after this many waits, and then tries polling again.
 const WAITS_PER_TRIAL: i64 = 64;
 
-/// Adaptive polling (decision 36).
+/// Polls only while polling pays off.
 ///
-/// Work that arrives within the spin time saves a wake-up and earns credit. A longer wait costs as
-/// much credit as it took. A thread therefore blocks at once if its work is rare, or if it has to
-/// share its core with a thread that does not yield.
+/// Work that arrives within the spin time saves a wake-up, and earns credit. A longer wait costs as
+/// much credit as it took. As a result, a thread blocks immediately if its work is rare, or if it
+/// shares its core with a thread that does not yield.
 #[derive(Debug)]
 pub(crate) struct Spin {
     /// Maximum time to poll after the last work, in nanoseconds.
@@ -29,12 +29,12 @@ impl Spin {
         Self { limit, credit: limit, since: None }
     }
 
-    /// Whether polling has paid recently.
+    /// Whether polling has paid off recently.
     pub(crate) fn has_credit(&self) -> bool {
         self.credit > 0
     }
 
-    /// The turn at `now` had work.
+    /// Records that the iteration at `now` had work.
     pub(crate) fn on_work(&mut self, now: Nanos) {
         if let Some(since) = self.since.take() {
             let waited = now.since(since).0 as i64;
@@ -42,7 +42,8 @@ impl Spin {
         }
     }
 
-    /// The turn at `now` had no work. Returns whether to poll again instead of blocking.
+    /// Records that the iteration at `now` had no work. Returns whether to poll again instead of
+    /// blocking.
     pub(crate) fn continues(&mut self, now: Nanos) -> bool {
         if self.credit <= 0 {
             self.earn((self.limit + WAITS_PER_TRIAL - 1) / WAITS_PER_TRIAL);
@@ -69,8 +70,8 @@ mod tests {
 
     const LIMIT: u64 = 100;
 
-    /// Waits `count` times for work that takes `wait` to arrive, with a turn every `step`. Returns
-    /// the time spent polling, and the number of times that the thread blocked.
+    /// Waits `count` times for work that takes `wait` to arrive, with an iteration every `step`.
+    /// Returns the time spent polling, and the number of times that the thread blocked.
     fn wait(spin: &mut Spin, count: u64, wait: u64, step: u64) -> (u64, u64) {
         let mut polled = 0;
         let mut blocked = 0;

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments. The doc comments in this file are the `--help` text.
 
 use crate::config::location::{self, CONFIG_VARIABLE, PACKAGED_CONFIG};
 use crate::config::{Config, Followers, TimerConfig, TransportKind};
@@ -13,7 +13,7 @@ use quorate::replay::Target;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A linearizable, durable key-value store with the Redis protocol.
+/// A linearizable, durable key-value store that speaks the Redis protocol.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, propagate_version = true)]
 pub struct Cli {
@@ -42,75 +42,77 @@ pub enum LogFormat {
 pub enum Command {
     /// Run a local cluster, one process per replica.
     ///
-    /// Exit code 1: all replicas failed.
+    /// Exits with code 1 if all replicas fail.
     Cluster(ClusterArgs),
-    /// Generate the files of a secured cluster: one directory for each host.
+    /// Generate the configuration and credentials for a secure cluster.
     ///
-    /// Each directory has a configuration, a TLS certificate, the replicas' secret and the users
-    /// `admin` and `app`. Copy its files to /etc/quorate on the host, or run it where it is.
+    /// Writes one directory per host, containing a configuration file, a TLS certificate, the
+    /// replicas' shared secret and the users `admin` and `app`. Copy the files to /etc/quorate on
+    /// that host, or run the replica straight from the directory.
     ///
-    /// Run the command again to add or remove hosts, or to renew the certificates. It never
-    /// replaces a key or a password, and it does not contact the hosts.
+    /// Run the command again to add or remove hosts, or to renew certificates. It never replaces an
+    /// existing key or password, and it does not contact the hosts.
     Setup(SetupArgs),
     /// Run one replica.
     ///
-    /// Exit code 0: a signal stopped it; 2: it could not start, or it failed.
+    /// Exits with code 0 when stopped by a signal, and with 2 if the replica fails or cannot start.
     Serve(ServeArgs),
-    /// Create a new cluster of running replicas, once.
+    /// Initialize a new cluster. Run this once, after starting all replicas.
     ///
-    /// All members must run, with empty or restored directories. If the cluster exists, nothing is
-    /// changed. Never run this at each start: a replica that has lost its disk joins by itself.
+    /// Every member must be running, with a data directory that is empty or restored from a backup.
+    /// If the cluster already exists, nothing changes. Never run this on every startup: a replica
+    /// that has lost its disk rejoins the existing cluster automatically.
     ///
-    /// Exit code 0: the cluster exists, and every voter is up and has the data; 1: it exists, but
-    /// is not healthy yet; 2: there is no cluster yet.
+    /// Exits with code 0 once the cluster exists and every voter is up and has the data, with 1 if
+    /// the cluster exists but is not healthy yet, and with 2 if there is still no cluster.
     Init(InitArgs),
     /// Work with configuration files.
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Show the state of a cluster, its problems, and what to do about them.
     ///
-    /// Exit code 0: the cluster serves reads and writes, and it is safe to stop one replica (see
-    /// --require); 1: it does not, or it is not; 2: the command could not run.
+    /// Exits with code 0 if the cluster serves reads and writes and it is safe to stop one replica
+    /// (see --require), with 1 otherwise, and with 2 if the command itself could not run.
     Status(StatusArgs),
-    /// Show the state of a cluster live: roles, rates, latencies and problems.
+    /// Watch a cluster live: roles, request rates, latencies and problems.
     Top(TopArgs),
     /// Show or change the members of a running cluster.
     #[command(subcommand)]
     Member(MemberCommand),
     /// Take a checkpoint now, and wait until it is durable.
     Checkpoint(CheckpointArgs),
-    /// Copy the state of a running cluster into a file.
+    /// Back up a running cluster to a file.
     ///
-    /// The backup contains every write that was acknowledged before the command started. Requests
-    /// continue meanwhile.
+    /// The backup contains every write that was acknowledged before the command started. The
+    /// cluster keeps serving requests during the backup.
     Backup(BackupArgs),
-    /// Create a new cluster from a backup, or from an RDB file of Redis or Valkey.
+    /// Create a new cluster from a backup, or from a Redis or Valkey RDB file.
     ///
-    /// For three replicas on this machine: `quorate restore FILE --dir DIR`, then `quorate cluster
-    /// --dir DIR`.
+    /// For a local cluster of three replicas, run `quorate restore FILE --dir DIR` and then
+    /// `quorate cluster --dir DIR`.
     ///
-    /// For one replica per machine: empty the directories of all replicas, and run `quorate restore
-    /// FILE --config CONFIG` for one of them, or for each. Then start all replicas, and run
-    /// `quorate init`.
+    /// For one replica per host, empty every replica's data directory and run
+    /// `quorate restore FILE --config CONFIG` for one replica, or for all of them. Then start all
+    /// replicas and run `quorate init`.
     Restore(RestoreArgs),
-    /// Replace the state of a replica that differs from the majority by the state of a peer.
+    /// Repair a replica whose state has diverged from the majority, by copying a peer's state.
     ///
-    /// The replica keeps running and keeps its vote. Only a replica whose status reports such a
-    /// difference accepts this.
+    /// The replica keeps running and voting. It accepts this command only if its status reports
+    /// that it has diverged.
     Rebuild(RebuildArgs),
-    /// Set replicated time back to the clocks, after the clocks of a majority were ahead.
+    /// Move the cluster's replicated time back after a majority of the host clocks ran ahead.
     ///
-    /// Correct the clocks first. Each key keeps the time to live that it has now. Safe to run
-    /// again.
+    /// Correct the clocks first. Every key keeps its remaining time to live. It is safe to run this
+    /// command more than once.
     ResetTime(ClusterAddressArgs),
-    /// Inspect a log, or skip a slot in it.
+    /// Inspect, verify or export a replica's log, or skip a slot in it.
     #[command(subcommand)]
     Log(LogCommand),
-    /// Rebuild an earlier state from a replica's log, and write it as a backup.
+    /// Reconstruct an earlier state from a replica's log, and optionally save it as a backup.
     ///
     /// To undo a command, find its position with `quorate log inspect DIR --command NAME`, run
-    /// `quorate replay DIR --before POSITION --export FILE`, and then `quorate restore FILE`. The
-    /// directory is never changed, and the replica may be running.
+    /// `quorate replay DIR --before POSITION --export FILE`, and then `quorate restore FILE`.
+    /// Replay only reads the directory, so the replica can keep running.
     Replay(ReplayArgs),
     /// Recover from permanent quorum loss by starting a new cluster from one surviving replica.
     ///
@@ -119,31 +121,34 @@ pub enum Command {
     Recover(RecoverArgs),
     /// Transfer leadership to another replica.
     ///
-    /// Exit code 0: the transfer is complete; 1: the old leader remains.
+    /// Exits with code 0 once the transfer is complete, and with 1 if the old leader is still in
+    /// place.
     Transfer(TransferArgs),
-    /// Check which transports and durabilities this machine supports, and what others would need.
+    /// Check which transports and durability settings work on this host, and what is missing for
+    /// the rest.
     ///
-    /// Exit code 1: an RDMA device failed a test, the transport of --transport or --config is not
-    /// usable, or the durability of --config is not.
+    /// Exits with code 1 if an RDMA device fails a test, if the transport selected by --transport
+    /// or --config is not usable, or if the durability setting in --config is not usable.
     Doctor(DoctorArgs),
-    /// Check hosts, compare RDMA with TCP on them, and write a report.
+    /// Check a set of hosts, benchmark RDMA against TCP on them, and write a report.
     ///
-    /// Copies this binary to each host over SSH, and measures a scratch cluster there that touches
-    /// no existing data. Without hosts, compares shared memory with TCP on this machine.
+    /// Copies this binary to each host over SSH and measures a temporary cluster there, without
+    /// touching existing data. If you give no hosts, it compares shared memory with TCP on this
+    /// machine.
     ///
-    /// Exit code 1: a check or a measurement failed, or traffic fell back to TCP.
+    /// Exits with code 1 if a check or a measurement fails, or if traffic falls back to TCP.
     Bench(crate::bench::BenchArgs),
-    /// Serve `quorate bench` on one host.
+    /// Run the agent that `quorate bench` starts on each host.
     #[command(hide = true)]
     BenchAgent,
     /// Print a completion script for a shell.
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: Shell,
     },
-    /// Write the manual pages of all commands.
+    /// Generate man pages for all commands.
     Man {
-        /// Directory for the pages.
+        /// Directory to write the man pages to.
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
@@ -156,8 +161,8 @@ pub struct ClusterArgs {
     #[arg(long, default_value_t = Manifest::REPLICAS,
           value_parser = clap::value_parser!(u16).range(1..=9))]
     pub replicas: u16,
-    /// Data directory; an existing cluster in it is restarted [default: in the user's data
-    /// directory].
+    /// Data directory. If it already contains a cluster, that cluster is restarted [default: a
+    /// subdirectory of your user data directory].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// First port: replica N uses PORT + N - 1 for clients, PORT + 99 + N for peers and
@@ -165,9 +170,9 @@ pub struct ClusterArgs {
     #[arg(long, default_value_t = Manifest::BASE_PORT, value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(1..=65_000))]
     pub base_port: u16,
-    /// What an acknowledged write survives: `file` (power failure), `dax` (power failure, with
-    /// persistent memory), `emulated` (a crash of all processes) or `memory` (nothing)
-    /// [default: `file`, or that of the existing cluster].
+    /// Storage backend, which determines what an acknowledged write survives: `file` (power
+    /// failure), `dax` (power failure; needs persistent memory), `emulated` (a crash of all
+    /// processes) or `memory` (nothing) [default: `file`, or the existing cluster's setting].
     #[arg(long, value_name = "MEDIUM")]
     pub durability: Option<quorate::options::MediumKind>,
     /// Transport between replicas.
@@ -181,18 +186,19 @@ pub struct ClusterArgs {
     pub timers: Timers,
 }
 
-/// Presets of the protocol's timers.
+/// Presets for the heartbeat and election timers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
 pub enum Timers {
-    /// The defaults of a configuration file: for any network, and for busy machines.
+    /// The same defaults as in a configuration file. Suitable for any network and for busy hosts.
     #[default]
     Default,
-    /// Heartbeat 4 ms, election timeout 16 to 32 ms: for machines without pauses of that length.
+    /// Heartbeat every 4 ms and an election timeout of 16 to 32 ms. Only for hosts that never pause
+    /// that long.
     Fast,
 }
 
 impl Timers {
-    /// The timers as configuration keys.
+    /// The `[timers]` settings for this preset.
     #[must_use]
     pub fn config(self) -> TimerConfig {
         match self {
@@ -209,20 +215,21 @@ impl Timers {
 /// `quorate setup`
 #[derive(Debug, Args)]
 pub struct SetupArgs {
-    /// Hosts to add: names, IPv4 or IPv6 addresses. A replica uses port 6379 for clients, 7101 for
-    /// peers and 9101 for metrics. With another PORT it uses PORT, PORT + 100 and PORT + 200.
+    /// Hosts to add, as names or IPv4 or IPv6 addresses. By default a replica uses port 6379 for
+    /// clients, 7101 for peers and 9101 for metrics. If you give a different PORT, it uses PORT,
+    /// PORT + 100 and PORT + 200.
     #[arg(value_name = "HOST[:PORT]", value_delimiter = ',')]
     pub hosts: Vec<Host>,
-    /// Directory for the files. Keep it: it has the CA's key.
+    /// Output directory. Keep it safe, because it contains the CA's private key.
     #[arg(long, value_name = "DIR", default_value = "cluster")]
     pub dir: PathBuf,
-    /// Remove this host from the configurations. Its directory is kept. Can be repeated.
+    /// Remove this host from every configuration file, but keep its directory. Can be repeated.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub remove: Vec<Host>,
-    /// Issue new certificates for all hosts, with their existing keys.
+    /// Issue new certificates for all hosts, reusing their existing keys.
     #[arg(long)]
     pub renew: bool,
-    /// Lifetime of new certificates.
+    /// Number of days that new certificates are valid.
     #[arg(long, value_name = "N", default_value_t = 730,
           value_parser = clap::value_parser!(u16).range(1..=i64::from(CA_DAYS)))]
     pub days: u16,
@@ -231,10 +238,11 @@ pub struct SetupArgs {
 /// `quorate serve`
 #[derive(Debug, Args)]
 pub struct ServeArgs {
-    /// Configuration file (TOML); see docs/configuration.md.
+    /// Configuration file (TOML); see docs/reference/configuration.md.
     #[arg(long, value_name = "FILE", env = CONFIG_VARIABLE)]
     pub config: PathBuf,
-    /// Exit when standard input closes. A parent process uses this to end with its replicas.
+    /// Exit when standard input closes. A parent process uses this so that its replicas exit with
+    /// it.
     #[arg(long, hide = true)]
     pub stop_with_stdin: bool,
 }
@@ -242,11 +250,12 @@ pub struct ServeArgs {
 /// `quorate config`
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Check a configuration file as `quorate serve` does, without starting a replica.
+    /// Validate a configuration file the way `quorate serve` does, without starting a replica.
     ///
-    /// It also tests the certificates with a TLS handshake, and checks who can read the keys.
+    /// This also tests the certificates with a TLS handshake and checks who can read the private
+    /// keys.
     ///
-    /// Exit code 0: the file is valid; 2: it is not.
+    /// Exits with code 0 if the file is valid, and with 2 if it is not.
     Check {
         /// Configuration file.
         #[arg(value_name = "FILE", env = CONFIG_VARIABLE, default_value = PACKAGED_CONFIG)]
@@ -254,24 +263,25 @@ pub enum ConfigCommand {
     },
 }
 
-/// The cluster that a command contacts.
+/// Options that select the cluster to connect to.
 #[derive(Debug, Default, Args)]
 pub struct ClusterAddressArgs {
     /// Client addresses of replicas, comma separated.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',',
           conflicts_with_all = ["config", "dir"])]
     pub addr: Vec<String>,
-    /// Contact the members in this configuration file, with its CA and login [default:
-    /// `QUORATE_CONFIG`, or else /etc/quorate/replica.toml].
+    /// Connect to the members listed in this configuration file, using its CA and login [default:
+    /// `QUORATE_CONFIG` if set, otherwise /etc/quorate/replica.toml].
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     pub config: Option<PathBuf>,
-    /// Contact the local cluster in this directory [default: that of `quorate cluster`].
+    /// Connect to the local cluster in this directory [default: the same directory as
+    /// `quorate cluster`].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
 }
 
 impl ClusterAddressArgs {
-    /// Whether the default applies.
+    /// Whether none of the options was given, so that the default cluster is used.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.addr.is_empty() && self.config.is_none() && self.dir.is_none()
@@ -285,7 +295,8 @@ impl ClusterAddressArgs {
         if !self.addr.is_empty() {
             return Ok(self.addr.clone());
         }
-        // Clap would take the variable for an option, which conflicts with `--addr` and `--dir`.
+        // We read the variable ourselves, because clap would treat it like `--config` and report a
+        // conflict with `--addr` and `--dir`.
         let default = || if self.is_empty() { default_config() } else { None };
         if let Some(path) = &self.config.clone().or_else(default) {
             return Ok(Config::read_members(path)?
@@ -297,8 +308,8 @@ impl ClusterAddressArgs {
         let directory = manifest::directory(self.dir.as_deref())?;
         let manifest = Manifest::read(&directory)?.with_context(|| {
             format!(
-                "there is no cluster in {}: use --addr HOST:PORT with the address of a replica, \
-                 --config with a configuration file, or --dir with another directory",
+                "there is no cluster in {}: pass a replica's address with --addr HOST:PORT, a \
+                 configuration file with --config, or another directory with --dir",
                 directory.display()
             )
         })?;
@@ -306,14 +317,15 @@ impl ClusterAddressArgs {
     }
 }
 
-/// The configuration file for a command that names no cluster. `None` selects the local cluster.
+/// The configuration file to use when no cluster is specified. `None` selects the local cluster.
 fn default_config() -> Option<PathBuf> {
     location::from_environment().or_else(|| {
         let local = manifest::directory(None).ok();
         let prefers_packaged = match std::fs::metadata(PACKAGED_CONFIG) {
-            // Installing the package must not hide the `quorate cluster` in the other terminal.
+            // A running `quorate cluster` takes precedence, even if the package is installed.
             Ok(_) => !local.is_some_and(|path| ClusterDirectory::is_in_use(&path)),
-            // Unless this user has a local cluster, report that the file is unreadable.
+            // If this user has no local cluster, pick the unreadable file so that they see the
+            // permission error.
             Err(error) => {
                 error.kind() == std::io::ErrorKind::PermissionDenied
                     && !local.is_some_and(|path| path.exists())
@@ -326,7 +338,7 @@ fn default_config() -> Option<PathBuf> {
 /// `quorate init`
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// Time out after N seconds. Safe to run again.
+    /// Give up after N seconds. It is safe to run the command again.
     #[arg(long, value_name = "N", default_value_t = 30)]
     pub timeout: u64,
     /// The replicas.
@@ -340,10 +352,10 @@ pub struct StatusArgs {
     /// Print a JSON array with the status of each replica.
     #[arg(long)]
     pub json: bool,
-    /// Also show where the latency of recent writes went.
+    /// Also break down the latency of recent writes by stage.
     #[arg(long)]
     pub stages: bool,
-    /// What exit code 0 means.
+    /// What must be true for the command to exit with code 0.
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t = Requirement::Healthy)]
     pub require: Requirement,
     /// The cluster.
@@ -351,14 +363,14 @@ pub struct StatusArgs {
     pub cluster: ClusterAddressArgs,
 }
 
-/// The conditions of `quorate status --require`. Each includes the previous ones.
+/// The levels of `quorate status --require`. Each level includes the previous ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Requirement {
-    /// Every voter is up and has a recent write. Use this in a rolling restart.
+    /// Every voter is up and has applied a recent write. Use this during a rolling restart.
     SafeToStop,
-    /// Also, clients are not affected, for example by full memory or disks.
+    /// Like `safe-to-stop`, and nothing affects clients, such as a full disk or the memory limit.
     Healthy,
-    /// Also, there are no warnings, such as a certificate that expires soon.
+    /// Like `healthy`, and there are no warnings, such as a certificate that expires soon.
     NoWarnings,
 }
 
@@ -376,7 +388,7 @@ pub struct TransferArgs {
     /// ID of the new leader [default: the most suitable follower].
     #[arg(long, value_name = "NODE")]
     pub to: Option<u16>,
-    /// Time out after N seconds. Safe to run again.
+    /// Give up after N seconds. It is safe to run the command again.
     #[arg(long, value_name = "N", default_value_t = 30)]
     pub timeout: u64,
     /// The cluster.
@@ -390,7 +402,7 @@ pub struct RebuildArgs {
     /// Client address of the replica.
     #[arg(value_name = "HOST:PORT")]
     pub addr: String,
-    /// Time out after N seconds. The rebuild continues in the background.
+    /// Stop waiting after N seconds. The rebuild continues in the background.
     #[arg(long, value_name = "N", default_value_t = 600)]
     pub timeout: u64,
 }
@@ -398,10 +410,10 @@ pub struct RebuildArgs {
 /// `quorate checkpoint`
 #[derive(Debug, Args)]
 pub struct CheckpointArgs {
-    /// Client addresses of the replicas that take a checkpoint, comma separated.
+    /// Client addresses of the replicas that should take a checkpoint, comma separated.
     #[arg(required = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub addr: Vec<String>,
-    /// Time out after this many seconds. The checkpoint continues in the background.
+    /// Stop waiting after this many seconds. The checkpoint continues in the background.
     #[arg(long, default_value_t = 600, value_name = "SECONDS")]
     pub timeout: u64,
 }
@@ -410,15 +422,15 @@ pub struct CheckpointArgs {
 #[derive(Debug, Args)]
 #[command(allow_missing_positional = true)]
 pub struct BackupArgs {
-    /// Short for --addr. If a replica fails, the next one is tried.
+    /// Shorthand for --addr. If a replica fails, the next one is tried.
     #[arg(value_name = "HOST:PORT", conflicts_with_all = ["addr", "config", "dir"])]
     pub replicas: Option<String>,
-    /// The backup, or `-` for standard output. An existing file is replaced when the new backup is
-    /// complete.
+    /// File to write, or `-` for standard output. An existing file is replaced only once the new
+    /// backup is complete.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// Write an RDB file that Redis 7.0 and later, and Valkey, can load. This command then holds
-    /// all data in its memory.
+    /// Write an RDB file that Valkey and Redis 7.0 or later can load. With this option, the command
+    /// holds the whole data set in memory.
     #[arg(long)]
     pub rdb: bool,
     /// The cluster.
@@ -430,18 +442,18 @@ pub struct BackupArgs {
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("target").required(true)))]
 pub struct RestoreArgs {
-    /// The backup or the RDB file, or `-` for standard input.
+    /// Backup or RDB file to restore, or `-` for standard input.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// Create a local cluster of three replicas in this directory, for `quorate cluster`.
     #[arg(long, value_name = "DIR", group = "target")]
     pub dir: Option<PathBuf>,
-    /// Create the data directory of the replica with this configuration file. Can be repeated if
-    /// several replicas run on this machine.
+    /// Restore into the data directory of the replica that this file configures. Can be repeated if
+    /// several replicas run on this host.
     #[arg(long, value_name = "CONFIG", group = "target")]
     pub config: Vec<PathBuf>,
-    /// Import an RDB file without the records that Quorate does not support, such as functions and
-    /// the data of modules. Without this option they are listed, and nothing is imported.
+    /// When importing an RDB file, skip records that Quorate does not support, such as functions
+    /// and module data. Without this option, the command lists such records and imports nothing.
     #[arg(long)]
     pub skip_unsupported: bool,
 }
@@ -451,7 +463,7 @@ pub struct RestoreArgs {
 pub enum MemberCommand {
     /// List the members.
     ///
-    /// Without a leader, this shows what the running replicas know, and exits with 1.
+    /// If there is no leader, this shows what the running replicas know and exits with code 1.
     List(ClusterAddressArgs),
     /// Add a replica as a learner (non-voting) and wait until it has caught up.
     Add {
@@ -473,7 +485,7 @@ pub enum MemberCommand {
         #[command(flatten)]
         args: MemberArgs,
     },
-    /// Remove members one after the other, and wait until it is safe to stop them.
+    /// Remove members one at a time, and wait until it is safe to stop them.
     Remove {
         /// Replica IDs.
         #[arg(required = true, value_name = "NODE")]
@@ -482,16 +494,16 @@ pub enum MemberCommand {
         #[command(flatten)]
         args: MemberArgs,
     },
-    /// Replace a voter by another replica in one step.
+    /// Replace a voter with another replica in one step.
     ///
-    /// Adds the new replica, waits until it has caught up, replaces the old one, and waits until it
-    /// is safe to stop that one. Use the same ID twice to readmit a replica that lost its disk.
+    /// Adds the new replica, waits for it to catch up, swaps it in, and waits until it is safe to
+    /// stop the old one. To re-add a replica that lost its disk, pass the same ID twice.
     Replace {
         /// ID of the replica to remove.
         old: u16,
         /// ID of the replica to add.
         new: u16,
-        /// Peer address of the new replica, HOST:PORT, unless it is a member already.
+        /// Peer address of the new replica, HOST:PORT. Not needed if it is already a member.
         peer: Option<String>,
         /// Client address of the new replica, HOST:PORT.
         client: Option<String>,
@@ -499,18 +511,18 @@ pub enum MemberCommand {
         #[command(flatten)]
         args: MemberArgs,
     },
-    /// Make every member in a configuration file a voter, with the addresses in the file.
+    /// Make every member listed in a configuration file a voter, with the addresses from that file.
     ///
-    /// Skips members that match already. Keeps members that are not in the file, unless --prune
-    /// is given.
+    /// Members that already match are skipped. Members that are not in the file are kept, unless
+    /// you pass --prune.
     Ensure {
         /// Configuration file.
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Then remove the members that are not in the file.
+        /// Afterwards, remove the members that are not in the file.
         #[arg(long)]
         prune: bool,
-        /// The cluster; by default the members in FILE.
+        /// The cluster. Defaults to the members in FILE.
         #[command(flatten)]
         args: MemberArgs,
     },
@@ -534,7 +546,7 @@ pub struct MemberArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
-    /// Time out after this many seconds. Safe to run again: the command resumes where it stopped.
+    /// Give up after this many seconds. If you run the command again, it resumes where it stopped.
     #[arg(long, default_value_t = 300, value_name = "SECONDS")]
     pub timeout: u64,
 }
@@ -542,8 +554,8 @@ pub struct MemberArgs {
 /// `quorate doctor`
 #[derive(Clone, Debug, Default, Args)]
 pub struct DoctorArgs {
-    /// Directory for the durability checks [default: the data directory in --config, or else the
-    /// temporary directory].
+    /// Directory to run the durability checks in [default: the data directory from --config,
+    /// otherwise the temporary directory].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// Check the data directory and the RDMA device that this configuration file selects.
@@ -558,8 +570,8 @@ pub struct DoctorArgs {
     /// Fail unless this transport is usable [default: the one in --config].
     #[arg(long, value_enum)]
     pub transport: Option<TransportKind>,
-    /// Also write the output to this file, with the version of the kernel. It contains neither keys
-    /// nor data, and can be attached to an issue.
+    /// Also write the output and the kernel version to this file. The report contains no keys or
+    /// data, so you can attach it to an issue.
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
 }
@@ -567,18 +579,21 @@ pub struct DoctorArgs {
 /// `quorate log`
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
-    /// Print the records with their times and command names, and how far back the log reaches.
+    /// List the log records with their timestamps and command names, and show how far back the log
+    /// goes.
     Inspect(InspectArgs),
-    /// Verify all checksums of the log and the checkpoints. Exit code 0: intact; 1: damaged.
+    /// Verify all checksums in the log and the checkpoints. Exits with code 0 if they are intact,
+    /// and with 1 if there is corruption.
     Verify(LogArgs),
-    /// Print all records with their values, one JSON object per line. Exit code 1: a damaged log.
+    /// Print all records with their values, one JSON object per line. Exits with code 1 if the log
+    /// is corrupt.
     Export(LogArgs),
-    /// Show what the next start would truncate, and why.
+    /// Show what the replica would truncate from the log at its next start, and why.
     TruncateReport(LogArgs),
-    /// Skip the commands in a slot, if a state machine panics on them at every start.
+    /// Skip the commands in a slot that makes the state machine panic on every start.
     ///
-    /// Their effect is lost. Stop all replicas, and skip the slot in the log of each one that has
-    /// it: otherwise their states diverge. Without --accept-loss this is a dry run.
+    /// The effects of those commands are lost. Stop all replicas first, and skip the slot on every
+    /// replica that has it, or their states will diverge. Without --accept-loss this is a dry run.
     Skip(SkipArgs),
 }
 
@@ -588,10 +603,10 @@ pub struct SkipArgs {
     /// Log directory of a replica.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
-    /// The slot that the replica's status names.
+    /// Slot to skip, as reported in the replica's status.
     #[arg(value_name = "SLOT")]
     pub slot: u64,
-    /// Proceed.
+    /// Really skip the slot and lose its commands, instead of doing a dry run.
     #[arg(long)]
     pub accept_loss: bool,
 }
@@ -610,8 +625,8 @@ pub struct InspectArgs {
     /// Log directory of a replica.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
-    /// List only these commands, comma separated, with their positions for `quorate replay
-    /// --before`. Also finds them inside transactions and scripts.
+    /// List only these commands (comma separated), with the positions to pass to
+    /// `quorate replay --before`. Also finds them inside transactions and scripts.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub command: Vec<String>,
 }
@@ -619,11 +634,11 @@ pub struct InspectArgs {
 /// `quorate replay`
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
-    /// Log directory of a replica, with its checkpoints.
+    /// Log directory of a replica, including its checkpoints.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
-    /// Last slot to apply, or a time with its zone, such as 2027-01-31T14:05:00Z [default: the last
-    /// slot that is known to be committed].
+    /// Last slot to apply, or a timestamp with a time zone, such as 2027-01-31T14:05:00Z [default:
+    /// the last slot known to be committed].
     #[arg(long, value_name = "SLOT|TIME", value_parser = point_in_time::parse_slot_or_time)]
     pub to: Option<Target>,
     /// Stop just before the command at this position, which `quorate log inspect` prints as
@@ -631,11 +646,11 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "POSITION", conflicts_with = "to",
           value_parser = point_in_time::parse_position)]
     pub before: Option<Target>,
-    /// Print the digest after each slot. Diff the output of two replicas to find where they
+    /// Print the state digest after each slot. Diff the output of two replicas to find where they
     /// diverge.
     #[arg(long)]
     pub slots: bool,
-    /// Write the state to this file as a backup for `quorate restore`; `-` for standard output.
+    /// Save the state to this file as a backup for `quorate restore`. Use `-` for standard output.
     #[arg(long, value_name = "FILE")]
     pub export: Option<PathBuf>,
 }
@@ -646,12 +661,12 @@ pub struct RecoverArgs {
     /// Configuration file of the surviving replica. The replica must be stopped.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Add the entries from the directory of another surviving replica, or from a copy of it. The
-    /// directory is not changed. Can be repeated.
+    /// Also use the log entries in another surviving replica's directory, or in a copy of it. That
+    /// directory is not modified. Can be repeated.
     #[arg(long, value_name = "DIR")]
     pub merge: Vec<PathBuf>,
-    /// Recover from a learner's directory or a replacement disk, which may lack any amount of data.
-    /// Use this only if no voter's directory is left.
+    /// Recover from a learner's directory or a replacement disk, which may be missing any amount of
+    /// data. Use this only if no voter's directory is left.
     #[arg(long)]
     pub from_non_voter: bool,
     /// Proceed despite possible data loss. Pass the cluster ID printed by the dry run.

@@ -1,4 +1,5 @@
-//! `quorate completions` and `quorate man`: files that are generated from the command line.
+//! `quorate completions` and `quorate man`: generate shell completions and man pages from the
+//! argument definitions.
 
 use crate::arguments::Cli;
 use anyhow::{Context, Result};

@@ -1,7 +1,8 @@
-//! The configuration file of `quorate serve`, in TOML. `docs/configuration.md` and
-//! `docs/tuning.md` document every key.
+//! The TOML configuration file for `quorate serve`. Every key is documented in
+//! `docs/reference/configuration.md`.
 //!
-//! An optional key overrides the default of [`NodeOptions`], which states it.
+//! Optional keys override the corresponding field of [`NodeOptions`], where the defaults are
+//! documented.
 
 pub mod location;
 pub mod memory;
@@ -45,7 +46,7 @@ pub struct Config {
     /// Limits.
     #[serde(default)]
     pub limits: LimitConfig,
-    /// The RDMA device, where the transport is `rdma`.
+    /// The RDMA device to use if the transport is `rdma`.
     #[serde(default, skip_serializing_if = "RdmaConfig::is_default")]
     pub rdma: RdmaConfig,
     /// Checkpoints and log retention.
@@ -60,7 +61,7 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaConfig {
-    /// Replica ID, 1..=65535: that of one of the members.
+    /// Replica ID, 1..=65535. It must match one of the members.
     pub node: u16,
     /// Directory of the log and the checkpoints. [`Config::read`] fills in the default.
     #[serde(default)]
@@ -73,10 +74,11 @@ pub struct ReplicaConfig {
     pub transport: TransportKind,
     /// Listen address for peers, if it differs from the member's `peer` address.
     pub listen_peer: Option<String>,
-    /// File with the secret with which replicas authenticate each other, the same for all. While
-    /// it is changed there are two, one on each line.
+    /// File containing the shared secret that replicas use to authenticate each other. During a
+    /// rotation it holds two secrets, one per line.
     pub secret_file: Option<PathBuf>,
-    /// Listen beyond loopback although there is no secret or TLS, or although there are no users.
+    /// Allow listening on non-loopback addresses without a secret or TLS, or without any users
+    /// configured.
     #[serde(default, skip_serializing_if = "is_false")]
     pub trusted_network: bool,
     /// PEM file with the certificate for connections between replicas. Enables TLS for them.
@@ -85,15 +87,14 @@ pub struct ReplicaConfig {
     pub tls_key: Option<PathBuf>,
     /// PEM file with the CAs that sign the certificates of the replicas.
     pub tls_ca: Option<PathBuf>,
-    /// [`NodeOptions::dedicated_core`]: the processor on which the replica's thread polls. A
-    /// negative number counts from the last processor on which the process may run.
+    /// The CPU on which the replica's thread polls; see [`NodeOptions::dedicated_core`]. A negative
+    /// number counts back from the last CPU that the process may run on.
     pub dedicated_core: Option<isize>,
     /// [`NodeOptions::readmit`].
     pub readmit: Option<bool>,
     /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one.
     pub priority: Option<u8>,
-    /// Upper limit for the protocol version, so that the cluster stays compatible with older
-    /// programs.
+    /// Highest protocol version to use, so that the cluster stays compatible with older binaries.
     pub protocol_max: Option<u16>,
 }
 
@@ -104,7 +105,7 @@ pub enum TransportKind {
     /// TCP.
     #[default]
     Tcp,
-    /// RDMA, with fallback to TCP. Needs a device.
+    /// RDMA, with fallback to TCP. Needs an RDMA device.
     Rdma,
     /// Shared memory, between replicas on one machine.
     Shm,
@@ -137,11 +138,11 @@ pub enum OnFollower {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Followers {
-    /// When an entry is durable.
+    /// A follower votes once it has made an entry durable.
     #[default]
     Active,
-    /// When an RDMA write to their memory completes. Needs the transport `rdma` or
-    /// `shm`, and the durability `memory`.
+    /// A completed RDMA write to a follower's memory counts as its vote. Needs transport `rdma` or
+    /// `shm`, and durability `memory`.
     Passive,
 }
 
@@ -170,12 +171,12 @@ pub struct MemberConfig {
 pub struct ClientConfig {
     /// Listen address, if it differs from the member's `client` address.
     pub listen: Option<String>,
-    /// Listen address for clients over RDMA, with Valkey's protocol; by default there is none.
+    /// Listen address for clients that use Valkey's RDMA protocol. Disabled by default.
     pub listen_rdma: Option<String>,
-    /// Limit of the registered memory of all clients over RDMA, in bytes.
+    /// Limit on the total registered memory for RDMA clients, in bytes.
     #[serde(with = "units::size")]
     pub rdma_memory_max: usize,
-    /// Commands at a follower: `forward` them to the leader, or `redirect` the client.
+    /// Whether a follower should `forward` commands to the leader or `redirect` the client.
     pub on_follower: OnFollower,
     /// Maximum number of connections; by default [`CONNECTIONS_MAX`], or fewer with little memory.
     pub connections_max: Option<usize>,
@@ -190,25 +191,25 @@ pub struct ClientConfig {
     /// Disconnect a client after this long without a request; 0 for never.
     #[serde(with = "units::duration")]
     pub idle_timeout: Option<Duration>,
-    /// File of users; by default every client has all permissions.
+    /// ACL file that defines the users. Without it, every client has all permissions.
     pub users: Option<PathBuf>,
     /// File with the `USER:PASSWORD` that administrative commands log in with. The replica itself
     /// does not read it.
     pub admin_login_file: Option<PathBuf>,
     /// Whether clients may run Lua scripts.
     pub scripts: bool,
-    /// The name of the service that clients of Sentinel ask for.
+    /// The service name that Sentinel clients ask for.
     pub sentinel_name: String,
-    /// Also listen on the client port plus this number, as a Sentinel that needs no login.
+    /// Also listen on the client port plus this offset, as a Sentinel that needs no login.
     pub sentinel_port_offset: Option<u16>,
     /// Memory for the buffered requests and unread replies of all connections.
     #[serde(with = "units::size")]
     pub buffer_bytes_max: Option<usize>,
-    /// File of the replica's certificate; by default there is no TLS.
+    /// File with the replica's certificate. TLS is disabled by default.
     pub tls_certificate: Option<PathBuf>,
     /// File of the certificate's private key.
     pub tls_key: Option<PathBuf>,
-    /// File of CAs; if set, clients need a certificate that one of them signed.
+    /// File with CA certificates. If set, clients need a certificate signed by one of them.
     pub tls_ca: Option<PathBuf>,
     /// Whether clients without TLS are rejected.
     pub tls_only: bool,
@@ -220,7 +221,7 @@ pub const CONNECTIONS_MAX: usize = 10_000;
 /// The shortest `stall_timeout`. A NIC retries for about this long before it reports an error.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
-/// `[rdma]`: by default, the device with the peer address.
+/// `[rdma]`. By default, the replica uses the device that has its peer address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RdmaConfig {
@@ -230,7 +231,7 @@ pub struct RdmaConfig {
     pub port: Option<u8>,
     /// IP address of the RDMA connections. By default the peer address, if the device has it.
     pub address: Option<std::net::IpAddr>,
-    /// Traffic class of the packets: DSCP and ECN bits. By default that of the host.
+    /// Traffic class of the packets (DSCP and ECN bits). Defaults to the host's setting.
     pub traffic_class: Option<u8>,
     /// Fall back to TCP when the peer's device does not respond for this long. By default 1 s.
     #[serde(with = "units::duration")]
@@ -271,7 +272,8 @@ pub struct TimerConfig {
     /// Heartbeat interval.
     #[serde(with = "units::duration")]
     pub heartbeat: Option<Duration>,
-    /// At least three heartbeat intervals. Each timeout is randomized, up to twice this.
+    /// Election timeout, which must be at least three heartbeat intervals. Each actual timeout is
+    /// randomized, up to twice this value.
     #[serde(with = "units::duration")]
     pub election_timeout: Option<Duration>,
     /// Leader lease duration. Under a lease the leader serves reads without a quorum round trip. 0
@@ -286,11 +288,11 @@ pub struct TimerConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitConfig {
-    /// The memory that this replica may use; by default that of its control group or machine. The
-    /// defaults of the other limits follow from it.
+    /// The memory that this replica may use. Defaults to the cgroup limit or the host's RAM. The
+    /// defaults of the other limits are derived from it.
     #[serde(with = "units::size")]
     pub memory_bytes: Option<u64>,
-    /// Maximum size of the data of a new cluster; 0 for no limit.
+    /// Initial limit on the size of the data set in a new cluster; 0 for no limit.
     #[serde(with = "units::size")]
     pub memory_max: Option<u64>,
 }
@@ -302,7 +304,8 @@ pub struct CheckpointConfig {
     /// Take a checkpoint after this many log bytes; 0 disables this trigger.
     #[serde(with = "units::size")]
     pub log_bytes: Option<u64>,
-    /// Take a checkpoint when a restart would apply the log for this long; 0 disables this.
+    /// Take a checkpoint when replaying the log after a restart would take this long; 0 disables
+    /// this trigger.
     #[serde(with = "units::duration")]
     pub replay_time: Option<Duration>,
     /// Number of checkpoints to keep.
@@ -310,7 +313,7 @@ pub struct CheckpointConfig {
     /// How far back a point-in-time restore should reach.
     #[serde(with = "units::duration")]
     pub history: Option<Duration>,
-    /// Log bytes after which `history` ends early.
+    /// Maximum amount of log to keep for `history`, in bytes.
     #[serde(with = "units::size")]
     pub history_bytes: Option<u64>,
     /// Bandwidth limit for checkpoints in bytes per second; 0 for no limit.
@@ -344,7 +347,7 @@ pub struct UnstableConfig {
     pub checkpoint_slots: Option<u64>,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the shape that serde asks for")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn is_false(value: &bool) -> bool {
     !value
 }
@@ -405,7 +408,7 @@ impl TimerConfig {
 }
 
 impl LimitConfig {
-    /// By how much the buffers shrink for `memory_bytes`.
+    /// The factor by which buffers are scaled down to fit `memory_bytes`.
     #[must_use]
     pub fn scale(&self) -> BufferScale {
         self.memory_bytes.map_or_else(BufferScale::default, BufferScale::new)
@@ -414,7 +417,8 @@ impl LimitConfig {
 
 impl CheckpointConfig {
     fn apply(&self, options: &mut NodeOptions) {
-        // Whoever shrinks the log wants to save disk space, which the default history would undo.
+        // Someone who lowers `log_bytes` wants to save disk space, and the default history would
+        // defeat that.
         let is_small = |bytes| (1..options.checkpoint_log_bytes).contains(&bytes);
         if self.log_bytes.is_some_and(is_small) && self.history_bytes.is_none() {
             options.history = Duration::ZERO;
@@ -453,23 +457,24 @@ fn replace<T>(default: &mut T, configured: Option<T>) {
 const QUIESCE_AFTER_HEARTBEATS: u32 = 40;
 /// Size of a command without its value: key, options, framing.
 pub const COMMAND_OVERHEAD_BYTES: usize = 256 << 10;
-/// The possible limits on a value. With the lowest one a client can still log in and raise it. With
-/// the highest one, a command and its overhead fit one message between replicas.
+/// The allowed range for the value size limit. At the minimum, a client can still log in and raise
+/// the limit. At the maximum, a command and its overhead still fit in one message between replicas.
 pub const VALUE_BYTES_RANGE: RangeInclusive<usize> = 1024..=31 << 20;
-/// The size of a ring is that of two commands, within these bounds. Rings are locked memory with
-/// RDMA, and a value that does not fit travels in fragments.
+/// A ring is sized to hold two commands, within these bounds. We cap it because RDMA pins rings in
+/// memory, and a value that does not fit can be sent in fragments.
 const RING_BYTES_RANGE: RangeInclusive<usize> = 4 << 20..=16 << 20;
-/// However little memory there is, the log has this much in flight, and as much for slow followers.
+/// Minimum size of the in-flight window and of the cache for slow followers, even if memory is
+/// scarce.
 const LOG_BUFFER_BYTES_MIN: usize = 4 << 20;
-/// Lower limit for `memory_bytes`. A lower number is probably meant in another unit.
+/// Minimum for `memory_bytes`. A smaller number probably means that the unit was left out.
 const MEMORY_BYTES_MIN: u64 = 16 << 20;
-/// The timeouts of requests stand still for this long while one command runs, and a leader keeps
-/// its role. It covers the longest script that the default `command-time-limit` permits.
+/// While a single command runs, request timeouts are paused and the leader keeps its role for up to
+/// this long. This covers the longest script that the default `command-time-limit` allows.
 const EXECUTION_GRACE: Duration = Duration::from_secs(180);
 
 impl Config {
-    /// The members in a file, for a command that connects to them. Its requests then use the
-    /// file's credentials.
+    /// Reads the members from a file, for a command that will connect to them. Later requests use
+    /// the credentials from this file.
     ///
     /// # Errors
     /// As [`Config::read`].
@@ -485,7 +490,7 @@ impl Config {
     /// If the file is unreadable, or as [`Config::parse`] and [`Config::check`].
     pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path)
-            .with_context(|| format!("cannot read the configuration {}", path.display()))?;
+            .with_context(|| format!("cannot read the configuration file {}", path.display()))?;
         let mut config = Self::parse(&text).with_context(|| path.display().to_string())?;
         let path = std::path::absolute(path)?;
         config.resolve_paths(path.parent().unwrap_or(&path));
@@ -496,8 +501,8 @@ impl Config {
     /// Parses the text of a file.
     ///
     /// # Errors
-    /// The first error and its line; for an unknown key, also the nearest known one. All obsolete
-    /// keys are reported together, with their replacements.
+    /// Reports the first error with its line number, and suggests the closest match for an unknown
+    /// key. All obsolete keys are reported together, with their replacements.
     pub fn parse(text: &str) -> Result<Self> {
         let obsolete = obsolete::instructions(&text.parse()?);
         ensure!(obsolete.is_empty(), "the file has obsolete keys:\n  {}", obsolete.join("\n  "));
@@ -507,23 +512,30 @@ impl Config {
     /// Checks that the values are valid and consistent.
     ///
     /// # Errors
-    /// Names the key, and what to write instead.
+    /// If a value is invalid. The message gives the key and says what to write instead.
     pub fn check(&self) -> Result<()> {
         let node = self.replica.node;
 
         if self.member(node).is_none() {
-            bail!("replica.node is {node}, but no [[member]] has this ID");
+            bail!(
+                "replica.node is {node}, but no [[member]] has this ID: correct replica.node, or \
+                 add a [[member]] table for this replica"
+            );
         }
         check_transport(self.replica.transport).context("replica.transport")?;
         check_followers(self).context("unstable.followers")?;
-        if let Some(core) = self.replica.dedicated_core.filter(|core| processor(*core).is_none()) {
+        if let Some(core) = self.replica.dedicated_core.filter(|core| cpu_number(*core).is_none()) {
             bail!(
-                "replica.dedicated_core is {core}, but this process has fewer processors: use -1"
+                "replica.dedicated_core is {core}, but this process does not have that many CPUs: \
+                 use -1 for the last CPU"
             );
         }
         let client = &self.client;
         if client.tls_certificate.is_some() != client.tls_key.is_some() {
-            bail!("set both client.tls_certificate and client.tls_key");
+            bail!(
+                "client TLS needs a certificate and a key: set both client.tls_certificate and \
+                 client.tls_key"
+            );
         }
         if client.tls_ca.is_some() && client.tls_certificate.is_none() {
             bail!("client.tls_ca requires client.tls_certificate and client.tls_key");
@@ -531,38 +543,51 @@ impl Config {
         let ReplicaConfig { tls_certificate, tls_key, tls_ca, .. } = &self.replica;
         let files = [tls_certificate, tls_key, tls_ca].into_iter().filter(|file| file.is_some());
         if ![0, 3].contains(&files.count()) {
-            bail!("set replica.tls_certificate, replica.tls_key and replica.tls_ca, or none");
+            bail!(
+                "TLS between replicas is only partly configured: set all of \
+                 replica.tls_certificate, replica.tls_key and replica.tls_ca, or none of them"
+            );
         }
         if !client.tls_only && client.tls_certificate.is_none() {
-            bail!("client.tls_only has no effect without client.tls_certificate");
+            bail!(
+                "client.tls_only has no effect without client.tls_certificate: remove it, or \
+                 configure a certificate"
+            );
         }
         if client.listen_rdma.is_some() {
             check_transport(TransportKind::Rdma).context("client.listen_rdma")?;
             if client.tls_only && client.tls_certificate.is_some() {
                 bail!(
-                    "clients over RDMA have no TLS: remove client.listen_rdma, or permit plaintext \
-                     with client.tls_only = false"
+                    "RDMA client connections do not support TLS: remove client.listen_rdma, or \
+                     allow plaintext with client.tls_only = false"
                 );
             }
         }
         if let Some(timeout) = self.rdma.stall_timeout.filter(|it| *it < STALL_TIMEOUT_MIN) {
-            bail!("rdma.stall_timeout is {timeout:?}: use {STALL_TIMEOUT_MIN:?} or more");
+            bail!(
+                "rdma.stall_timeout is {timeout:?}, which is too short: use {STALL_TIMEOUT_MIN:?} \
+                 or more"
+            );
         }
         if self.replica.transport == TransportKind::Tcp && !self.rdma.is_default() {
-            bail!("[rdma] has no effect over TCP: set replica.transport, or remove the section");
+            bail!(
+                "[rdma] has no effect with the TCP transport: set replica.transport = \"rdma\", \
+                 or remove the section"
+            );
         }
         if !VALUE_BYTES_RANGE.contains(&self.value_bytes_max()) {
             let (min, max) = VALUE_BYTES_RANGE.into_inner();
             let [min, max] = [min, max].map(|bytes| ByteSize(bytes as u64));
             bail!(
-                "client.value_bytes_max is {} bytes: use {min} to {max}, which a follower can \
-                 forward to the leader",
+                "client.value_bytes_max is {} bytes, which is out of range: use {min} to {max}, \
+                 so that a follower can forward any value to the leader",
                 self.value_bytes_max()
             );
         }
         if let Some(bytes @ ..MEMORY_BYTES_MIN) = self.limits.memory_bytes {
             bail!(
-                "limits.memory_bytes is {bytes} bytes: use {} or more, for example \"4GiB\"",
+                "limits.memory_bytes is {bytes} bytes, which is too small: use {} or more, for \
+                 example \"4GiB\"",
                 ByteSize(MEMORY_BYTES_MIN)
             );
         }
@@ -581,7 +606,10 @@ impl Config {
             ("unstable.spin", unstable.spin, Duration::ZERO, seconds(10)),
         ] {
             if let Some(time) = time.filter(|time| !(min..=max).contains(time)) {
-                bail!("{key} is {time:?}: use {min:?} to {max:?} (\"m\" means minutes)");
+                bail!(
+                    "{key} is {time:?}, which is out of range: use {min:?} to {max:?} (note that \
+                     \"m\" means minutes and \"ms\" milliseconds)"
+                );
             }
         }
         for (key, bytes) in [
@@ -616,12 +644,12 @@ impl Config {
         } = options;
         match error.option {
             "heartbeat_interval" => bail!(
-                "timers.heartbeat is {heartbeat:?} and timers.election_timeout is {timeout:?}: the \
-                 timeout must be at least three heartbeats"
+                "timers.heartbeat is {heartbeat:?} and timers.election_timeout is {timeout:?}: \
+                 the timeout must be at least three times the heartbeat interval"
             ),
             "lease" => bail!(
                 "timers.lease is {lease:?}: it must be between three heartbeats ({:?}) and \
-                 timers.election_timeout ({timeout:?}), or 0 for no lease",
+                 timers.election_timeout ({timeout:?}), or 0 to disable leases",
                 3 * heartbeat
             ),
             "checkpoints_kept" => bail!("checkpoints.keep is 0: it must be at least 1"),
@@ -631,8 +659,9 @@ impl Config {
         }
     }
 
-    /// The limit on values in a new cluster. The default admits a job of 10 MB in base64, as Celery
-    /// sends it. Each queue may hold one value beyond its limit, so below 4 GiB it is lower.
+    /// The value size limit for a new cluster. The default fits a 10 MB job in base64, which is how
+    /// Celery sends it. With less than 4 GiB of memory the default is lower, because each internal
+    /// queue may exceed its limit by one value.
     #[must_use]
     pub fn value_bytes_max(&self) -> usize {
         let by_memory = self.limits.scale().of(48 << 20).clamp(8 << 20, 16 << 20);
@@ -653,7 +682,8 @@ impl Config {
         self.timers.apply(&mut options);
         options.window_bytes_max =
             self.limits.scale().of(options.window_bytes_max).max(LOG_BUFFER_BYTES_MIN);
-        // The other media are memory of some kind, which is too scarce to fill by default.
+        // The other storage backends use some kind of memory, which is too scarce to fill with
+        // history by default.
         if self.replica.durability == MediumKind::File {
             options.history = Duration::from_hours(1);
         }
@@ -672,14 +702,15 @@ impl Config {
         options.execution_grace = EXECUTION_GRACE;
         let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
         options.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
-        options.dedicated_core = self.replica.dedicated_core.and_then(processor);
+        options.dedicated_core = self.replica.dedicated_core.and_then(cpu_number);
         options
     }
 }
 
-/// The number of the processor that [`ReplicaConfig::dedicated_core`] means. Kubernetes assigns
-/// processors when a container starts, so a file cannot name them.
-fn processor(core: isize) -> Option<usize> {
+/// Resolves [`ReplicaConfig::dedicated_core`] to a CPU number. Negative values exist because
+/// Kubernetes assigns CPUs when a container starts, so a configuration file can't know their
+/// numbers.
+fn cpu_number(core: isize) -> Option<usize> {
     if core >= 0 {
         return Some(core.unsigned_abs());
     }
@@ -690,7 +721,7 @@ fn processor(core: isize) -> Option<usize> {
 /// Checks that this build includes the transport.
 ///
 /// # Errors
-/// The alternatives.
+/// If it does not. The message lists the alternatives.
 pub fn check_transport(transport: TransportKind) -> Result<()> {
     match transport {
         TransportKind::Rdma if !cfg!(feature = "rdma") => {
@@ -706,37 +737,38 @@ pub fn check_transport(transport: TransportKind) -> Result<()> {
     }
 }
 
-/// Checks a size of segments for any medium. The log does so only when it is opened.
+/// Checks that a segment size is valid for every storage backend. The log itself only checks this
+/// when it is opened.
 fn check_segment(bytes: u64) -> Result<()> {
     if (16 << 10..=1 << 30).contains(&bytes) && bytes.is_multiple_of(4096) {
         return Ok(());
     }
-    bail!("{bytes} is not possible: use a multiple of 4096 from 16 KiB to 1 GiB")
+    bail!("{bytes} is not a valid segment size: use a multiple of 4096 from 16 KiB to 1 GiB")
 }
 
-/// Checks that the mode of the followers matches the transport and the durability.
+/// Checks that the follower mode is compatible with the transport and the durability setting.
 ///
 /// # Errors
-/// What does not match, and what to do.
+/// If it is not. The message says what to change.
 pub fn check_followers(Config { replica, unstable, .. }: &Config) -> Result<()> {
     if unstable.followers == Followers::Active {
         return Ok(());
     }
     if replica.transport == TransportKind::Tcp {
         bail!(
-            "passive followers require transport = \"rdma\" or \"shm\": set it, or use \
-                    \"active\""
+            "passive followers require transport = \"rdma\" or \"shm\": change the transport, or \
+             set followers = \"active\""
         );
     }
     let reason = match replica.durability {
         MediumKind::Memory => return Ok(()),
-        MediumKind::Dax => "memory on a DAX file system cannot be registered with the device",
-        MediumKind::Emulated => "it must survive a crash of all processes",
-        _ => "it must survive power failure",
+        MediumKind::Dax => "DAX memory cannot be registered with the RDMA device",
+        MediumKind::Emulated => "a vote must survive a crash of all processes",
+        _ => "a vote must survive power failure",
     };
     bail!(
-        "passive followers vote with their memory alone, and durability = \"{}\" is more: \
-         {reason}. Use durability = \"memory\", or \"active\"",
+        "passive followers vote as soon as an entry is in their RAM, so they cannot be used with \
+         durability = \"{}\" ({reason}): set durability = \"memory\" or followers = \"active\"",
         replica.durability
     )
 }

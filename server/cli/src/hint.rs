@@ -1,6 +1,7 @@
-//! [`Hint`]: the server command or setting that fixes an error of the library.
+//! Adds a [`Hint`] to library errors, pointing to the server command or setting that fixes them.
 //!
-//! The library describes a remedy in general terms, because each application has its own commands.
+//! The library can only describe a remedy in general terms, because every application that embeds
+//! it has different commands.
 
 use quorate::StartError;
 use quorate::errors::{NodeError, OpenError};
@@ -33,10 +34,12 @@ pub fn find(error: &anyhow::Error) -> Option<String> {
 impl Hint for Problem {
     fn hint(&self) -> Option<String> {
         let hint = match self {
-            Self::LogDamaged { .. } => "`quorate log verify` shows what is corrupt",
+            Self::LogCorrupt { .. } => "Run `quorate log verify DIR` to see what is corrupt",
             Self::LogLostByReboot => "See `quorate recover --help`",
-            Self::Diverged { can_rebuild: true, .. } => "Run `quorate rebuild` with its address",
-            Self::StateMachineFailed { .. } => "`quorate log skip` skips a slot",
+            Self::Diverged { can_rebuild: true, .. } => {
+                "Run `quorate rebuild HOST:PORT` with this replica's client address"
+            }
+            Self::StateMachineFailed { .. } => "To skip the slot, see `quorate log skip --help`",
             Self::NoCluster { .. } => {
                 "Run `quorate init` to create a cluster, or `quorate member add` to join one"
             }
@@ -44,7 +47,10 @@ impl Hint for Problem {
             Self::VoteLost { node } | Self::RolledBack { node, .. } => {
                 &format!("Run `quorate member replace {node} {node}`")
             }
-            Self::CheckpointFailed { .. } => "`quorate checkpoint` with its address retries now",
+            Self::CheckpointFailed { .. } => {
+                "To retry now, run `quorate checkpoint HOST:PORT` with this replica's client \
+                 address"
+            }
             Self::TimeAhead { .. } => "Run `quorate reset-time`",
             _ => return None,
         };
@@ -58,9 +64,9 @@ impl Hint for StartError {
             Self::Log(error) | Self::Restore(quorate::backup::RestoreError::Open(error)) => {
                 error.hint()
             }
-            Self::Node(NodeError::Protocol { .. }) => {
-                Some("The limit is `protocol_max` under [replica]".into())
-            }
+            Self::Node(NodeError::Protocol { .. }) => Some(
+                "Check `protocol_max` under [replica], which limits the protocol version".into(),
+            ),
             #[cfg(feature = "rdma")]
             Self::Transport(error) => rdma_hint(error.get_ref()?),
             _ => None,
@@ -89,8 +95,8 @@ impl Hint for OpenError {
     fn hint(&self) -> Option<String> {
         let medium = match self {
             Self::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
-                let hint = "The data directory and its files must belong to the user that runs \
-                            the replica. After a restore as root, run `chown -R` on it";
+                let hint = "The data directory and its files must belong to the user that runs the \
+                     replica. If you restored it as root, fix the owner with `chown -R`";
                 return Some(hint.into());
             }
             Self::NotALog { directory, .. } if directory.join("log/superblock").exists() => {
@@ -101,8 +107,8 @@ impl Hint for OpenError {
             _ => return None,
         };
         Some(format!(
-            "To use that medium, set durability = \"{medium}\" under [replica], or run `quorate \
-             cluster --durability {medium}`"
+            "To switch to the `{medium}` storage backend, set durability = \"{medium}\" under \
+             [replica], or run `quorate cluster --durability {medium}`"
         ))
     }
 }
@@ -112,7 +118,7 @@ impl Hint for RecoverError {
         let hint = match self {
             Self::Open(error) => return error.hint(),
             Self::IncompleteLog { .. } => {
-                "`quorate replay --to SLOT --export FILE` writes a backup"
+                "To save the state as a backup, run `quorate replay DIR --to SLOT --export FILE`"
             }
             Self::TooFarAhead { .. } => "Pass the other directory with `--merge`",
             _ => return None,

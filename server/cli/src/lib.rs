@@ -1,21 +1,22 @@
-//! The command line and the configuration of the `quorate` server, and those of its commands that
-//! handle no data.
+//! Argument parsing and configuration for the `quorate` server, plus the subcommands that don't
+//! touch the data set.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | [`arguments`], [`config`] | the command line and the configuration file |
-//! | [`local`] | `quorate cluster`: a cluster of processes on this machine |
-//! | [`setup`] | `quorate setup`: the files of a secured cluster |
-//! | [`admin`] | commands for a running cluster, and their client |
-//! | [`problem`], [`hint`] | the server's own problems, and the commands that fix an error |
-//! | [`doctor`] | `quorate doctor`: what this machine supports |
+//! | [`local`] | `quorate cluster`: runs a cluster of processes on this host |
+//! | [`setup`] | `quorate setup`: generates configuration files and credentials |
+//! | [`admin`] | commands that administer a running cluster |
+//! | [`problem`], [`hint`] | server-level health problems, and hints on how to fix errors |
+//! | [`doctor`] | `quorate doctor`: checks what this host supports |
 //! | [`mod@bench`] | `quorate bench`: checks and measures hosts |
 //!
-//! # Why this is a crate of its own
+//! # Why this is a separate crate
 //!
-//! The derived parsers of arguments, TOML and JSON are large, and run once per command. Cargo sets
-//! the optimization per crate, so `cargo build --release` can leave them unoptimized. Code that
-//! runs for each write, read or key belongs to `quorate-server` instead.
+//! The derived parsers for arguments, TOML and JSON are large, but run only once per command. Cargo
+//! sets the optimization level per crate, so keeping them here lets `cargo build --release` skip
+//! optimizing them. Code that runs for every write, read or key belongs in `quorate-server`
+//! instead.
 #![forbid(unsafe_code)]
 
 #[macro_use]

@@ -1,8 +1,8 @@
-//! Log output of the program.
+//! Log output.
 //!
-//! A thread writes the log to standard error. An output that fails or blocks, such as a full disk,
-//! a stopped terminal or a pipe without a reader, therefore affects no other thread. While the
-//! queue of the thread is full, lines are dropped.
+//! A dedicated thread writes log lines to standard error, so that a failing or blocked output (a
+//! full disk, a stopped terminal, a pipe without a reader) can't affect any other thread. If that
+//! thread's queue is full, lines are dropped.
 
 use crate::arguments::LogFormat;
 use anyhow::{Context, Result, anyhow};
@@ -18,16 +18,16 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Maximum number of lines that wait for the output.
+/// Maximum number of queued lines.
 const QUEUE_LINES: usize = 4096;
-/// Maximum time to wait for the output when the process or a thread ends.
+/// Maximum time to wait for the queue to drain when the process or a thread exits.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
 enum Message {
     Line(Vec<u8>),
-    /// Reports that everything before was written.
+    /// Asks for a notification once all earlier lines have been written.
     Finish(SyncSender<()>),
 }
 
@@ -83,16 +83,22 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
         }
         let lost = dropped.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            let _ = writeln!(output, "{lost} log lines were dropped: the output was too slow");
+            let _ = writeln!(
+                output,
+                "{lost} log lines were dropped because standard error could not keep up"
+            );
         }
     }
 }
 
-/// Parses directives that are separated by commas. [`Targets`] itself would take an empty one as
-/// the level `error`, and a space as a part of a module's name.
+/// Parses comma-separated filter directives. We clean them up first, because [`Targets`] would read
+/// an empty directive as the level `error`, and a space as part of a module name.
 fn parse_filter(filter: &str) -> Result<Targets> {
     let directives: Vec<_> = filter.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
-    directives.join(",").parse().map_err(|error| anyhow!("--log {filter}: {error}"))
+    directives
+        .join(",")
+        .parse()
+        .map_err(|error| anyhow!("invalid filter in --log {filter}: {error}"))
 }
 
 /// Starts logging to standard error.
@@ -101,7 +107,7 @@ fn parse_filter(filter: &str) -> Result<Targets> {
 /// When the filter is malformed, or the system cannot create a thread.
 pub fn start(filter: &str, format: LogFormat) -> Result<()> {
     let targets = parse_filter(filter)?;
-    let queue = Queue::start(io::stderr()).context("cannot start the thread for the log")?;
+    let queue = Queue::start(io::stderr()).context("cannot start the logging thread")?;
     let queue = QUEUE.get_or_init(|| queue).clone();
     std::panic::set_hook(Box::new(report_panic));
 
@@ -116,7 +122,7 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
     Ok(())
 }
 
-/// Prints a line to standard error, behind all log lines.
+/// Prints a line to standard error, after all queued log lines.
 pub fn print(line: &str) {
     let line = format!("{line}\n");
     // Either output may be closed.
@@ -126,14 +132,14 @@ pub fn print(line: &str) {
     };
 }
 
-/// Waits until the log is written, at most for a second.
+/// Waits up to a second for queued log lines to be written.
 pub fn finish() {
     if let Some(queue) = QUEUE.get() {
         queue.finish();
     }
 }
 
-/// Prints what the standard library prints, without blocking the thread forever.
+/// Prints the same message as the standard panic hook, but never blocks the thread forever.
 fn report_panic(panic: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let backtrace = Backtrace::capture();

@@ -1,18 +1,18 @@
-//! Printing without a panic.
+//! Print macros that don't panic.
 //!
-//! The macros of the standard library panic when the output is closed, for example by `| head`.
-//! With the macros here, the rest of the output is lost, and the command continues. They replace
-//! the others in this crate. A file of `quorate-server` that prints must import them.
+//! The standard library's macros panic when the output is closed, for example by `| head`. These
+//! versions drop the remaining output and let the command continue. They shadow the standard macros
+//! throughout this crate, but any file in `quorate-server` that prints has to import them.
 
 use std::fmt::Arguments;
 use std::io::Write;
 
-/// Writes `text` at once, or drops it.
+/// Writes `text` immediately, ignoring errors.
 pub fn print(mut output: impl Write, text: Arguments<'_>) {
     let _ = output.write_fmt(text).and_then(|()| output.flush());
 }
 
-/// [`std::print`] without its panic.
+/// Like [`std::print`], but never panics.
 #[macro_export]
 macro_rules! print {
     ($($text:tt)*) => {
@@ -20,7 +20,7 @@ macro_rules! print {
     };
 }
 
-/// [`std::println`] without its panic.
+/// Like [`std::println`], but never panics.
 #[macro_export]
 macro_rules! println {
     ($($text:tt)*) => {
@@ -31,7 +31,7 @@ macro_rules! println {
     };
 }
 
-/// [`std::eprintln`] without its panic.
+/// Like [`std::eprintln`], but never panics.
 #[macro_export]
 macro_rules! eprintln {
     ($($text:tt)*) => {

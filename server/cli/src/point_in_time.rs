@@ -1,4 +1,4 @@
-//! Times and log positions, as commands print and accept them.
+//! Parses and formats the timestamps and log positions used on the command line.
 
 use quorate::Slot;
 use quorate::replay::Target;
@@ -23,7 +23,7 @@ pub fn now_ms() -> u64 {
 pub(crate) fn parse_slot_or_time(text: &str) -> Result<Target, &'static str> {
     let slot = text.parse().ok().map(|slot| Target::Slot(Slot(slot)));
     slot.or_else(|| parse_time(text).map(Target::Time)).ok_or(
-        "expected a slot, or a time with its zone, such as 2027-01-31T14:05:00Z or \
+        "expected a slot, or a timestamp with a time zone, such as 2027-01-31T14:05:00Z or \
          2027-01-31T15:05:00.250+01:00. For a position such as 812.3, use --before",
     )
 }

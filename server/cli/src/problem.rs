@@ -1,4 +1,4 @@
-//! The server's own problems, and a status that includes them.
+//! Health problems at the server level, and a status type that includes them.
 
 use crate::hint::Hint;
 use crate::verdict::Verdict;
@@ -15,19 +15,20 @@ use std::ops::Deref;
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum ServerProblem {
     #[error(
-        "the files in {directory} were removed or replaced while this replica runs, so a restart \
-         loses them. Do not stop it yet: create the directory again if it is gone, and take a \
-         backup. Then replace the affected replicas one at a time, or restore the backup"
+        "the files in {directory} were removed or replaced while this replica was running, so its \
+         data would be lost on restart. Do not stop it yet. First recreate the directory if it is \
+         gone, and take a backup. Then replace the affected replicas one at a time, or restore \
+         the backup"
     )]
     DirectoryGone { directory: String },
     #[error(
-        "replica {node} has not made slot {slot} durable or applied it yet: it is hung, slow or \
-         catching up. Do not stop another replica before it has"
+        "replica {node} has not persisted or applied slot {slot} yet, so it is hung, slow or \
+         still catching up. Do not stop another replica until it has caught up"
     )]
     VoterBehind { node: NodeId, slot: Slot },
     #[error(
         "replica {from} has no connection to replica {node}: start replica {node} if it is down, \
-         or else check its `peer` address and the network. Do not stop another replica"
+         otherwise check its `peer` address and the network. Do not stop another replica"
     )]
     VoterDisconnected { from: NodeId, node: NodeId },
     #[error(
@@ -37,13 +38,14 @@ pub enum ServerProblem {
     VoterUnhealthy { node: NodeId },
     #[error(
         "replica {node} is not connected to all other voters, so they may be unable to elect a \
-         leader: check the network between them. Do not stop a replica"
+         leader: check the network between them. Do not stop any replica until this is fixed"
     )]
     VoterCutOff { node: NodeId },
     #[error("this replica would fail to restart: {error}")]
     RestartWouldFail { error: String },
     #[error(
-        "a certificate in {key} {}: renew it. The replica loads the new files automatically",
+        "a certificate in {key} {}: renew it, and the replica will load the new files \
+         automatically",
         match *.seconds_left {
             ..0 => "has expired, so new connections may fail".into(),
             seconds @ ..7200 => format!("expires in {} min", seconds / 60),
@@ -51,57 +53,62 @@ pub enum ServerProblem {
         }
     )]
     CertificateExpires { key: String, seconds_left: i64 },
-    #[error("the TLS files are unusable, so do not restart this replica: {error}")]
+    #[error(
+        "the TLS files are unusable, so do not restart this replica until you have fixed them: \
+         {error}"
+    )]
     CertificateUnusable { error: String },
     #[error(
-        "since the TLS files changed, new connections to replica {peer} fail ({error}), so do not \
-         restart any replica. Each replica's replica.tls_ca must include the other's CA, and each \
-         certificate must name its replica's peer address"
+        "new connections to replica {peer} have been failing since the TLS files changed \
+         ({error}), so do not restart any replica. Check that replica.tls_ca on each side \
+         includes the other side's CA, and that each certificate is valid for its replica's peer \
+         address"
     )]
     PeerHandshakeFails { peer: NodeId, error: String },
     #[error(
-        "the data has reached its memory limit ({bytes} bytes), so commands that add data fail: \
-         delete data, or raise the limit"
+        "the data set has reached its memory limit ({bytes} bytes), so commands that add data \
+         fail: delete data, or raise the limit"
     )]
     MemoryFull { bytes: u64 },
     #[error(
-        "the command {command} keeps meeting a ceiling, so the application that repeats it may be \
-         stuck. Its last error was \"{error}\""
+        "the command {command} keeps exceeding a hard limit, so a client may be stuck retrying \
+         it. The last error was \"{error}\""
     )]
-    CeilingMet { command: String, error: String },
+    HardLimitExceeded { command: String, error: String },
     #[error(
-        "disk space is low: replica {node} has room for the log and the checkpoints of {bytes} \
-         bytes of data, so commands that add data fail. Delete data, or give that replica more \
-         disk space; they then work again by themselves"
+        "disk space is low: replica {node} only has space for the log and checkpoints of {bytes} \
+         bytes of data, so commands that add data fail. Delete data or give that replica more \
+         disk space, and writes will resume automatically"
     )]
     DiskLow { node: NodeId, bytes: u64 },
     #[error(
-        "disk space is low: this replica has room for the log and the checkpoints of only {bytes} \
-         bytes of data. The others continue, also when its disk is full. Give it more disk space, \
-         or delete data"
+        "disk space is low: this replica only has space for the log and checkpoints of {bytes} \
+         bytes of data. The other replicas will keep working even if its disk fills up. Give it \
+         more disk space, or delete data"
     )]
     DiskTooSmall { bytes: u64 },
     #[error(
-        "the users of this replica differ from those of replica {peer}: give all replicas the same \
-         users"
+        "this replica's ACL users differ from replica {peer}'s: configure the same users on all \
+         replicas"
     )]
     UsersDiffer { peer: NodeId },
     #[error(
-        "the recovery is not finished: the cluster has {voters} voter(s), and replica {} in the \
-         configuration file cannot vote yet",
+        "the recovery is not finished: the cluster has {voters} voter(s), and the configuration \
+         file also lists replica {}, which cannot vote yet",
         .missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     RecoveryUnfinished { voters: usize, missing: Vec<NodeId> },
     #[error(
-        "maxmemory is {}, but this replica has memory for at most {} of data, so it may be killed \
-         before the limit applies: lower the limit, or give the replica more memory",
+        "maxmemory is {}, but this replica only has enough memory for {} of data, so it may run \
+         out of memory and be killed before reaching the limit: lower the limit, or give the \
+         replica more memory",
         ByteSize(*.maxmemory),
         ByteSize(*.capacity)
     )]
     MaxmemoryTooHigh { maxmemory: u64, capacity: u64 },
     #[error(
         "the cluster's maxmemory is {maxmemory} bytes, but memory_max in the configuration file \
-         is {file}. The file only applies to a new cluster"
+         is {file}. The file's value is only used when a new cluster is created"
     )]
     MaxmemoryDiffers { maxmemory: u64, file: u64 },
     #[error(transparent)]
@@ -125,7 +132,7 @@ impl ServerProblem {
             Self::RecoveryUnfinished { voters, .. } => *voters >= 3,
             Self::CertificateExpires { seconds_left, .. } => *seconds_left >= 0,
             Self::MemoryFull { .. }
-            | Self::CeilingMet { .. }
+            | Self::HardLimitExceeded { .. }
             | Self::DiskLow { .. }
             | Self::DiskTooSmall { .. }
             | Self::RestartWouldFail { .. }
@@ -141,14 +148,15 @@ impl ServerProblem {
         matches!(self, Self::MemoryFull { .. } | Self::DiskLow { .. })
     }
 
-    /// Whether clients notice this problem, although it is only a warning for a restart.
+    /// Whether this problem affects clients, even though it does not make a restart unsafe.
     #[must_use]
     pub fn is_degradation(&self) -> bool {
         self.rejects_writes() || matches!(self, Self::Replica(Problem::TimeAhead { .. }))
     }
 
-    /// Whether the server works until it restarts or reconnects. Such a problem must not fail
-    /// `/ready`: a bad renewal reaches all replicas at once, and a load balancer would drop them.
+    /// Whether the server keeps working until its next restart or reconnect. Such a problem must
+    /// not fail `/ready`, because a bad certificate renewal hits all replicas at once, and a load
+    /// balancer would drop them all.
     #[must_use]
     pub fn is_latent(&self) -> bool {
         match self {
@@ -165,22 +173,23 @@ impl Hint for ServerProblem {
     fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::Replica(problem) => return problem.hint(),
-            Self::DirectoryGone { .. } => "`quorate backup` takes the backup",
+            Self::DirectoryGone { .. } => "Use `quorate backup` to take the backup",
             Self::CertificateExpires { .. } => {
-                "If `quorate setup` created it, run `quorate setup --renew`"
+                "If `quorate setup` created the certificate, run `quorate setup --renew`"
             }
-            Self::MemoryFull { .. } => "`CONFIG SET maxmemory` sets it",
-            Self::MaxmemoryTooHigh { .. } => "`CONFIG SET maxmemory` sets the limit",
+            Self::MemoryFull { .. } => "Use `CONFIG SET maxmemory` to change the limit",
+            Self::MaxmemoryTooHigh { .. } => "Use `CONFIG SET maxmemory` to change the limit",
             Self::MaxmemoryDiffers { file, .. } => {
                 return Some(format!("Run `CONFIG SET maxmemory {file}`, or correct the file"));
             }
             Self::RecoveryUnfinished { .. } => {
-                "Start them with empty directories and run `quorate member ensure FILE`, or delete \
-                 them from the file and restart"
+                "Start the missing replicas with empty directories and run `quorate member ensure \
+                 FILE`, or delete them from the file and restart this replica"
             }
             Self::UsersDiffer { .. } => {
-                "Run the `ACL` command on every replica. Or run `ACL SAVE` where the users are \
-                 correct, copy that file, and run `ACL LOAD` on the others"
+                "Run the same `ACL` command on every replica. Alternatively, run `ACL SAVE` on a \
+                 replica that has the correct users, copy its users file to the others, and run \
+                 `ACL LOAD` there"
             }
             _ => return None,
         };
@@ -190,19 +199,20 @@ impl Hint for ServerProblem {
 
 /// The reply to `QUORATE STATUS`: the replica's status with the server's most important problem.
 ///
-/// It dereferences to a [`Status`], in which a server problem appears as [`Problem::Other`]. So
-/// code that knows only the library's types, such as the metrics page, still sees it as unhealthy.
+/// It dereferences to a [`Status`], in which a server problem appears as [`Problem::Other`]. That
+/// way, code that knows only the library's types, such as the metrics page, still sees it as
+/// unhealthy.
 #[derive(Clone, Debug)]
 pub struct ServerStatus {
     status: Status,
     problem: Option<ServerProblem>,
     /// The version of the binary, the size of the data set, and the number of clients.
     pub server: ServerInfo,
-    /// Only in the reply to `QUORATE HEALTH`, which waits for evidence.
+    /// Only present in the reply to `QUORATE HEALTH`, which waits for a probe write to commit.
     pub verdict: Option<Verdict>,
 }
 
-/// Facts about a server that its replica does not know.
+/// Server-level information that the embedded replica doesn't have.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerInfo {
@@ -247,7 +257,7 @@ impl ServerStatus {
         Ok(json)
     }
 
-    /// Reads the JSON form. A problem that only a newer version knows keeps its text.
+    /// Parses the JSON form. An unknown problem from a newer version is kept as plain text.
     pub fn from_json(json: &Value) -> serde_json::Result<Self> {
         let status = Status::deserialize(json)?;
         let known = ServerProblem::deserialize(&json["problem"]).ok();

@@ -1,8 +1,8 @@
-//! Commands that an operator copies into a shell.
+//! Quoting for commands that an operator will paste into a shell.
 
 use std::path::Path;
 
-/// `path` as one word of a POSIX shell.
+/// Quotes `path` as a single word for a POSIX shell.
 #[must_use]
 pub fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy();

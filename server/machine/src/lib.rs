@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Passes the events of the store to this replica's subscribers and blocked clients.
+/// Forwards the store's events to this replica's subscribers and blocked clients.
 pub trait Observer: Send {
     /// Selects the events to record during the next change. Must not modify replicated state.
     fn before_change(&self, store: &mut Store);
@@ -22,7 +22,8 @@ pub trait Observer: Send {
     /// Takes the recorded events. Must not modify replicated state.
     fn after_change(&self, store: &mut Store);
 
-    /// Called after a checkpoint replaced the state. The events in between are unknown.
+    /// Called after a checkpoint has replaced the state. Any events that the checkpoint skipped
+    /// over are lost.
     fn after_restore(&self);
 
     /// Answers a query meant for the observer. Returns `false` if it is for the store.
@@ -35,7 +36,7 @@ pub struct KvMachine {
     keyspace: Arc<Keyspace>,
     /// Receives the events for subscribers.
     observer: Option<Box<dyn Observer>>,
-    /// Runs scripts while this replica leads.
+    /// Runs scripts while this replica is the leader.
     interpreter: Box<dyn Interpreter + Send>,
     last_work: Cell<Duration>,
 }
@@ -46,19 +47,19 @@ impl std::fmt::Debug for KvMachine {
     }
 }
 
-/// The memory usage of the store.
+/// The store's memory usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// Bytes of keys and values.
     pub used: u64,
-    /// Their limit, or 0 for none.
+    /// The `maxmemory` limit in bytes, or 0 for no limit.
     pub max: u64,
 }
 
-/// The size of the store, for other threads.
+/// Statistics about the store that other threads can read.
 #[derive(Debug, Default)]
 pub struct Keyspace {
-    /// For each database the number of keys, and of those with a deadline.
+    /// For each database, the number of keys and how many of them have a TTL.
     counts: [[AtomicUsize; 2]; DATABASES as usize],
     /// The number of valid elements of `counts`.
     databases: AtomicUsize,
@@ -69,7 +70,7 @@ pub struct Keyspace {
     memory: AtomicU64,
     memory_max: AtomicU64,
     time_limit_ms: AtomicU64,
-    /// The replica of [`Store::reached_disk_limit`], 0 for none, and its limit.
+    /// The replica ID (0 for none) and the limit from [`Store::reached_disk_limit`].
     low_disk: AtomicU16,
     low_disk_bytes: AtomicU64,
     /// See [`Store::smallest_disk`]; 0 for none.
@@ -96,13 +97,15 @@ impl Keyspace {
         self.low_disk.store(limit.map_or(0, |limit| limit.replica), Ordering::Release);
     }
 
-    /// The replica for whose disk the store rejects further data, and the limit in bytes.
+    /// If the store is rejecting new data because a disk is full, returns the affected replica and
+    /// its limit in bytes.
     pub fn low_disk(&self) -> Option<(NodeId, u64)> {
         let node = self.low_disk.load(Ordering::Acquire);
         (node != 0).then(|| (NodeId(node), self.low_disk_bytes.load(Ordering::Relaxed)))
     }
 
-    /// For each database from 0 on, the number of keys and of those with a deadline.
+    /// For each database, starting at 0, returns the number of keys and how many of them have a
+    /// TTL.
     pub fn counts(&self) -> impl Iterator<Item = [usize; 2]> {
         let valid = self.counts.iter().take(self.databases.load(Ordering::Relaxed));
         valid.map(|counts| counts.each_ref().map(|count| count.load(Ordering::Relaxed)))
@@ -113,7 +116,7 @@ impl Keyspace {
         Duration::from_millis(self.time_limit_ms.load(Ordering::Relaxed))
     }
 
-    /// Bytes of keys and values, and their limit.
+    /// Returns the memory used by keys and values, and its limit.
     pub fn memory(&self) -> Memory {
         Memory {
             used: self.memory.load(Ordering::Relaxed),
@@ -123,7 +126,7 @@ impl Keyspace {
 }
 
 impl KvMachine {
-    /// An empty store.
+    /// Creates a state machine with an empty store.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         let store = Store::new(limits);
@@ -142,19 +145,20 @@ impl KvMachine {
         Self { observer: Some(Box::new(observer)), ..self }
     }
 
-    /// Runs the scripts of the cluster while this replica leads. Without one they fail.
+    /// Sets the interpreter that runs scripts while this replica is the leader. Without an
+    /// interpreter, all scripts fail.
     #[must_use]
     pub fn with_interpreter(self, interpreter: impl Interpreter + Send + 'static) -> Self {
         Self { interpreter: Box::new(interpreter), ..self }
     }
 
-    /// The number of keys, kept up to date.
+    /// Returns a handle to the store's statistics, which stays up to date as commands are applied.
     #[must_use]
     pub fn keyspace(&self) -> Arc<Keyspace> {
         Arc::clone(&self.keyspace)
     }
 
-    /// The state.
+    /// Returns the underlying store.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.store
@@ -192,7 +196,7 @@ impl StateMachine for KvMachine {
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        // The observer answers the query for a change of subscriptions.
+        // Reads that mark a subscription change are answered by the observer, not by the store.
         if self.observer.as_ref().is_some_and(|observer| observer.query(query, reply)) {
             return;
         }
@@ -204,8 +208,8 @@ impl StateMachine for KvMachine {
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        // The old store goes first: two of them would double the memory. No query runs until a
-        // restore has succeeded.
+        // Drop the old store first, because keeping both would double the memory usage. This is
+        // safe because no query runs until a restore has succeeded.
         let limits = self.store.limits();
         drop(self.change(|store| std::mem::replace(store, Store::new(limits))));
 
@@ -249,10 +253,10 @@ impl StateMachine for KvMachine {
         &mut self,
         context: &Context,
         commands: &[&[u8]],
-        room: usize,
+        space: usize,
     ) -> Option<Vec<Option<Bytes>>> {
-        // The store is the same afterwards, so there is nothing to publish.
-        Some(self.store.resolve(context.time_ms, commands, room, &mut *self.interpreter))
+        // Resolving leaves the store unchanged, so there are no events to publish.
+        Some(self.store.resolve(context.time_ms, commands, space, &mut *self.interpreter))
     }
 
     fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {

@@ -1,7 +1,7 @@
-//! Logs who ran an administrative or flushing command.
+//! The audit log, which records who ran an administrative command or flushed a database.
 //!
-//! A line records an authorized attempt, not its outcome. Arguments are logged only where they
-//! cannot be passwords, and are truncated and escaped so that a client cannot forge a line.
+//! Each line records an authorized attempt, whether or not it succeeded. We only log arguments that
+//! cannot be passwords, and we truncate and escape them so that a client cannot forge a log line.
 
 use crate::commands::Spec;
 use crate::wire::keyword::is;
@@ -11,7 +11,8 @@ use quorate_store::category::ADMIN;
 const WORDS_MAX: usize = 16;
 const WORD_BYTES_MAX: usize = 256;
 
-/// Administrative subcommands that change nothing. Monitoring tools poll them.
+/// Administrative subcommands that change nothing. They are not audited, because monitoring tools
+/// poll them.
 const READ_ONLY: [&str; 6] = ["get", "getuser", "help", "len", "list", "users"];
 
 /// Settings whose values are safe to log. Tools may also try others, such as `requirepass`.
@@ -25,7 +26,8 @@ const PUBLIC_SETTINGS: [&str; 7] = [
     "slowlog-max-len",
 ];
 
-/// The request as one line of printable ASCII, or `None` if it is not audited.
+/// Formats the request as one line of printable ASCII. Returns `None` if the command is not
+/// audited.
 #[inline]
 pub(crate) fn describe(spec: &Spec, args: Args<'_>) -> Option<String> {
     let is_flush = matches!(spec.name, "flushall" | "flushdb" | "script|flush");
@@ -48,8 +50,8 @@ fn redact(spec: &Spec, args: Args<'_>) -> String {
 /// The number of leading words that cannot be secrets.
 fn public_words(spec: &Spec, args: Args<'_>) -> usize {
     match spec.name {
-        // Any rule may be a mistyped password. If the user name was forgotten, a rule is first,
-        // and with misplaced quotes the name contains the rules.
+        // Any rule could be a mistyped password. Even the username position is not safe: it holds a
+        // rule if the user forgot the name, and misplaced quotes can merge the rules into the name.
         "acl" if is(args.at(1), "setuser") => {
             if args.at(2).iter().any(|byte| b"><#! ".contains(byte)) { 2 } else { 3 }
         }

@@ -1,9 +1,10 @@
 //! The interface between the front end and the replicated store.
 //!
-//! Connections reach the replica only through `Backend`. The server implements it in
-//! `server/src/node/backend.rs`, and the tests of this crate with a store in their own process.
-//! Each `SubmitError` is the text that clients get, and only `Unknown` leaves open whether a
-//! command takes effect.
+//! Connections talk to the replica only through the `Backend` trait. The server implements it in
+//! `server/src/node/backend.rs`, and this crate's tests implement it with an in-process store.
+//!
+//! When a call fails, the `SubmitError`'s message is sent to the client as is. Every variant except
+//! `Unknown` guarantees that the command was not executed.
 
 use crate::commands::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;
@@ -17,33 +18,36 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Required freshness of a connection's reads.
+/// How fresh a connection's reads must be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Freshness {
-    /// Reads observe every write that was acknowledged before.
+    /// Reads observe every write that was acknowledged before the read started.
     #[default]
     Linearizable,
     /// Reads observe the log at least up to this slot (`QUORATE READ slot`).
     AtLeast(u64),
-    /// Reads return the local state of the replica (`READONLY`).
+    /// Reads return the replica's local state, which may be stale (`READONLY`).
     Stale,
 }
 
-/// Executes encoded commands: a replicated log, or a store in the same process.
+/// Executes encoded commands, either through a replicated log or on an in-process store.
 ///
-/// A batch contains `count` consecutive [frame]s, each with an encoded
-/// [`Command`](quorate_store::Command). The result contains as many frames, each with one reply in
-/// the encoding of [`Token`](quorate_store::Token)s. After long replies or much work it may end
-/// early, with at least one frame: the other commands were not executed.
+/// A batch consists of `count` consecutive [frame]s, each holding an encoded
+/// [`Command`](quorate_store::Command). The result has one frame per command, holding its reply as
+/// [`Token`](quorate_store::Token)s. If the replies get long or the commands take a lot of work,
+/// the backend may stop early and return fewer frames, but always at least one. Commands without a
+/// reply were not executed.
 ///
-/// Each connection has at most one call in flight, besides the reads for changes of its
-/// subscriptions. [`Broker::query`] answers those.
+/// Each connection has at most one call in flight, not counting the reads that it issues when its
+/// subscriptions change. Those reads are answered by [`Broker::query`].
 ///
 /// [frame]: quorate_store::frame
 pub trait Backend: Clone + Send + Sync + 'static {
-    /// Runs commands in order, after all earlier calls of this connection. Resolves when they are
-    /// durable and applied. The batch may contain reads. Dropping the future gives them up, if they
-    /// are not on their way yet.
+    /// Runs commands in order, after all of this connection's earlier calls. The batch may also
+    /// contain reads.
+    ///
+    /// The future resolves once the commands are durable and applied. Dropping it cancels the
+    /// commands, unless they have already been sent.
     fn write(
         &self,
         count: usize,
@@ -58,24 +62,25 @@ pub trait Backend: Clone + Send + Sync + 'static {
         freshness: Freshness,
     ) -> impl Future<Output = Result<Bytes, SubmitError>> + Send;
 
-    /// Whether this replica has concluded that it cannot serve, so that its clients should leave.
+    /// Whether this replica has concluded that it cannot commit writes, in which case its clients
+    /// should move to another replica.
     fn is_unavailable(&self) -> bool {
         false
     }
 
     /// Whether this process has just resumed after a long pause. The backend holds writes back
-    /// meanwhile, so that connections can drop those of clients that have given up.
+    /// during that time, so that connections can drop the writes of clients that have given up.
     fn was_paused(&self) -> bool {
         false
     }
 
-    /// Whether commands have a leader to go to.
+    /// Whether there is currently a leader to send commands to.
     fn has_leader(&self) -> bool {
         true
     }
 
-    /// The protocol versions of the cluster. The default is for a backend without replicas, which
-    /// supports every command.
+    /// The cluster's protocol versions. The default suits an unreplicated backend, which supports
+    /// every command.
     fn cluster_protocol(&self) -> ClusterProtocol {
         ClusterProtocol { active: PROTOCOL_NEWEST, supported: Vec::new() }
     }
@@ -83,51 +88,51 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The subscriptions of this replica's clients.
     fn broker(&self) -> &Arc<Broker>;
 
-    /// The latest slot that this replica applies or has applied (`QUORATE SLOT`). Every reply sent
-    /// so far reflects this slot or an earlier one.
+    /// The latest slot that this replica has applied or is applying (`QUORATE SLOT`). Every reply
+    /// sent so far reflects this slot or an earlier one.
     fn applied_slot(&self) -> u64;
 
-    /// Starts a leadership transfer to replica `to`, or to the best candidate (`QUORATE TRANSFER`).
-    /// The status shows the outcome.
+    /// Starts transferring leadership to replica `to`, or to the best candidate
+    /// (`QUORATE TRANSFER`). Poll the status to see the outcome.
     ///
     /// # Errors
-    /// The reason, without a prefix.
+    /// If the transfer cannot be started.
     fn transfer(&self, to: Option<u16>) -> Result<(), AdminError>;
 
-    /// Starts a checkpoint (`QUORATE CHECKPOINT`). The status shows the outcome.
+    /// Starts a checkpoint (`QUORATE CHECKPOINT`). Poll the status to see the outcome.
     ///
     /// # Errors
-    /// The reason, without a prefix.
+    /// If the checkpoint cannot be started.
     fn begin_checkpoint(&self) -> Result<(), AdminError>;
 
-    /// Starts to replace a diverged state by that of a peer (`QUORATE REBUILD`). The status shows
-    /// the outcome.
+    /// Starts replacing this replica's diverged state with a peer's (`QUORATE REBUILD`). Poll the
+    /// status to see the outcome.
     ///
     /// # Errors
-    /// The reason, without a prefix.
+    /// If the rebuild cannot be started.
     fn begin_rebuild(&self) -> Result<(), AdminError> {
         Err(AdminError::Unsupported)
     }
 
-    /// Starts to set replicated time back to the clocks (`QUORATE RESETTIME`). The status shows the
-    /// outcome.
+    /// Starts resetting replicated time to match the replicas' clocks (`QUORATE RESETTIME`). Poll
+    /// the status to see the outcome.
     ///
     /// # Errors
-    /// The reason, without a prefix.
+    /// If the reset cannot be started.
     fn begin_time_reset(&self) -> Result<(), AdminError> {
         Err(AdminError::Unsupported)
     }
 
-    /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces.
-    /// `server/src/backup.rs` describes the format.
+    /// Starts a backup (`QUORATE BACKUP`) and returns a channel that streams the reply in chunks.
+    /// The format is described in `server/src/backup.rs`.
     ///
     /// # Errors
-    /// The reason, without a prefix.
+    /// If the backup cannot be started.
     fn backup(&self) -> Result<mpsc::Receiver<Bytes>, AdminError> {
         Err(AdminError::Unsupported)
     }
 
-    /// The client addresses of the cluster. The default is for a backend without replicas.
+    /// The cluster's client addresses. The default suits an unreplicated backend.
     fn topology(&self) -> Topology {
         Topology { accepts_writes: true, ..Topology::default() }
     }
@@ -135,17 +140,17 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The status of this replica as JSON (`QUORATE STATUS`).
     fn status_json(&self) -> String;
 
-    /// The status with a health verdict (`QUORATE HEALTH`). This may commit a no-op write, and wait
+    /// The status plus a health verdict (`QUORATE HEALTH`). This may commit a no-op write and wait
     /// briefly for it.
     fn health_json(&self) -> impl Future<Output = String> + Send {
         std::future::ready(self.status_json())
     }
 
-    /// Changes the cluster membership (`QUORATE MEMBERS`) and returns the ID of the configuration.
-    /// The backend defines the format.
+    /// Changes the cluster membership (`QUORATE MEMBERS`) and returns the new configuration's ID.
+    /// The argument format is up to the backend.
     ///
     /// # Errors
-    /// The text of an error reply.
+    /// If the change was rejected, is still in progress, or has an unknown outcome.
     fn change_members(
         &self,
         _change: &str,
@@ -153,30 +158,30 @@ pub trait Backend: Clone + Send + Sync + 'static {
         async { Err(AdminError::Unsupported) }
     }
 
-    /// Creates the cluster unless it exists (`QUORATE INIT`), and returns a line that states which.
+    /// Creates the cluster if it does not exist yet (`QUORATE INIT`). Returns a line of text that
+    /// says whether it was created or already existed.
     ///
     /// # Errors
-    /// The text of an error reply.
+    /// If the cluster could not be created.
     fn init(&self, _grace: Grace) -> impl Future<Output = Result<String, AdminError>> + Send {
         async { Err(AdminError::Unsupported) }
     }
 
-    /// Whether [`Backend::size_limits`] and the limit of [`Backend::memory`] are those of the
-    /// cluster. After a start they are not, until the replica has caught up with a leader.
+    /// Whether [`Backend::size_limits`] and the limit in [`Backend::memory`] reflect the cluster's
+    /// settings. After startup, this is false until the replica has caught up with a leader.
     fn knows_settings(&self) -> bool {
         true
     }
 
-    /// The limits that are in force. Each batch asks for them, so this must be cheap.
+    /// The size limits currently in force. This is called for every batch, so it must be cheap.
     fn size_limits(&self) -> SizeLimits {
         SizeLimits::default()
     }
 
-    /// Changes the maximum length of an argument at all replicas (`CONFIG SET
-    /// proto-max-bulk-len`).
+    /// Changes the maximum argument length on all replicas (`CONFIG SET proto-max-bulk-len`).
     ///
     /// # Errors
-    /// The text of an error reply.
+    /// If the value is out of range, or the change could not be committed.
     fn set_max_bulk_bytes(
         &self,
         _bytes: u64,
@@ -184,11 +189,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
         async { Err(AdminError::Unsupported) }
     }
 
-    /// The backend's sections of `INFO`: `# Section` and `key:value` lines, each ended by `\r\n`.
-    /// They follow the sections of the front end.
+    /// The backend's sections of `INFO`, as `# Section` and `key:value` lines that each end in
+    /// `\r\n`. They are appended after the front end's sections.
     fn info(&self) -> String;
 
-    /// The memory of the store. The default is for a backend without a limit.
+    /// The store's memory usage. The default suits a backend without a memory limit.
     fn memory(&self) -> Memory {
         Memory::default()
     }
@@ -201,37 +206,45 @@ pub trait Backend: Clone + Send + Sync + 'static {
         0
     }
 
-    /// The number of replicas besides the leader that hold every acknowledged write (`WAIT`).
+    /// The number of replicas, not counting the leader, that hold every acknowledged write
+    /// (`WAIT`).
     fn acknowledged_replicas(&self) -> u32;
 }
 
-/// Whether `QUORATE INIT` gives the members of an existing cluster time to reach the replicas.
+/// Whether `QUORATE INIT` first waits to see if members of an existing cluster contact the
+/// replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grace {
-    /// It does.
+    /// Wait for a grace period before creating the cluster.
     Wait,
-    /// It does not (`NOWAIT`): for replicas with a new secret, which no cluster can reach.
+    /// Don't wait (`NOWAIT`). This is meant for replicas with a newly generated secret, which no
+    /// existing cluster can reach.
     Skip,
 }
 
 /// The members that serve clients, with their addresses as `host:port`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
-    /// All but this replica.
+    /// All members except this replica.
     pub others: Vec<String>,
-    /// The leader, if this replica follows one or leads, and can serve.
+    /// The leader, which may be this replica. `None` if this replica has no leader or is
+    /// unavailable.
     pub leader: Option<String>,
-    /// A number that rises with each election.
+    /// A number that increases with every election.
     pub epoch: u64,
-    /// Whether this replica executes or forwards writes, and can serve.
+    /// Whether this replica is available and either executes or forwards writes.
     pub accepts_writes: bool,
 }
 
-/// A batch without a result. Every command of the batch gets this error.
+/// Why a batch produced no result. Every command in the batch gets this error as its reply.
+///
+/// The messages are part of the interface: test clients look for the phrase "nothing was executed".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
     /// A queue is full; nothing was executed.
-    #[error("TRYAGAIN the server is busy, nothing was executed: try again")]
+    #[error(
+        "TRYAGAIN the server is overloaded, so nothing was executed. Retry after a short delay"
+    )]
     Busy,
     /// Rejected; nothing was executed.
     #[error("ERR rejected, nothing was executed: {0}")]
@@ -239,22 +252,29 @@ pub enum SubmitError {
     /// The outcome is unknown: the commands may have been executed, or may be executed later.
     #[error("UNKNOWN outcome, the command may or may not take effect: {0}")]
     Unknown(String),
-    /// The replica belongs to no cluster; nothing was executed.
+    /// The replica is not part of a cluster yet; nothing was executed.
     #[error(
-        "CLUSTERDOWN this replica belongs to no cluster yet, nothing was executed: it waits to \
-         join its own. Only if there is none, run `quorate init`"
+        "CLUSTERDOWN this replica is not part of a cluster yet, so nothing was executed. If its \
+         cluster already exists, wait for the replica to join. Run `quorate init` only if you are \
+         creating a new cluster"
     )]
     NoCluster,
     /// The cluster has no leader; nothing was executed.
-    #[error("CLUSTERDOWN no leader at the moment, nothing was executed: try again")]
-    NoLeader,
-    /// The commands of this replica do not come back; nothing was executed.
-    #[error("CLUSTERDOWN this replica cannot serve, nothing was executed: use another one")]
-    Unavailable,
-    /// This replica applies its log after a restart; nothing was executed.
     #[error(
-        "LOADING this replica is applying its log, nothing was executed: try again, or use \
-         another replica"
+        "CLUSTERDOWN the cluster has no leader right now, so nothing was executed. Retry shortly, \
+         and run `quorate status` if this persists"
+    )]
+    NoLeader,
+    /// This replica cannot commit writes; nothing was executed.
+    #[error(
+        "CLUSTERDOWN this replica cannot commit writes, so nothing was executed. Try another \
+         replica"
+    )]
+    Unavailable,
+    /// This replica is replaying its log after a restart; nothing was executed.
+    #[error(
+        "LOADING this replica is replaying its log after a restart, so nothing was executed. \
+         Retry shortly, or use another replica"
     )]
     Loading,
     /// Another replica is the leader; nothing was executed.
@@ -263,41 +283,52 @@ pub enum SubmitError {
         /// The leader's client address as `host:port`, if known.
         leader: Option<String>,
     },
-    /// The batch exceeds the limit of the log; nothing was executed.
-    #[error("ERR command of {bytes} bytes exceeds the limit of {limit} bytes")]
+    /// The batch is too large for the log; nothing was executed.
+    #[error(
+        "ERR command of {bytes} bytes exceeds the limit of {limit} bytes. Split it into smaller \
+         commands"
+    )]
     TooLarge {
-        /// The size of the batch.
+        /// The size of the batch in bytes.
         bytes: usize,
-        /// The limit.
+        /// The maximum size in bytes.
         limit: usize,
     },
-    /// All commands add data, and the disks have no room for more; nothing was executed.
+    /// Every command in the batch adds data, and the disks are full; nothing was executed.
     #[error("{}", quorate_store::DISK_LOW)]
     DiskLow,
     /// The server is shutting down; nothing was executed.
-    #[error("CLUSTERDOWN this server is shutting down, nothing was executed")]
+    #[error(
+        "CLUSTERDOWN this replica is shutting down, so nothing was executed. Try another replica"
+    )]
     ShuttingDown,
 }
 
-/// Why an administrative command has failed. The message is the reply, starting with its code.
+/// Why an administrative command failed. The message is the error reply, including its error code.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     /// The backend is not replicated.
-    #[error("ERR this command needs replication")]
+    #[error("ERR this command is only available on a replicated server")]
     Unsupported,
-    /// Only the leader, which has this ID, can execute the command.
-    #[error("ERR not the leader: send this to replica {0}")]
+    /// Only the leader can execute the command. Holds the leader's ID.
+    #[error("ERR this replica is not the leader. Send the command to replica {0}")]
     NotLeader(u16),
-    /// Only the leader can execute the command, and there is none.
-    #[error("ERR there is no leader")]
+    /// Only the leader can execute the command, and there is currently no leader.
+    #[error(
+        "ERR the cluster has no leader right now. Retry shortly, and run `quorate status` if this \
+         persists"
+    )]
     NoLeader,
-    /// An argument is invalid, for this reason.
+    /// An argument is invalid. Holds the reason.
     #[error("ERR {0}")]
     InvalidArgument(String),
-    /// The change continues in the background.
-    #[error("TRYAGAIN the change is in progress")]
+    /// The membership change is continuing in the background.
+    #[error(
+        "TRYAGAIN the membership change is still in progress. Send the command again to continue \
+         it"
+    )]
     InProgress,
-    /// The replica has rejected the command, or does not know its outcome.
+    /// The replica rejected the command, or does not know its outcome.
     #[error("{code} {reason}")]
     Replica {
         /// The reply's error code, which tells the client whether to retry.
@@ -305,15 +336,15 @@ pub enum AdminError {
         /// The cause.
         reason: quorate::Reason,
     },
-    /// A write that the command needs has failed.
+    /// A write that the command depends on failed.
     #[error(transparent)]
     Submit(#[from] SubmitError),
 }
 
 impl SubmitError {
-    /// Whether nothing was executed, and the same commands can succeed on a new connection.
-    /// `is_outage` is whether this replica cannot serve. `-LOADING` does not count, because Redis
-    /// sends it too, and client libraries handle it.
+    /// Whether nothing was executed and the same commands could succeed on a new connection.
+    /// `is_outage` says whether this replica is unavailable. `-LOADING` does not count as
+    /// temporary, because Redis sends it too and client libraries already handle it.
     pub(crate) fn is_temporary(&self, is_outage: bool) -> bool {
         match self {
             Self::Busy | Self::NoLeader | Self::Unavailable | Self::ShuttingDown => true,
@@ -328,20 +359,20 @@ impl SubmitError {
     }
 }
 
-/// Clients of a Redis cluster follow `MOVED` automatically. The slot 0 has no meaning here. They
-/// expect an IPv6 address without brackets.
+/// Builds a `MOVED` redirect, which Redis Cluster clients follow automatically. The hash slot is
+/// always 0 and has no meaning here. These clients expect IPv6 addresses without brackets.
 fn not_leader(leader: Option<&str>) -> String {
     match leader {
         Some(address) => format!("MOVED 0 {}", address.replace(['[', ']'], "")),
         None => {
-            "CLUSTERDOWN another replica is the leader but its address is unknown, nothing was \
-                 executed"
+            "CLUSTERDOWN this replica is not the leader and does not know the leader's address, \
+             so nothing was executed. Retry shortly, or use another replica"
                 .to_owned()
         }
     }
 }
 
-/// The frames behind the first `count` ones, which a call has answered.
+/// Returns the frames that remain after the first `count`, which a call has already answered.
 pub(crate) fn skip_frames(frames: &Bytes, count: usize) -> Bytes {
     let mut rest = &frames[..];
     (0..count).for_each(|_| {

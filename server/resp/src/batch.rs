@@ -1,11 +1,12 @@
-//! The requests that have arrived: commands for the backend, and local replies.
+//! A batch of requests from one connection, made up of commands for the backend and local replies.
 //!
-//! The session fills a batch, the connection executes it, and `renderer.rs` writes its replies.
-//! Local replies exist at once, and those of the backend only later, so the `Slot`s record the
-//! order in which the client expects them. They have nothing to do with the slots of the log.
+//! The session fills the batch, the connection executes it, and `renderer.rs` writes the replies.
+//! Local replies are ready immediately but the backend's replies come later, so a list of `Slot`s
+//! records the order in which the client expects them. These slots are unrelated to log slots.
 //!
-//! A slot keeps the protocol and the reply mode of its request, because a later `HELLO` or
-//! `CLIENT REPLY` in the same batch changes the session before any reply is written.
+//! Each slot remembers the protocol version and reply mode that were in effect for its request.
+//! That is necessary because a later `HELLO` or `CLIENT REPLY` in the same batch changes the
+//! session before any reply is written.
 
 use crate::commands::transaction::Queued;
 use crate::wire::writer::Protocol;
@@ -13,33 +14,34 @@ use bytes::BytesMut;
 use quorate::front_end::Commands;
 use quorate_store::{Command, OwnedArgs, SubscriptionKind};
 
-/// Batches of store commands in a row after which a connection moves to the replica's thread. A
-/// move costs about as much as one batch gains.
+/// A connection moves to the replica's thread after this many consecutive batches of store commands
+/// (a streak). Moving costs about as much as it saves on one batch.
 pub(crate) const STREAK_MIN: u8 = 8;
-/// Longest batch of a streak. To receive and copy more takes much longer than a thread switch, and
-/// other threads do it while the replica's thread continues.
+/// The largest batch that still counts towards a streak. Receiving and copying a larger one takes
+/// much longer than a thread switch, so it is better done on another thread while the replica's
+/// thread keeps working.
 const STREAK_BYTES_MAX: usize = 256 << 10;
 
-/// Size of the local replies at which a batch ends.
+/// A batch ends once its local replies reach this size.
 const LOCAL_BYTES_MAX: usize = 64 << 10;
 
-/// Steps of matching published channels against patterns at which a batch ends: some tens of
-/// milliseconds at most.
+/// A batch ends once matching its published channels against patterns could take this many steps,
+/// which is a few tens of milliseconds at most.
 const MATCH_STEPS_MAX: u64 = 40_000_000;
 
-/// The source of a part of the batch's replies, in order.
+/// Says where the next part of the batch's replies comes from.
 #[derive(Debug)]
 pub(crate) enum Slot {
     /// The next N bytes of [`Batch::locals`].
     Local(usize),
-    /// The backend's reply to the command `name`. A lookup is a read of keys: it counts as a hit or
-    /// a miss.
+    /// The backend's reply to the command `name`. `is_lookup` marks a key read, which counts as a
+    /// keyspace hit or miss.
     Store { protocol: Protocol, muted: bool, name: &'static str, is_lookup: bool },
-    /// The backend's reply to the read before `PUBSUB`.
+    /// The backend's reply to the read that we issue before answering `PUBSUB`.
     PubSub { protocol: Protocol, muted: bool, args: OwnedArgs },
-    /// The backend's reply to a transaction. Its elements belong to the queued requests.
+    /// The backend's reply to a transaction, with one element per queued request.
     Exec { protocol: Protocol, muted: bool, queue: Vec<Queued> },
-    /// The backend's reply to `WATCH`: the versions of the keys. The client gets `OK`.
+    /// The backend's reply to `WATCH`, which holds the keys' versions. The client just gets `OK`.
     Watch { protocol: Protocol, muted: bool, keys: OwnedArgs },
     /// The backend's reply to `PUBLISH`. The client gets the number of receivers.
     Publish { protocol: Protocol, muted: bool, kind: SubscriptionKind, channel: Vec<u8> },
@@ -50,31 +52,34 @@ pub(crate) enum Slot {
 pub(crate) struct Batch {
     /// Commands for the backend, as consecutive frames.
     pub(crate) commands: BytesMut,
-    /// A large `SET` instead of `commands`, in the buffer that becomes its log entry.
+    /// Holds a large `SET` in place of `commands`. The buffer later becomes the log entry, which
+    /// saves a copy.
     pub(crate) large: Option<Commands>,
     /// The length at which `commands` is full.
     pub(crate) bytes_max: usize,
-    /// The number of frames in both.
+    /// The total number of frames in `commands` and `large`.
     pub(crate) count: usize,
-    /// The number of frames up to the last write. The reads behind them can be repeated.
+    /// The number of frames up to and including the last write. The reads after that are safe to
+    /// retry.
     pub(crate) through_writes: usize,
-    /// The most steps that it may take to count the receivers of its messages.
+    /// An upper bound on the pattern-matching steps needed to count the receivers of the batch's
+    /// messages.
     pub(crate) match_steps: u64,
     /// Local replies, encoded for the client.
     pub(crate) locals: BytesMut,
     pub(crate) slots: Vec<Slot>,
     /// The number of requests in the batch.
     pub(crate) requests: usize,
-    /// The number of their arguments.
+    /// The total number of arguments in those requests.
     pub(crate) arguments: usize,
     /// The number of errors among the local replies.
     pub(crate) errors: u64,
-    /// Batches of store commands since the last other request.
+    /// The number of consecutive batches that contained only store commands.
     pub(crate) streak: u8,
 }
 
 impl Slot {
-    /// Whether a command of the batch belongs to this slot.
+    /// Whether this slot corresponds to one of the batch's backend commands.
     pub(crate) fn is_command(&self) -> bool {
         !matches!(self, Self::Local(_))
     }
@@ -85,20 +90,21 @@ impl Batch {
         self.count > 0
     }
 
-    /// Whether the batch must end, because it is large, or because the other clients of this thread
-    /// wait while its replies are written.
+    /// Whether the batch should take no more requests, either because it is large or because
+    /// writing its replies would keep this thread's other clients waiting.
     pub(crate) fn is_complete(&self) -> bool {
         self.large.is_some()
             || self.match_steps >= MATCH_STEPS_MAX
             || self.locals.len() >= LOCAL_BYTES_MAX
     }
 
-    /// Whether the connection belongs on the replica's thread.
+    /// Whether the connection should run on the replica's thread.
     pub(crate) fn has_streak(&self) -> bool {
         self.streak >= STREAK_MIN
     }
 
-    /// Counts this batch of store commands. A long one ends the streak.
+    /// Counts this batch of store commands towards the streak. A large batch resets the streak
+    /// instead.
     pub(crate) fn extend_streak(&mut self) {
         let is_short = self.large.is_none() && self.commands.len() <= STREAK_BYTES_MAX;
         self.streak = if is_short { self.streak.saturating_add(1) } else { 0 };
@@ -130,8 +136,8 @@ impl Batch {
         }
     }
 
-    /// Empties the batch. It keeps its memory, and the streak, which spans batches. The connection
-    /// takes `large` itself.
+    /// Empties the batch but keeps its allocations and the streak, which spans batches. `large` is
+    /// not cleared here, because the connection takes it.
     pub(crate) fn clear(&mut self) {
         self.commands.clear();
         self.locals.clear();

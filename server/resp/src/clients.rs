@@ -1,7 +1,8 @@
-//! The open connections of this replica, for `CLIENT LIST` and `CLIENT KILL`.
+//! Tracks this replica's open connections for `CLIENT LIST` and `CLIENT KILL`.
 //!
-//! A session belongs to the task of its connection, so other connections cannot read it. It copies
-//! what they may see into its `Client` after each batch (`Session::update_client`).
+//! A session is owned by its connection's task, so other connections cannot read it. Instead, after
+//! each batch the session copies the state that they may see into a shared `Client` (see
+//! `Session::update_client`).
 
 use crate::users::User;
 use crate::wire::writer::Protocol;
@@ -18,15 +19,15 @@ pub(crate) struct Clients {
     by_id: Mutex<BTreeMap<u64, Arc<Client>>>,
 }
 
-/// What other connections can see of one.
+/// The part of a connection's state that other connections can see.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) id: u64,
     pub(crate) since: Instant,
     pub(crate) peer: Option<SocketAddr>,
-    /// The address of the replica, for a connection over TCP.
+    /// The replica's own address, if the connection uses TCP.
     pub(crate) local: OnceLock<SocketAddr>,
-    /// The task that serves it.
+    /// The task that serves the connection.
     pub(crate) task: OnceLock<AbortHandle>,
     state: Mutex<State>,
 }
@@ -76,14 +77,14 @@ impl Client {
         self.state.lock()
     }
 
-    /// Ends the task that serves it.
+    /// Aborts the task that serves this connection.
     pub(crate) fn abort(&self) {
         if let Some(task) = self.task.get() {
             task.abort();
         }
     }
 
-    /// Its line in `CLIENT LIST`.
+    /// Formats this connection's line in `CLIENT LIST`.
     pub(crate) fn line(&self) -> String {
         let state = self.state();
         let text = String::from_utf8_lossy;
@@ -115,7 +116,7 @@ impl Clients {
         self.by_id.lock()
     }
 
-    /// Lists a new connection, until [`Clients::remove`].
+    /// Registers a new connection. It stays listed until [`Clients::remove`] is called.
     pub(crate) fn add(&self, id: u64, peer: Option<SocketAddr>, user: &str) -> Arc<Client> {
         let client = Arc::new(Client {
             id,
@@ -133,16 +134,18 @@ impl Clients {
         self.lock().remove(&id);
     }
 
-    /// All connections, the oldest first.
+    /// Returns all connections, oldest first.
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
         self.lock().values().cloned().collect()
     }
 
-    /// Lists `client` under `user`, unless that would take one of the last of all `places`.
+    /// Assigns `client` to `user`, unless the user would then take one of the reserved connections.
+    /// `places` is the connection limit.
     ///
-    /// No user gets the last sixteenth, so an application that leaks connections does not lock out
-    /// the others. Half of that is only for operators, who can then close the leaked ones.
-    /// Connections without a login do not count, since the listener closes them to make room.
+    /// No single user may take the last sixteenth of the limit, so an application that leaks
+    /// connections cannot lock everyone else out. Half of that reserve is for operators only, so
+    /// that they can log in and close the leaked connections. Unauthenticated connections don't
+    /// count, because the listener evicts them when it needs space.
     pub(crate) fn assign(&self, client: &Client, user: &User, places: usize) -> bool {
         let own_max = places - places / 16;
         let total_max = if user.is_operator() { places } else { places - places / 32 };
@@ -151,7 +154,7 @@ impl Clients {
             clients.values().filter(|it| it.id != client.id && is_counted(&it.state().user)).count()
         };
 
-        // Counting locks every connection, so it is done only on a replica that is nearly full.
+        // Counting locks every connection, so we only do it when the replica is nearly full.
         let has_place = clients.len() <= own_max
             || (count(&|name| name == user.name()) < own_max
                 && count(&|name| !name.is_empty()) < total_max);
@@ -161,7 +164,8 @@ impl Clients {
         has_place
     }
 
-    /// Closes a connection, as if its client had left: a command in flight may take effect.
+    /// Closes a connection as if its client had disconnected. A command that is in flight may still
+    /// take effect.
     pub(crate) fn kill(&self, client: &Client) {
         self.remove(client.id);
         client.abort();

@@ -1,15 +1,15 @@
-//! Files that get their name when they are complete.
+//! Writes files atomically.
 //!
-//! A caller writes to the file from `create`, and `finish` syncs and renames it. After a crash the
-//! name therefore has the old content or the new, and never a part. `ACL SAVE` and the server's
-//! backups are written in this way.
+//! Call `create` to get a temporary file, write to it, and then call `finish` to fsync it and
+//! rename it into place. After a crash, the path has either the old contents or the new ones, never
+//! a partial file. `ACL SAVE` and the server's backups are written this way.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// The name of a file until it is complete.
+/// Returns the temporary path that is used while `path` is being written.
 pub fn unfinished(path: &Path) -> PathBuf {
     path.with_added_extension("unfinished")
 }
@@ -17,11 +17,12 @@ pub fn unfinished(path: &Path) -> PathBuf {
 /// Creates the [`unfinished`] file, readable only by its owner.
 ///
 /// # Errors
-/// An I/O error, or `ResourceBusy` while another process writes the same file.
+/// Returns an I/O error, or `ResourceBusy` if another process is writing the same file.
 pub fn create(path: &Path) -> io::Result<File> {
     let name = unfinished(path);
-    // An existing file is removed instead of reused: what a crash or another user has left there
-    // may be readable by others, or a link. Its lock shows whether a process still writes it.
+    // Remove an existing file rather than reusing it. A file left by a crash or by another user
+    // could be readable by others, or could be a link. Its lock tells us whether a process is still
+    // writing it.
     if fs::symlink_metadata(&name).is_ok_and(|left| left.is_file()) {
         File::open(&name).map_or(Ok(()), |left| lock(&left))?;
     }
@@ -37,14 +38,16 @@ pub fn create(path: &Path) -> io::Result<File> {
 
 fn lock(file: &File) -> io::Result<()> {
     file.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => {
-            io::Error::new(io::ErrorKind::ResourceBusy, "another process writes it")
-        }
+        TryLockError::WouldBlock => io::Error::new(
+            io::ErrorKind::ResourceBusy,
+            "another process is writing the same file. Wait for it to finish, or use another \
+                 path",
+        ),
         TryLockError::Error(error) => error,
     })
 }
 
-/// Gives the file its name, durably.
+/// Fsyncs the file and durably renames it to `path`.
 pub fn finish(path: &Path, file: &File) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(unfinished(path), path)?;

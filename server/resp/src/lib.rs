@@ -1,30 +1,34 @@
-//! The Redis front end: RESP2 and RESP3 over any byte stream, in front of any [`Backend`].
+//! The Redis front end. It speaks RESP2 and RESP3 over any byte stream, and executes commands on
+//! any [`Backend`].
 //!
-//! The [`wire::parser`] splits the input into requests. The table in [`commands`] identifies each
-//! one. Most become an encoded [`Command`](quorate_store::Command); some are answered locally.
+//! [`wire::parser`] splits the input into requests, and the table in [`commands`] identifies each
+//! one. Most requests become an encoded [`Command`](quorate_store::Command) for the backend, and a
+//! few are answered locally.
 //!
-//! The requests that have arrived form a batch: one backend call and one socket write. If a batch
-//! contains a write, its reads pass through the log as well, in order. A mixed pipeline therefore
-//! takes one round trip, and a client observes its own order.
+//! All requests that have arrived on a connection form a batch, which takes one backend call and
+//! one socket write. If a batch contains a write, its reads also go through the log, in order. A
+//! mixed pipeline therefore needs only one round trip, and the client's commands take effect in the
+//! order it sent them.
 //!
-//! [`serve`] accepts connections; [`Connection`] serves one over any stream.
+//! Use [`serve`] to accept connections, or [`Connection`] to serve a single connection over any
+//! stream.
 #![forbid(unsafe_code)]
 
 mod audit;
 mod backend;
 mod batch;
-mod ceilings;
 mod clients;
 pub mod commands;
 mod connection;
 pub mod files;
+mod hard_limits;
 mod memory;
+mod next_action;
 pub mod process_usage;
 pub mod pubsub;
 mod renderer;
 pub mod scripts;
 mod sentinel_port;
-mod sequel;
 mod session;
 mod settings;
 mod slow_log;
@@ -36,13 +40,13 @@ pub mod users;
 pub mod wire;
 
 pub use backend::{AdminError, Backend, Freshness, Grace, SubmitError, Topology};
-pub use ceilings::Ceilings;
 pub use commands::cluster_protocol::ClusterProtocol;
 pub use commands::sentinel::announce_leader;
 pub use connection::Connection;
 pub use connection::event_loop::EventLoop;
 pub use connection::handshake::TLS_REQUIRED;
 pub use connection::listener::{Duplex, StreamListener, serve};
+pub use hard_limits::HardLimitErrors;
 pub use memory::BufferScale;
 pub use quorate::front_end::Commands;
 pub use quorate_machine::Memory;

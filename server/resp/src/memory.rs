@@ -1,15 +1,18 @@
-//! The memory that all connections hold for their clients: requests that are incomplete or being
-//! executed, queued transactions, and replies that are not sent.
+//! Limits the total memory that connections use on behalf of their clients. This covers partial and
+//! in-flight requests, queued transactions, and unsent replies.
 //!
-//! A connection waits before it takes more than there is, so a crowd of good clients is only
-//! slowed. Waiting alone would let a client that neither sends nor reads block all others. When
-//! memory is short, the connections that have held theirs longest without the server owing them
-//! anything are therefore closed. So are those with unsent replies or half a request, whatever
-//! their age, if replies to writes take the total beyond its ceiling.
+//! A connection that needs more memory than is available waits for it, so a burst of well-behaved
+//! clients is only slowed down. Backpressure alone is not enough, though, because a client that
+//! neither sends nor reads could block everyone else. When memory is short, we therefore close the
+//! connections that have held memory the longest while the server was not working on their behalf.
 //!
-//! A long pipeline or transaction frees nothing until all of it has arrived. Many at once could
-//! fill the memory with halves, none of which can finish. So the last five eighths go to one such
-//! connection at a time, and the others pause their reading ([`Account::may_grow`]).
+//! Replies to writes cannot wait for memory. If they push the total above the hard limit, we close
+//! connections that have unsent replies or a partial request, regardless of their age.
+//!
+//! A long pipeline or transaction frees no memory until it has arrived in full. Many of them at
+//! once could fill the memory with partial requests, none of which can finish. To avoid this, only
+//! one such connection at a time may use the last five eighths of the memory, and the others pause
+//! reading (see [`Account::may_grow`]).
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
@@ -19,23 +22,26 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// Size of what all connections may hold, with much memory and with little.
+/// The total memory that connections may use, on a host with plenty of memory and on one with
+/// little.
 pub(crate) const LIMIT_BYTES: usize = 256 << 20;
 const LIMIT_BYTES_MIN: usize = 32 << 20;
-/// What a connection may hold without being counted.
+/// A connection may use this much memory without it being counted.
 const UNCOUNTED_BYTES: usize = 16 << 10;
-/// For this long a client may keep memory that others wait for.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Added to that if the client awaits the replies to writes, which it would resend after a close.
-const PATIENCE_AFTER_WRITE: Duration = Duration::from_secs(4);
-/// Up to this size, a connection never pauses for another one's long pipeline.
+/// How long a client may hold on to memory that others are waiting for.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Extra time for a client that is waiting for replies to writes, because it would resend those
+/// writes if we closed the connection.
+const GRACE_PERIOD_AFTER_WRITE: Duration = Duration::from_secs(4);
+/// A connection that uses no more than this never pauses for another connection's long pipeline.
 const SHORT_BYTES_MAX: usize = 256 << 10;
-/// Nobody pauses for a connection that has had priority for longer: its client may have stalled.
+/// Other connections stop pausing for a connection once it has had priority for this long, because
+/// its client may have stalled.
 const PRIORITY_TIME_MAX: Duration = Duration::from_secs(3);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The memory of a replica, in proportion to which its buffers shrink (`docs/memory.md`). With the
-/// default they have their full sizes.
+/// Scales buffer sizes down in proportion to the replica's memory (see `docs/reference/limits.md`).
+/// The default leaves all buffers at their full size.
 #[derive(Clone, Copy, Debug)]
 pub struct BufferScale {
     memory_bytes: u64,
@@ -48,29 +54,29 @@ impl Default for BufferScale {
 }
 
 impl BufferScale {
-    /// From this much memory on, the buffers have their full sizes.
+    /// With at least this much memory, buffers have their full size.
     const FULL_BYTES: u64 = 12 << 30;
 
-    /// The scale of a replica that may use this many bytes.
+    /// Returns the scale for a replica that may use `memory_bytes` of memory.
     pub fn new(memory_bytes: u64) -> Self {
         Self { memory_bytes: memory_bytes.min(Self::FULL_BYTES) }
     }
 
-    /// What is left of this full size.
+    /// Scales the size `full` down.
     pub fn of(self, full: usize) -> usize {
         (full as u128 * u128::from(self.memory_bytes) / u128::from(Self::FULL_BYTES)) as usize
     }
 }
 
-/// The memory of all connections.
+/// The memory pool that all connections share.
 #[derive(Debug)]
 pub(crate) struct ClientMemory {
     limit: usize,
     used: AtomicUsize,
-    /// The accounts that wait for their clients or for more memory, by since when and by
-    /// connection.
+    /// The accounts that are waiting for their client or for more memory, ordered by how long they
+    /// have waited and then by connection.
     holders: Mutex<Holders>,
-    /// Since when a connection has priority, if one has.
+    /// When the connection that currently has priority got it, if there is one.
     priority: Mutex<Option<Instant>>,
 }
 
@@ -91,11 +97,11 @@ impl ClientMemory {
         }
     }
 
-    /// What a connection that holds `bytes` counts for.
+    /// How much of the pool is charged to a connection that holds `bytes`.
     ///
-    /// One reply may be longer than the limit: the store takes it from the room for data. It then
-    /// counts for so much that only one such read is admitted at a time, and so little that other
-    /// clients go on beside it.
+    /// A single reply may be larger than the limit, because the store takes that memory from the
+    /// data set's headroom. We cap the charge for such a reply. It is high enough that only one
+    /// such read is admitted at a time, and low enough that other clients can keep going.
     fn counted(&self, bytes: usize) -> usize {
         if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.connection_limit()) }
     }
@@ -104,8 +110,9 @@ impl ClientMemory {
         self.limit / 8 * 5
     }
 
-    /// What all connections may have with the replies to writes (`docs/memory.md`).
-    fn ceiling(&self) -> usize {
+    /// The hard limit on the total, which includes replies to writes (see
+    /// `docs/reference/limits.md`).
+    fn hard_limit(&self) -> usize {
         self.limit + self.limit / 2
     }
 
@@ -117,7 +124,8 @@ impl ClientMemory {
         self.priority.lock()
     }
 
-    /// Closes the oldest holders, of at least this age, until they have `bytes` together.
+    /// Evicts holders that are at least `age` old, oldest first, until their memory adds up to
+    /// `bytes`.
     fn evict(&self, mut bytes: usize, age: Duration) {
         let mut holders = self.holders();
         while bytes > 0
@@ -130,22 +138,23 @@ impl ClientMemory {
     }
 }
 
-/// The share of one connection, free again when this is dropped.
+/// One connection's share of the pool. Dropping it releases the memory.
 #[derive(Debug)]
 pub(crate) struct Account {
     memory: Arc<ClientMemory>,
     connection: u64,
-    /// What the connection holds, and what that counts for.
+    /// The memory that the connection holds, and how much of the pool is charged for it.
     held: usize,
     bytes: usize,
-    /// Since when it has memory without giving back half of it, and the most that it has had in
-    /// this time. A request that needs none, or another byte of a long one, does not end this.
+    /// When the connection last gave back at least half of its memory, and its peak usage since
+    /// then. A client cannot reset this by sending a request that needs no memory, or by trickling
+    /// in bytes of a long request.
     kept: Option<(Instant, usize)>,
-    /// Its key among the holders.
+    /// This account's key in the holder map.
     holds_since: Option<Instant>,
     evicted: Arc<Notify>,
     has_priority: bool,
-    /// Whether it has executed a write since it last held nothing.
+    /// Whether the connection has executed a write since it last held no memory.
     has_written: bool,
 }
 
@@ -164,7 +173,8 @@ impl Account {
         }
     }
 
-    /// Sets the memory of the connection while the server works on it. It cannot be evicted then.
+    /// Sets the connection's memory usage while the server is working on its requests. It cannot be
+    /// evicted in this state.
     pub(crate) fn set(&mut self, bytes: usize) {
         if let Some(since) = self.holds_since.take() {
             self.memory.holders().remove(&(since, self.connection));
@@ -172,15 +182,15 @@ impl Account {
         self.count(bytes);
     }
 
-    /// Sets the memory of the connection while it waits for its client or for more memory. That
-    /// makes it a *holder*, which may be evicted until the next `set`.
+    /// Sets the connection's memory usage while it is waiting for its client or for more memory.
+    /// This makes it a holder, which can be evicted until the next call to `set`.
     pub(crate) fn hold(&mut self, bytes: usize) {
         self.set(bytes);
         if bytes <= UNCOUNTED_BYTES {
             return;
         }
         let (since, _) = *self.kept.get_or_insert_with(|| (Instant::now(), self.bytes));
-        let since = if self.has_written { since + PATIENCE_AFTER_WRITE } else { since };
+        let since = if self.has_written { since + GRACE_PERIOD_AFTER_WRITE } else { since };
         self.holds_since = Some(since);
         self.memory
             .holders()
@@ -201,25 +211,27 @@ impl Account {
         if bytes < before {
             self.memory.used.fetch_sub(before - bytes, Ordering::Relaxed);
         } else if bytes > before {
-            // The replies to writes exist before they are counted, and cannot wait.
+            // Replies to writes already exist by the time we count them, so they cannot wait for
+            // memory.
             let used =
                 self.memory.used.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before;
-            if used > self.memory.ceiling() {
-                // Evict only as much as this growth, and not the whole excess: holders that were
-                // evicted earlier still count until their tasks have run.
+            if used > self.memory.hard_limit() {
+                // Evict only enough to cover this growth rather than the whole excess, because
+                // holders that we evicted earlier still count until their tasks have run.
                 self.memory.evict(bytes - before, Duration::ZERO);
             }
         }
     }
 
-    /// The most that a command may take while it blocks. Several may fill the memory, but they
-    /// are holders meanwhile, and so are evicted when others need it.
-    pub(crate) fn lasting_bytes_max(&self) -> usize {
+    /// The most memory that a blocked command may use. Several blocked commands together can fill
+    /// the pool, but they are holders while they wait, so they get evicted when others need the
+    /// memory.
+    pub(crate) fn blocking_bytes_max(&self) -> usize {
         self.memory.limit / 4
     }
 
-    /// Whether the connection may have `bytes`. A quarter of the memory is kept for connections
-    /// that hold some already: they must be able to finish.
+    /// Whether the connection may grow to `bytes`. A quarter of the pool is reserved for
+    /// connections that already hold memory, so that they can finish.
     pub(crate) fn fits(&self, bytes: usize) -> bool {
         let memory = &self.memory;
         let more = memory.counted(bytes).saturating_sub(self.bytes);
@@ -231,7 +243,7 @@ impl Account {
         used <= limit
     }
 
-    /// The connection has taken `bytes` more while the server works on it.
+    /// Adds `bytes` to the connection's usage while the server is working on its requests.
     pub(crate) fn add(&mut self, bytes: usize) {
         self.set(self.held + bytes);
     }
@@ -240,8 +252,8 @@ impl Account {
         self.has_written = true;
     }
 
-    /// Whether the connection may read more requests now, or should let another long pipeline
-    /// finish first. Takes the priority if that is needed and free.
+    /// Whether the connection may read more requests now, as opposed to letting another long
+    /// pipeline finish first. Takes priority if the connection needs it and nobody else has it.
     pub(crate) fn may_grow(&mut self) -> bool {
         let memory = &self.memory;
         if self.bytes <= SHORT_BYTES_MAX
@@ -269,7 +281,8 @@ impl Account {
     /// Waits until the connection [may buffer](Account::may_buffer) `bytes`.
     ///
     /// # Errors
-    /// If no connection may have that much, or as [`Account::wait_for`].
+    /// Fails if `bytes` is more than any connection may have, or for the same reason as
+    /// [`Account::wait_for`].
     pub(crate) async fn wait_to_buffer(&mut self, bytes: usize) -> std::io::Result<()> {
         if bytes > self.memory.connection_limit() {
             return Err(self.out_of_memory());
@@ -280,11 +293,11 @@ impl Account {
     /// Waits until `bytes` [fit](Account::fits).
     ///
     /// # Errors
-    /// This connection was evicted meanwhile.
+    /// Fails if this connection is evicted while it waits.
     pub(crate) async fn wait_for(&mut self, bytes: usize) -> std::io::Result<()> {
         while !self.fits(bytes) {
             self.hold(self.bytes);
-            self.memory.evict(self.memory.counted(bytes) - self.bytes, PATIENCE);
+            self.memory.evict(self.memory.counted(bytes) - self.bytes, GRACE_PERIOD);
             tokio::select! {
                 error = self.is_evicted() => return Err(error),
                 () = sleep(POLL_INTERVAL) => {}
@@ -293,19 +306,22 @@ impl Account {
         Ok(())
     }
 
-    /// Waits until all connections together are within the limit, if this one counts.
+    /// Waits until the total usage is within the limit. Returns immediately if this connection's
+    /// memory is too small to be counted.
     ///
     /// # Errors
-    /// As [`Account::wait_for`].
-    pub(crate) async fn wait_for_room(&mut self) -> std::io::Result<()> {
-        // Long replies can pass the limit without anybody waiting, and must not stay there.
+    /// The same as for [`Account::wait_for`].
+    pub(crate) async fn wait_until_within_limit(&mut self) -> std::io::Result<()> {
+        // Long replies can push the total over the limit without anyone waiting for memory, and it
+        // must not stay there.
         let excess = self.memory.used.load(Ordering::Relaxed).saturating_sub(self.memory.limit);
         if excess > 0 && self.bytes == 0 {
-            self.memory.evict(excess, PATIENCE);
+            self.memory.evict(excess, GRACE_PERIOD);
         }
         let is_exceeded = self.bytes > 0 && excess > 0;
-        // What a connection has always fits, so it asks for a byte more. One that counts for the
-        // most already passes: it frees its memory only by going on.
+        // A connection's current usage always fits, so ask for one more byte. A connection that is
+        // already charged the maximum gets through, because it can only free its memory by making
+        // progress.
         if is_exceeded { self.wait_for(self.bytes + 1).await } else { Ok(()) }
     }
 
@@ -324,8 +340,8 @@ impl Account {
             bytes = self.bytes,
             all_clients_bytes = self.memory.used.load(Ordering::Relaxed),
             limit = self.memory.limit,
-            "client disconnected: there is not enough memory for its buffered requests and unread \
-             replies. Use shorter pipelines, or raise `client.buffer_bytes_max`"
+            "disconnected a client because there is not enough memory for its buffered requests \
+             and unread replies. Use shorter pipelines, or raise `client.buffer_bytes_max`"
         );
         std::io::ErrorKind::OutOfMemory.into()
     }
@@ -342,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_reply_above_the_limit_is_admitted_and_leaves_room_for_short_requests() {
+    fn one_reply_above_the_limit_is_admitted_without_blocking_short_requests() {
         let memory = Arc::new(ClientMemory::new(BufferScale::new(1 << 30)));
         let [mut first, second] = [1, 2].map(|id| Account::new(Arc::clone(&memory), id));
         assert!(first.fits(1 << 30));
@@ -351,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_waits_displaces_an_idle_holder_and_no_working_one() {
+    async fn a_waiting_connection_evicts_an_idle_holder_but_not_a_busy_one() {
         let memory = Arc::new(ClientMemory::new(BufferScale::default()));
         let [mut working, mut idle, mut waiting] =
             [1, 2, 3].map(|id| Account::new(Arc::clone(&memory), id));
@@ -362,7 +378,7 @@ mod tests {
         let began = Instant::now();
         let evicted = async move { idle.is_evicted().await };
         let (_, waited) = tokio::join!(evicted, waiting.wait_for(1 << 20));
-        assert!(waited.is_ok() && began.elapsed() >= PATIENCE / 2);
+        assert!(waited.is_ok() && began.elapsed() >= GRACE_PERIOD / 2);
         assert_eq!(memory.used.load(Ordering::Relaxed), LIMIT_BYTES / 4);
     }
 }

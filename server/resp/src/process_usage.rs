@@ -1,30 +1,30 @@
-//! Memory, processor time and files of this process.
+//! Reads this process's memory usage, CPU time and open file count.
 
 use procfs::ProcResult;
 use procfs::process::Process;
 
-/// What this process uses.
+/// The resources that this process uses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProcessUsage {
-    /// Processor time in user mode.
+    /// CPU time spent in user mode.
     pub user_seconds: f64,
-    /// Processor time in the kernel.
+    /// CPU time spent in the kernel.
     pub system_seconds: f64,
-    /// Memory.
+    /// Resident memory.
     pub resident_bytes: u64,
     /// Highest value of `resident_bytes` so far.
     pub peak_bytes: u64,
     /// Open file descriptors.
     pub open_files: usize,
-    /// Start of the process, in seconds since 1970.
+    /// When the process started, in seconds since the Unix epoch.
     pub started_at_seconds: f64,
 }
 
 impl ProcessUsage {
-    /// The current values.
+    /// Reads the current values.
     ///
     /// # Errors
-    /// Without `/proc`.
+    /// Fails if `/proc` is not available.
     pub fn now() -> ProcResult<Self> {
         let process = Process::myself()?;
         let stat = process.stat()?;

@@ -1,18 +1,18 @@
-//! Translates the replies of the backend for the client.
+//! Converts the backend's replies into RESP for the client.
 //!
-//! The connection calls `Renderer::slot` for each slot of a batch, in order. Every slot of a
-//! command consumes one reply, also if `CLIENT REPLY` has muted it, so that the later replies stay
-//! with their requests.
+//! The connection calls `Renderer::slot` for each slot in a batch, in order. Every command slot
+//! consumes one backend reply, even if `CLIENT REPLY` has muted it, so that later replies still
+//! line up with their requests.
 //!
-//! Rendering has effects, too: `WATCH` stores its versions in the session, and `EXEC` runs the
-//! queued commands of the front end.
+//! Rendering also has side effects. `WATCH` stores its key versions in the session, and `EXEC` runs
+//! the queued front-end commands.
 
 use crate::backend::Backend;
 use crate::batch::Slot;
 use crate::commands::transaction::Queued;
 use crate::commands::{Local, local};
+use crate::next_action::NextAction;
 use crate::pubsub::{Kind, MatchPace};
-use crate::sequel::Sequel;
 use crate::session::Session;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
@@ -21,17 +21,19 @@ use quorate_store::frame::take_bytes;
 use quorate_store::{Token, take_reply};
 use std::sync::atomic::Ordering;
 
-const MISSING_REPLY: &str = "ERR internal error: malformed reply";
-/// Size of the replies to commands of the front end in a transaction, from which on those that only
-/// report are no longer run. Commands with an effect still are.
+const MISSING_REPLY: &str =
+    "ERR internal error: the store returned a malformed reply. Please report this bug";
+/// Once the replies to a transaction's front-end commands reach this size, we skip the remaining
+/// ones that only report information. Commands with side effects still run.
 const LOCAL_REPLY_BYTES_MAX: usize = 16 << 20;
-const TOO_MANY_LOCAL_REPLIES: &str = "ERR not executed: the replies before it are too long";
+const TOO_MANY_LOCAL_REPLIES: &str = "ERR not executed, because the earlier replies in this transaction are too large. Run the \
+     command outside the transaction";
 
 /// Writes the replies of one batch, slot by slot.
 pub(crate) struct Renderer<'a, B> {
-    /// Remaining replies of the backend, framed.
+    /// The backend's remaining replies, as frames.
     pub(crate) replies: &'a [u8],
-    /// The error of the backend call, which replaces every reply.
+    /// The backend call's error, if any. It replaces every reply.
     pub(crate) error: Option<&'a str>,
     pub(crate) session: &'a mut Session,
     pub(crate) backend: &'a B,
@@ -40,7 +42,7 @@ pub(crate) struct Renderer<'a, B> {
 
 impl<'a, B: Backend> Renderer<'a, B> {
     /// Writes the replies of a slot. `locals` holds the remaining local replies of the batch.
-    pub(crate) async fn slot(&mut self, slot: Slot, locals: &mut BytesMut) -> Option<Sequel> {
+    pub(crate) async fn slot(&mut self, slot: Slot, locals: &mut BytesMut) -> Option<NextAction> {
         match slot {
             Slot::Local(length) => {
                 self.out.extend_from_slice(&locals[..length]);
@@ -54,7 +56,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
                 Ok(_) => drop(Box::pin(self.run_local(Local::PubSub, &args)).await),
                 Err(error) => Writer::new(self.out, protocol).error(error),
             },
-            // Boxed, since every connection would otherwise take the memory of this future.
+            // Boxed, because otherwise every connection would reserve memory for this future.
             Slot::Exec { protocol, muted, queue } => {
                 return Box::pin(self.exec(protocol, muted, &queue)).await;
             }
@@ -74,19 +76,19 @@ impl<'a, B: Backend> Renderer<'a, B> {
         take_bytes(&mut self.replies).ok_or(MISSING_REPLY)
     }
 
-    /// Runs a command of the front end that may take long. The other connections of this thread run
-    /// after it.
-    async fn run_local(&mut self, local: Local, args: &OwnedArgs) -> Option<Sequel> {
-        let sequel = local::run(self.session, local, args.args(), self.backend, self.out);
+    /// Runs a front-end command that may be slow, and then yields to this thread's other
+    /// connections.
+    async fn run_local(&mut self, local: Local, args: &OwnedArgs) -> Option<NextAction> {
+        let next_action = local::run(self.session, local, args.args(), self.backend, self.out);
         tokio::task::yield_now().await;
-        sequel
+        next_action
     }
 
-    /// Takes the reply to the command `name`, and notes if that has met a ceiling.
+    /// Takes the reply to the command `name`, and records it if the command exceeded a hard limit.
     fn next_reply_to(&mut self, name: &'static str) -> Result<&'a [u8], &'a str> {
         let reply = self.next_reply()?;
-        if let Some(Token::Ceiling(error)) = Token::take(&mut &*reply) {
-            self.session.statistics.ceilings.note(name, error);
+        if let Some(Token::HardLimit(error)) = Token::take(&mut &*reply) {
+            self.session.statistics.hard_limits.note(name, error);
         }
         Ok(reply)
     }
@@ -128,13 +130,18 @@ impl<'a, B: Backend> Renderer<'a, B> {
         }
     }
 
-    /// Writes the reply to `EXEC`. The commands of the front end run now, even if their replies are
-    /// muted.
-    async fn exec(&mut self, protocol: Protocol, muted: bool, queue: &[Queued]) -> Option<Sequel> {
+    /// Writes the reply to `EXEC`. This is when the queued front-end commands run, even if their
+    /// replies are muted.
+    async fn exec(
+        &mut self,
+        protocol: Protocol,
+        muted: bool,
+        queue: &[Queued],
+    ) -> Option<NextAction> {
         let start = self.out.len();
-        let mut sequel = None;
+        let mut next_action = None;
         let written = match self.next_reply_to("exec") {
-            Ok(reply) => self.exec_elements(protocol, queue, reply, &mut sequel).await,
+            Ok(reply) => self.exec_elements(protocol, queue, reply, &mut next_action).await,
             Err(error) => Err(error),
         };
         if let Err(error) = written {
@@ -144,7 +151,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
         if muted {
             self.out.truncate(start);
         }
-        sequel
+        next_action
     }
 
     async fn exec_elements(
@@ -152,7 +159,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
         protocol: Protocol,
         queue: &[Queued],
         mut reply: &[u8],
-        sequel: &mut Option<Sequel>,
+        next_action: &mut Option<NextAction>,
     ) -> Result<(), &'a str> {
         let mut writer = Writer::new(self.out, protocol);
         let header = Token::take(&mut reply).ok_or(MISSING_REPLY)?;
@@ -192,7 +199,8 @@ impl<'a, B: Backend> Renderer<'a, B> {
                 Queued::Local(kind, args) => {
                     let start = self.out.len();
                     if let Some(later) = self.run_local(*kind, args).await {
-                        *sequel = Some(sequel.take().unwrap_or(Sequel::NextBatch).and(later));
+                        *next_action =
+                            Some(next_action.take().unwrap_or(NextAction::NextBatch).and(later));
                     }
                     local_bytes += self.out.len() - start;
 
@@ -220,7 +228,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
     }
 
     fn watch_keys(&mut self, keys: &OwnedArgs, mut versions: &'a [u8]) -> Result<(), &'a str> {
-        if let Token::Error(text) | Token::Ceiling(text) =
+        if let Token::Error(text) | Token::HardLimit(text) =
             Token::take(&mut versions).ok_or(MISSING_REPLY)?
         {
             return Err(str::from_utf8(text).unwrap_or(MISSING_REPLY));
@@ -236,7 +244,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
     }
 }
 
-/// The reply to `PUBLISH`: the number of receivers at all replicas.
+/// Writes the reply to `PUBLISH`, which is the number of receivers across all replicas.
 fn put_receivers(
     reply: &[u8],
     (kind, channel): (Kind, &[u8]),

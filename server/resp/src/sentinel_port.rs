@@ -1,10 +1,12 @@
-//! The optional port on which a replica is only a Sentinel.
+//! An optional extra port on which the replica acts purely as a Redis Sentinel.
 //!
-//! The client port answers `SENTINEL` too, but it must call itself a standalone server and demand a
-//! login. StackExchange.Redis rejects the first, and Predis 1 cannot do the second.
+//! The client port also answers `SENTINEL`, but it has to identify itself as a standalone server
+//! and require a login. StackExchange.Redis refuses to use a standalone server as a Sentinel, and
+//! Predis 1 cannot log in to one.
 //!
-//! Like a default Sentinel, this port needs no login. So it shares no session code with the client
-//! port: it has no way to the store or to the messages of clients, and reveals only addresses.
+//! Like a Sentinel with default settings, this port requires no login. For that reason it shares no
+//! session code with the client port. It has no access to the store or to clients' messages, and
+//! reveals nothing but addresses.
 
 use crate::backend::Backend;
 use crate::commands::info::REDIS_VERSION;
@@ -29,12 +31,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 const LIMITS: ParserLimits = ParserLimits { max_bulk_bytes: 1 << 10, max_request_bytes: 2 << 10 };
-/// The subscriptions of one connection, and the length of each name. Event names are short.
+/// The maximum number of subscriptions per connection, and the maximum length of each name.
+/// Sentinel's event names are short.
 const SUBSCRIPTIONS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 64;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// What the connections of a Sentinel port share.
+/// The state shared by all connections on a Sentinel port.
 #[derive(Debug)]
 pub struct SentinelPort<B> {
     /// The replica.
@@ -43,16 +46,17 @@ pub struct SentinelPort<B> {
     pub settings: Arc<Settings>,
     /// The client port's statistics, for failed TLS handshakes.
     pub statistics: Arc<Statistics>,
-    /// The distance from each member's client port to its Sentinel port.
+    /// The number to add to a member's client port to get its Sentinel port.
     pub offset: u16,
-    /// Beyond this many connections, a new one closes the oldest. Refusing new ones would let
-    /// anybody block discovery with idle sockets.
+    /// Above this many connections, a new connection evicts the oldest one. If we refused new
+    /// connections instead, anyone could block discovery by holding idle sockets open.
     pub connections_max: usize,
-    /// The client address of the last known leader; empty before the first.
+    /// The last known leader's client address. Empty until there has been a leader.
     pub leader: watch::Receiver<String>,
 }
 
-/// Adds `offset` to the port of a `host:port` address. Returns `None` if the result is no port.
+/// Adds `offset` to the port in a `host:port` address. Returns `None` if the result is not a valid
+/// port.
 #[must_use]
 pub fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
     let (host, port) = client_address.rsplit_once(':')?;
@@ -60,7 +64,7 @@ pub fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
 }
 
 impl<B: Backend> SentinelPort<B> {
-    /// Accepts connections for as long as it is polled. Each one is a tokio task.
+    /// Accepts connections for as long as the future is polled, and spawns a tokio task for each.
     pub async fn serve(self, listener: TcpListener) {
         let port = Arc::new(self);
         let mut tasks: VecDeque<JoinHandle<io::Result<()>>> = VecDeque::new();
@@ -74,7 +78,7 @@ impl<B: Backend> SentinelPort<B> {
                 && let Some(oldest) = tasks.pop_front()
             {
                 oldest.abort();
-                // Its descriptor is free only when the task has ended.
+                // The file descriptor is only released once the task has exited.
                 let _ = oldest.await;
             }
             tasks.push_back(tokio::spawn(Arc::clone(&port).serve_client(stream, id)));
@@ -169,7 +173,10 @@ impl<B: Backend> SentinelPort<B> {
                     others.filter_map(|it| sentinel_address(it, self.offset)).collect();
                 sentinel::run(name, args, &topology, &mut writer);
             }
-            _ => writer.error(&format!("ERR unknown command '{command}' on the Sentinel port")),
+            _ => writer.error(&format!(
+                "ERR unknown command '{command}' on the Sentinel port. Send data commands to the \
+                 client port"
+            )),
         }
         command != "quit"
     }
@@ -195,7 +202,7 @@ impl<B: Backend> SentinelPort<B> {
 struct Client {
     id: i64,
     protocol: Protocol,
-    /// Whether it is a pattern, and the name.
+    /// Each entry holds whether the subscription is a pattern, and its name.
     subscriptions: BTreeSet<(bool, Vec<u8>)>,
     output: BytesMut,
 }
@@ -233,7 +240,7 @@ impl Client {
         }
 
         let mut writer = Writer::new(&mut self.output, self.protocol);
-        // Unsubscribing from nothing has one reply too.
+        // Unsubscribing with no subscriptions still gets one reply.
         for name in names.iter().map(Some).chain(names.is_empty().then_some(None)) {
             match name {
                 None => {}
@@ -243,7 +250,10 @@ impl Client {
                     if name.len() > NAME_BYTES_MAX
                         || self.subscriptions.len() >= SUBSCRIPTIONS_MAX =>
                 {
-                    return writer.error("ERR too many or too long subscriptions for a Sentinel");
+                    return writer.error(
+                        "ERR too many subscriptions on the Sentinel port, or the name is too \
+                         long. Use the client port for your own channels",
+                    );
                 }
                 Some(name) => drop(self.subscriptions.insert(name.clone())),
             }

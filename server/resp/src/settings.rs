@@ -1,5 +1,5 @@
-//! The settings of the front end. `Settings` come from the configuration of this replica when it
-//! starts. `SizeLimits` belong to the cluster, and are read from the backend for each batch.
+//! The front end's settings. `Settings` is read from this replica's configuration at startup.
+//! `SizeLimits` is cluster-wide, so it is fetched from the backend for each batch.
 
 use crate::connection::event_loop::EventLoop;
 use crate::tls::Certificates;
@@ -8,17 +8,17 @@ use crate::wire::parser::ParserLimits;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Limits of the Redis front end.
+/// The Redis front end's configuration.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Maximum number of open connections. Further ones get an error and are closed.
+    /// Maximum number of open connections. Any further connections get an error and are closed.
     pub max_clients: usize,
     /// Maximum number of requests per batch.
     pub max_batch_commands: usize,
     /// Maximum bytes of encoded commands per batch. A longer command forms its own batch.
     pub max_batch_bytes: usize,
-    /// A connection's batches grow only while one is replicated within this time, so that a slow
-    /// link does not make them time out.
+    /// A connection's batches only keep growing while each one replicates within this time, so that
+    /// they don't time out on a slow link.
     pub batch_time: Duration,
     /// Close a connection after this time without progress in sending a reply.
     pub write_timeout: Duration,
@@ -28,11 +28,11 @@ pub struct Settings {
     pub users: Arc<Users>,
     /// Whether any user may run scripts.
     pub allows_scripts: bool,
-    /// The name of the service in the replies of `SENTINEL`.
+    /// The service name used in `SENTINEL` replies.
     pub sentinel_name: String,
     /// TLS; `None` for plaintext only.
     pub tls: Option<Tls>,
-    /// Serves plaintext connections while they send only store commands.
+    /// If set, plaintext connections move to this event loop while they send only store commands.
     pub event_loop: Option<Arc<EventLoop>>,
 }
 
@@ -54,7 +54,7 @@ impl Default for Settings {
     }
 }
 
-/// Limits on sizes, which the cluster may change at any time: see [`crate::Backend::size_limits`].
+/// Size limits, which the cluster may change at any time. See [`crate::Backend::size_limits`].
 #[derive(Clone, Copy, Debug)]
 pub struct SizeLimits {
     /// Maximum length of an argument (`proto-max-bulk-len` in Redis).
@@ -63,7 +63,7 @@ pub struct SizeLimits {
     pub max_request_bytes: usize,
     /// Maximum length of an encoded command. A transaction is one command.
     pub max_command_bytes: usize,
-    /// Maximum length of one backend call at the moment. It is lower on a small disk.
+    /// The current maximum size of one backend call. It is lower if a disk is small.
     pub max_call_bytes: usize,
 }
 
@@ -90,7 +90,7 @@ impl SizeLimits {
 /// TLS on the client port.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// The certificate of the replica.
+    /// The replica's certificate.
     pub certificates: Certificates,
     /// Whether plaintext clients are rejected.
     pub is_required: bool,

@@ -1,8 +1,8 @@
-//! `SLOWLOG`: the batches that took long at this replica.
+//! The `SLOWLOG` command, which lists the batches that were slow on this replica.
 //!
-//! The time is that until the replies exist, so it includes replication and the wait for other
-//! commands. The commands of a batch have no times of their own: an entry names the one that most
-//! likely took the time (`connection/tally.rs`).
+//! We measure the time until a batch's replies are ready, so it includes replication and waiting
+//! for other commands. Individual commands are not timed. Each entry shows the command that most
+//! likely accounts for the time (see `connection/tally.rs`).
 
 use crate::clients::address_text;
 use crate::session::Session;
@@ -15,22 +15,23 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Limit of `slowlog-max-len`. An entry has at most 6 KB.
+/// The largest allowed `slowlog-max-len`. Each entry uses at most 6 KB.
 pub(crate) const LEN_MAX: usize = 4_096;
-/// What an entry shows of a request, as in Redis.
+/// How much of a request an entry shows, as in Redis.
 const ARGUMENTS_MAX: usize = 32;
 const ARGUMENT_BYTES_MAX: usize = 128;
 
 #[derive(Debug)]
 pub(crate) struct SlowLog {
-    /// The shortest time of an entry, in microseconds. Negative: there are no entries.
+    /// Batches that take at least this many microseconds are logged. A negative value disables the
+    /// slow log.
     threshold_us: AtomicI64,
     entries: Mutex<Entries>,
 }
 
 #[derive(Debug)]
 struct Entries {
-    /// The newest first.
+    /// Newest first.
     list: VecDeque<Entry>,
     len_max: usize,
     next_id: i64,
@@ -47,18 +48,18 @@ struct Entry {
 }
 
 impl Default for SlowLog {
-    /// The defaults of Redis.
+    /// The same defaults as in Redis.
     fn default() -> Self {
         let entries = Entries { list: VecDeque::new(), len_max: 128, next_id: 0 };
         Self { threshold_us: AtomicI64::new(10_000), entries: Mutex::new(entries) }
     }
 }
 
-/// Replaces `short` by what an entry shows of a request to `command`.
+/// Overwrites `short` with the truncated form of a `command` request, as it appears in an entry.
 pub(crate) fn shorten(command: &str, request: Args<'_>, short: &mut OwnedArgs) {
     short.clear();
     if matches!(command, "acl" | "auth" | "hello" | "config" | "config|set") {
-        // They may contain passwords.
+        // The arguments may contain passwords.
         short.push(request.at(0));
         return short.push(b"(redacted)");
     }

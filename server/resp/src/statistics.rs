@@ -1,14 +1,14 @@
-//! Counters over all connections, for `INFO` and the metrics.
+//! Counters across all connections, for `INFO` and the metrics.
 //!
-//! `Statistics` also holds the other state that the connections of a replica share: the list of
-//! clients and their memory. None of it is replicated.
+//! `Statistics` also holds the rest of the state that a replica's connections share, namely the
+//! client list and the client memory pool. None of this is replicated.
 
-use crate::ceilings::Ceilings;
 use crate::clients::Clients;
 use crate::commands::table;
+use crate::hard_limits::HardLimitErrors;
 use crate::memory::{BufferScale, ClientMemory};
 use crate::slow_log::SlowLog;
-use quorate::sockets::Strangers;
+use quorate::sockets::PendingLogins;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -16,7 +16,7 @@ use std::time::Instant;
 /// Counters over all connections.
 #[derive(Debug)]
 pub struct Statistics {
-    /// Start of the front end.
+    /// When the front end started.
     pub since: Instant,
     /// Open connections.
     pub connected: AtomicU64,
@@ -32,25 +32,25 @@ pub struct Statistics {
     pub errors: AtomicU64,
     /// When a client last confirmed that it stored a backup, in seconds since 1970; 0 if none has.
     pub last_backup_seconds: AtomicU64,
-    /// Reads of keys with a reply that is neither nil nor empty, and the others.
+    /// Keyspace hits (reads whose reply is neither nil nor empty) and misses.
     pub(crate) hits: AtomicU64,
     pub(crate) misses: AtomicU64,
     /// Bytes of requests and of replies.
     pub(crate) input_bytes: AtomicU64,
     pub(crate) output_bytes: AtomicU64,
-    /// Calls and nanoseconds of each command of the table.
+    /// The call count and total nanoseconds for each command in the table.
     pub(crate) by_command: Box<[[AtomicU64; 2]]>,
     /// [`crate::Backend::expired_keys`] at the last reset.
     pub(crate) expired_before: AtomicU64,
     pub(crate) slow_log: SlowLog,
     pub(crate) clients: Clients,
-    /// The connections that need a login, and have none.
-    pub(crate) strangers: Strangers,
+    /// The connections that require a login but have not authenticated yet.
+    pub(crate) pending_logins: PendingLogins,
     pub(crate) memory: Arc<ClientMemory>,
-    /// The commands that have met a ceiling lately.
-    pub ceilings: Ceilings,
-    /// Second of the last warning about an HTTP request, plus [`WARNING_INTERVAL_SECONDS`]; 0
-    /// before the first.
+    /// The commands that recently exceeded a hard limit.
+    pub hard_limits: HardLimitErrors,
+    /// The time in seconds of the last warning about an HTTP request, plus
+    /// [`WARNING_INTERVAL_SECONDS`]. It is 0 until the first warning.
     http_warned: AtomicU64,
     /// The same for warnings about TLS.
     tls_warned: AtomicU64,
@@ -62,7 +62,7 @@ pub struct Statistics {
 const WARNING_INTERVAL_SECONDS: u64 = 60;
 
 impl Statistics {
-    /// Limits what all connections together may buffer to `bytes`, but to at least 32 MiB.
+    /// Limits the total buffer memory of all connections to `bytes`, with a minimum of 32 MiB.
     #[must_use]
     pub fn with_buffer_limit(self, bytes: usize) -> Self {
         Self { memory: Arc::new(ClientMemory::with_limit(bytes)), ..self }
@@ -80,7 +80,8 @@ impl Statistics {
         self.expired_before.store(expired_keys, Ordering::Relaxed);
     }
 
-    /// Whether to log a warning about an HTTP request. A web page can send any number of them.
+    /// Whether to log a warning about an HTTP request. These are rate limited, because a web page
+    /// can send any number of requests.
     pub(crate) fn http_warning_is_due(&self) -> bool {
         self.warning_is_due(&self.http_warned)
     }
@@ -110,7 +111,7 @@ impl Default for Statistics {
 }
 
 impl Statistics {
-    /// Counters at zero, for connections whose memory has this scale.
+    /// Creates zeroed counters, and a client memory pool that is sized according to `scale`.
     pub fn new(scale: BufferScale) -> Statistics {
         Statistics {
             since: Instant::now(),
@@ -129,9 +130,9 @@ impl Statistics {
             expired_before: AtomicU64::new(0),
             slow_log: SlowLog::default(),
             clients: Clients::default(),
-            strangers: Strangers::default(),
+            pending_logins: PendingLogins::default(),
             memory: Arc::new(ClientMemory::new(scale)),
-            ceilings: Ceilings::default(),
+            hard_limits: HardLimitErrors::default(),
             login_warned: AtomicU64::new(0),
             http_warned: AtomicU64::new(0),
             tls_warned: AtomicU64::new(0),

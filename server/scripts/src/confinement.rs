@@ -1,16 +1,20 @@
-//! What the worker's process may still do once it runs scripts.
+//! Sandboxes the worker process before it runs any scripts.
 //!
-//! Luau is C++ that runs the programs of users, so a flaw in it may give one of them the process.
-//! That process has the replica's user, and could read its secret, its keys and its log. After its
-//! start it needs only memory, a futex and clocks. Every other system call then fails with `EPERM`
-//! (seccomp(2)). What remains to an attacker is the mailbox: to answer the scripts of other users
-//! wrongly, and to call commands in their names while they run.
+//! Luau is a C++ interpreter that runs user-supplied code, so a bug in it could let a script take
+//! over the process. The process runs as the same OS user as the replica, so it could then read the
+//! replica's secret, keys and log. Once it has started, though, the worker only needs memory, a
+//! futex and clocks. We use seccomp(2) to make every other system call fail with `EPERM`.
+//!
+//! An attacker who takes over the worker still controls the mailbox. They could return wrong
+//! results for other users' scripts, and call commands with those users' permissions while their
+//! scripts are running.
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use std::io;
 
-/// None of them opens, reads or writes a file, or reaches another process except by the mailbox.
+/// The allowed system calls. None of them can open, read or write a file, or reach another process
+/// except through the mailbox.
 const SYSTEM_CALLS: [libc::c_long; 17] = [
     libc::SYS_brk,
     libc::SYS_madvise,
@@ -31,12 +35,13 @@ const SYSTEM_CALLS: [libc::c_long; 17] = [
     libc::SYS_exit_group,
 ];
 
-/// Limits the system calls of this process, for good. The replica limits its memory.
+/// Permanently restricts this process's system calls. Its memory limit is set separately by the
+/// replica.
 pub(crate) fn confine() -> io::Result<()> {
     setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
 
-    // At its first use rustix looks up the vDSO, which the filter would prevent. Each look at the
-    // core would then be a system call.
+    // rustix looks up the vDSO on first use, which the filter would block. Do that now, or every
+    // later query for the current CPU would be a real system call.
     rustix::thread::sched_getcpu();
 
     // The sanitizer writes its reports to files.

@@ -1,9 +1,9 @@
-//! The conversion between values of Lua and replies, as in Redis.
+//! Converts between Lua values and replies, following the same rules as Redis.
 //!
-//! It runs in the worker, in three places: `take_arguments` for the arguments of `redis.call`,
-//! `to_lua` for its result, and `to_reply` for the value that a script returns. Replies are the
-//! store's tokens, and not RESP. A reply without a type in Lua is a table with one field, such as
-//! `ok` or `err`.
+//! Conversion happens in the worker, in three places. `take_arguments` converts the arguments of
+//! `redis.call`, `to_lua` converts its result, and `to_reply` converts the script's return value.
+//! Replies are encoded as the store's tokens rather than as RESP. A reply that has no matching Lua
+//! type becomes a table with a single field, such as `ok` or `err`.
 
 use crate::interpreter::Limits;
 use bytes::BytesMut;
@@ -13,7 +13,8 @@ use quorate_store::{OwnedArgs, Token, format_double};
 /// Maximum nesting of tables in a reply or an encoded value.
 pub(crate) const DEPTH_MAX: usize = 100;
 
-/// The value of a number. The bindings distinguish integers, which Lua 5.1 does not have.
+/// Returns the value as a float if it is a number. The bindings have a separate integer type, but
+/// Lua 5.1 does not.
 pub(crate) fn number(value: &Value) -> Option<f64> {
     match *value {
         Value::Integer(number) => Some(number as f64),
@@ -22,7 +23,7 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// Replaces `args` by the arguments of `redis.call`. If they are invalid, appends an error to
+/// Overwrites `args` with the arguments of `redis.call`. If they are invalid, appends an error to
 /// `reply` and returns `false`.
 pub(crate) fn take_arguments(
     words: MultiValue,
@@ -49,11 +50,15 @@ pub(crate) fn take_arguments(
     Ok(error.is_none())
 }
 
-/// Turns the next reply of a command into a value.
+/// Converts the next command reply into a Lua value.
 pub(crate) fn to_lua(lua: &Lua, reply: &mut &[u8], is_resp3: bool) -> Result<Value> {
     let wrap = |name: &str, value| lua.create_table_from([(name, value)]).map(Value::Table);
     let text = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
-    let token = Token::take(reply).ok_or_else(|| Error::runtime("malformed reply"))?;
+    let token = Token::take(reply).ok_or_else(|| {
+        Error::runtime(
+            "internal error: the store returned a malformed reply. Please report this bug",
+        )
+    })?;
     match token {
         Token::Nil | Token::NilArray if is_resp3 => Ok(Value::Nil),
         Token::Nil | Token::NilArray => Ok(Value::Boolean(false)),
@@ -97,7 +102,8 @@ pub(crate) fn to_lua(lua: &Lua, reply: &mut &[u8], is_resp3: bool) -> Result<Val
     }
 }
 
-/// Appends the reply for a value. Numbers lose their fraction, and an array ends at its first nil.
+/// Converts a Lua value into a reply and appends it. Numbers are truncated to integers, and an
+/// array ends at its first nil.
 pub(crate) fn to_reply(value: &Value, limits: &Limits, reply: &mut BytesMut) -> Result<()> {
     Encoder { limits, reply }.value(value, DEPTH_MAX)
 }

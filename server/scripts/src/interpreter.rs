@@ -1,11 +1,12 @@
-//! A Luau state with its compiled scripts. It exists only in a worker process.
+//! A Luau state and its compiled scripts. This code only runs in the worker process.
 //!
-//! One state serves the scripts of all users, so its globals are read-only. `prelude.lua` builds
-//! them from the functions in `natives`.
+//! All users' scripts share one state, so its globals are read-only. `prelude.lua` builds the
+//! globals from the functions in `natives`.
 //!
-//! A script can fail in two ways. An ordinary error becomes its reply, and its earlier writes
-//! remain. A limit aborts it without any effect. That is recorded outside of Lua, in `Limits`, so
-//! that `pcall` cannot hide it. The time limit is enforced by the replica (`worker.rs`).
+//! A script can fail in two ways. An ordinary error becomes the script's reply, and any writes that
+//! it made before the error are kept. Exceeding a limit aborts the script and undoes all of its
+//! writes. We record an abort outside of Lua, in `Limits`, so that `pcall` cannot swallow it. The
+//! time limit is not checked here, because the replica enforces it (see `worker.rs`).
 
 use crate::mailbox::BUFFER_BYTES;
 use crate::{conversion, json, message_pack, statements, varargs};
@@ -21,45 +22,47 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 
-/// Maximum memory of one script besides the compiled scripts, in multiples of its working memory.
+/// A script may use this multiple of its working memory, not counting the compiled scripts.
 const MEMORY_MULTIPLE: usize = 3;
-const OVER_MEMORY: &str = "ERR the script exceeds its limit of memory; nothing was executed. Split \
-                           its work, or raise maxmemory";
-const OVER_STACK: &str = "ERR the script exceeds its limit of nested calls; nothing was executed";
+const OVER_MEMORY: &str = "ERR the script exceeded its memory limit, so nothing was executed. Split up its work, or \
+     raise maxmemory";
+const OVER_STACK: &str = "ERR the script exceeded the limit on nested calls, so nothing was executed. Check it for \
+     unbounded recursion";
 pub(crate) const SYNTAX_ERROR: &str = "ERR Error compiling script (new function): user_script:";
-/// A state that occupies more memory after a script is replaced.
+/// If the state still uses more memory than this after a script, we replace it.
 pub(crate) const IDLE_BYTES_MAX: usize = 32 << 20;
 
-/// Most bytes that a value takes in Lua for each byte of its encoding.
+/// The most bytes that a value can use in Lua per byte of its encoded form.
 const EXPANSION_MAX: usize = 128;
 
 /// The limits of the current script. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Limits {
-    /// Why it has no effect, once it has met one.
+    /// The reason for aborting the script, set once it has exceeded a limit.
     met: Rc<OnceCell<Aborted>>,
-    /// Maximum length of a text that is built outside of the memory of Lua: the arguments of a
-    /// command, an encoded value, or the reply.
+    /// The maximum size of any buffer that we build outside of Lua's heap, such as a command's
+    /// arguments, an encoded value or the reply.
     working_bytes: Rc<Cell<usize>>,
 }
 
 impl Limits {
-    /// Ends the script without an effect.
+    /// Aborts the script, so that it has no effect.
     fn abort(&self, reason: Aborted) -> Error {
         self.met.get_or_init(|| reason);
         Error::runtime("aborted")
     }
 
-    /// Aborts the script if a text would become too long. Lua's own limit does not cover this: it
-    /// counts a string once, but a table can refer to it many times, and each is copied.
+    /// Aborts the script if a buffer would grow too large. Lua's own memory limit doesn't catch
+    /// this, because Lua stores a string once even if a table refers to it many times, whereas we
+    /// copy it for each reference.
     pub(crate) fn check_length(&self, length: usize) -> mlua::Result<()> {
         if length > self.working_bytes.get() { Err(self.abort(OVER_MEMORY.into())) } else { Ok(()) }
     }
 }
 
-/// Runs a conversion from this many bytes into values. It lifts the limit of memory if the values
-/// cannot reach that. This saves time: under a limit, the bindings make each of their steps a
-/// protected call. A limit of 0 means none.
+/// Runs a conversion from `bytes` bytes of input into Lua values. If the result cannot possibly
+/// reach the memory limit, we lift the limit for the duration. That is faster, because with a limit
+/// the bindings wrap every step in a protected call. A limit of 0 means no limit.
 fn convert<T>(lua: &Lua, bytes: usize, run: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
     let limit = lua.set_memory_limit(0)?;
     if lua.used_memory() + bytes * EXPANSION_MAX > limit {
@@ -70,27 +73,30 @@ fn convert<T>(lua: &Lua, bytes: usize, run: impl FnOnce() -> mlua::Result<T>) ->
     result
 }
 
-/// What a script requires of the replica.
+/// A request from a script to the replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Request<'a> {
-    /// The reply to a command.
+    /// Execute a command and return its reply.
     Call(Args<'a>),
-    /// A command whose reply matters only if it is an error. It may be executed with a later
-    /// request or at the end of the script, and has no reply until then.
+    /// Execute a command whose reply only matters if it is an error. It may be held back until a
+    /// later request or the end of the script, and has no reply until then.
     Defer(Args<'a>),
-    /// The execution of the deferred commands. It has no reply of its own.
+    /// Execute the deferred commands now. This request has no reply of its own.
     Flush,
 }
 
-/// Passes a request to the replica, and appends the reply. If a deferred command fails, its error
-/// is the reply, and no later command was executed.
+/// Passes a request to the replica and appends the reply. If a deferred command fails, its error
+/// becomes the reply and none of the later commands are executed.
 pub(crate) type Execute = Box<dyn FnMut(Request<'_>, &mut BytesMut) -> Result<(), Aborted>>;
 
 /// Returns the bytecode, and whether the script has the flag `no-writes`.
 fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
     if source.contains(&0) {
-        // Luau would take it for the end, and run the part before it.
-        return Err(format!("{SYNTAX_ERROR} the source contains a zero byte: write \\0").into());
+        // Luau would treat the zero byte as the end of the source and run only the part before it.
+        return Err(format!(
+            "{SYNTAX_ERROR} the source contains a zero byte. Write it as \\0 instead"
+        )
+        .into());
     }
 
     let mut is_read_only = false;
@@ -108,14 +114,14 @@ fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
             for flag in flags.split_terminator(',') {
                 match flag {
                     "no-writes" => is_read_only = true,
-                    // They concern Redis' replicas and clusters.
+                    // These flags only matter for Redis replication and Redis Cluster.
                     "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
                     _ => return Err("ERR Unexpected flag in script shebang".into()),
                 }
             }
         }
 
-        // The line end stays, so that errors keep their line numbers.
+        // Keep the newline, so that line numbers in errors stay correct.
         body = &source[end..];
     }
 
@@ -129,8 +135,8 @@ fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
         format!("{SYNTAX_ERROR}{message}")
     })?;
 
-    // The source was compiled without marks first, because their `do` and `end` could turn a
-    // malformed script into a valid one.
+    // We compiled the unmarked source first, because the `do` and `end` that marking inserts could
+    // turn an invalid script into a valid one.
     let marked = statements::mark_calls(body).and_then(|it| Compiler::new().compile(it).ok());
     Ok((marked.unwrap_or(bytecode), is_read_only))
 }
@@ -139,7 +145,7 @@ fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
 #[derive(Debug)]
 pub(crate) struct Machine {
     lua: Lua,
-    /// The global variables of all scripts. They cannot change it.
+    /// The globals that all scripts share. Scripts cannot modify them.
     environment: Table,
     /// Calls a script.
     run: Function,
@@ -148,11 +154,11 @@ pub(crate) struct Machine {
 }
 
 fn internal(error: Error) -> Aborted {
-    format!("ERR the interpreter failed: {error}").into()
+    format!("ERR the Lua interpreter failed: {error}").into()
 }
 
 impl Machine {
-    /// `version` is that of Redis, as scripts see it.
+    /// Creates a state. `version` is the Redis version that scripts see.
     pub(crate) fn new(execute: Execute, version: &str) -> Result<Self, Aborted> {
         Self::create(execute, version).map_err(internal)
     }
@@ -162,14 +168,15 @@ impl Machine {
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let limits = Limits::default();
 
-        // Luau then binds the library functions of the prelude once. Scripts have other globals.
+        // This lets Luau resolve the prelude's library functions once, up front. It is safe because
+        // scripts have their own globals.
         lua.globals().set_safeenv(true);
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (environment, run) = prelude.call(natives(&lua, &limits, execute, version)?)?;
         Ok(Self { lua, environment, run, limits, scripts: HashMap::new() })
     }
 
-    /// Whether this state must be replaced.
+    /// Whether this state uses so much memory that it must be replaced.
     pub(crate) fn is_full(&self) -> bool {
         self.lua.used_memory() > IDLE_BYTES_MAX
     }
@@ -183,10 +190,11 @@ impl Machine {
         Ok(is_read_only)
     }
 
-    /// Runs a loaded script on `KEYS` and `ARGV`, and appends its reply, which may be an error.
+    /// Runs a loaded script with the given `KEYS` and `ARGV`, and appends its reply, which may be
+    /// an error.
     ///
     /// # Errors
-    /// If the script has met a limit. This state must then be dropped.
+    /// Fails if the script exceeded a limit. The caller must then drop this state.
     pub(crate) fn run(
         &self,
         sha: &[u8],
@@ -221,8 +229,8 @@ impl Machine {
     }
 }
 
-/// The core of `redis.call`. Its first argument is 2 or 3 for a call with a reply of this version
-/// of RESP, 1 for a command that may be deferred, and 0 for a flush.
+/// The core of `redis.call`. The first argument selects the mode: 2 or 3 for a call whose reply
+/// uses that RESP version, 1 for a command that may be deferred, and 0 for a flush.
 fn command_function(lua: &Lua, limits: Limits, mut execute: Execute) -> mlua::Result<Function> {
     let mut args = OwnedArgs::default();
     let mut reply = BytesMut::new();
@@ -254,7 +262,7 @@ fn sha_of(text: &[u8]) -> String {
     Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The functions in Rust that the prelude builds on.
+/// The Rust functions that the prelude builds on.
 fn natives(lua: &Lua, limits: &Limits, execute: Execute, version: &str) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     natives.set("version", version)?;
@@ -285,7 +293,8 @@ fn natives(lua: &Lua, limits: &Limits, execute: Execute, version: &str) -> mlua:
             }
             _ => codec(lua, &limits, values),
         };
-        // Returns a flag first, as `pcall` does. Errors that Rust raises would end the script.
+        // Return a success flag first, like `pcall`, because an error raised from Rust would abort
+        // the script.
         let protected = move |lua: &Lua, values| match run(lua, values) {
             Ok(values) => (true, values).into_lua_multi(lua),
             Err(Error::RuntimeError(text)) => (false, text).into_lua_multi(lua),

@@ -1,8 +1,8 @@
-//! `cjson`, with the default settings of Lua CJSON 2.1.
+//! The `cjson` library, with the default settings of Lua CJSON 2.1.
 //!
-//! Scripts store what they encode, so the encoder follows Redis' library, including its quirks: an
-//! empty table is an object, and `/` is escaped. The decoder is `serde_json`, which is stricter
-//! than that library (`docs/redis.md`).
+//! Scripts store the JSON that they encode, so our encoder matches Redis' library exactly,
+//! including its quirks: an empty table becomes an object, and `/` is escaped. For decoding we use
+//! `serde_json`, which is stricter than Redis' library (see `docs/server/redis.md`).
 
 use crate::conversion::{DEPTH_MAX, number, shape};
 use crate::interpreter::Limits;
@@ -19,8 +19,8 @@ pub(crate) fn encode(lua: &Lua, limits: &Limits, values: MultiValue) -> Result<M
     lua.create_string(encoder.out)?.into_lua_multi(lua)
 }
 
-/// Writes JSON without a library, because strings of Lua need not be UTF-8, and numbers must have
-/// at most 14 digits as in Lua CJSON.
+/// A hand-written JSON encoder. We can't use a library, because Lua strings need not be UTF-8 and
+/// numbers must have at most 14 digits to match Lua CJSON.
 struct Encoder<'a> {
     limits: &'a Limits,
     out: Vec<u8>,
@@ -101,7 +101,7 @@ pub(crate) fn decode(lua: &Lua, limits: &Limits, values: MultiValue) -> Result<M
     value.and_then(|value| json.end().map(|()| value)).map_err(Error::runtime)?.into_lua_multi(lua)
 }
 
-/// Builds values directly in the memory of Lua, where its limit applies.
+/// Builds values directly on Lua's heap, so that its memory limit applies.
 #[derive(Clone, Copy)]
 struct Decoder<'a> {
     lua: &'a Lua,
@@ -109,11 +109,11 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// Passes on the result of an allocation, unless a limit is met.
+    /// Passes on the result of an allocation, unless it exceeded a limit.
     fn checked<T, E: de::Error>(self, result: Result<T>) -> std::result::Result<T, E> {
         if let Err(Error::MemoryError(_)) = result {
-            // Serde turns the error into a text, which the script could catch. A check that always
-            // fails records the limit, so that the script is aborted.
+            // Serde turns the error into a string, which the script could catch. Run a check that
+            // always fails, so that the limit is recorded and the script is aborted.
             let _ = self.limits.check_length(usize::MAX);
         }
         result.map_err(E::custom)

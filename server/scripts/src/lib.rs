@@ -1,11 +1,11 @@
-//! The interpreter of Lua scripts: Luau with Redis' libraries, in a confined child process.
+//! The Lua script interpreter. It runs Luau with Redis' libraries in a sandboxed child process.
 //!
-//! The leader of a cluster starts a [`Worker`], which is this same program with arguments that lead
-//! to [`serve`]. It passes each script there, and executes the commands that the script calls. The
-//! crate knows neither users nor the table of commands.
+//! The cluster's leader starts a [`Worker`] by running its own binary again, with arguments that
+//! make it call [`serve`]. The leader sends each script to the worker, and executes the commands
+//! that the script calls. This crate knows nothing about users or the command table.
 //!
-//! It is a crate of its own because Luau is written in C++: a server without the feature `scripts`
-//! needs no C++ compiler (`docs/decisions/0032-the-leader-runs-scripts.md`).
+//! It is a separate crate because Luau is written in C++. A server built without the `scripts`
+//! feature needs no C++ compiler (see `docs/internals/decisions/0032-scripts-on-the-leader.md`).
 #![forbid(unsafe_code)]
 
 mod confinement;

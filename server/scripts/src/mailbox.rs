@@ -1,11 +1,13 @@
-//! Messages between the replica and its worker, through shared memory.
+//! Passes messages between the replica and its worker through shared memory.
 //!
-//! Each command of a script is a message and its answer. Through a socket, these took most of the
-//! time of a script. The two sides take turns, so one area serves both directions. A message that
-//! does not fit travels in parts, and the receiver asks for each further one.
+//! Every command that a script calls takes one round trip. When we used a socket, those round trips
+//! accounted for most of a script's run time. The two sides strictly alternate, so a single buffer
+//! serves both directions. A message that doesn't fit is sent in parts, and the receiver asks for
+//! each part in turn.
 //!
-//! A script may have taken over the worker (`confinement.rs`), so the replica trusts nothing in
-//! this memory. It copies each part out before it parses it, and limits the length of a message.
+//! A malicious script may have taken over the worker (see `confinement.rs`), so the replica doesn't
+//! trust anything in this memory. It copies each part out before parsing it, and limits the message
+//! length.
 
 use bytes::{Buf, BytesMut};
 use quorate_ffi::memory::SharedMemory;
@@ -19,9 +21,9 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
-/// The offset of a word for each side, which is 1 while it sleeps.
+/// The offset of each side's sleep flag, a word that is 1 while that side is asleep.
 const SLEEPS: [usize; 2] = [0, 8];
-/// The offset of the ID of the replica's process.
+/// The offset of the replica's process ID.
 const REPLICA_ID: usize = 16;
 /// The offset of the [`Header`]. It shares its cache line only with the first bytes of the part.
 const HEADER: usize = 128;
@@ -30,23 +32,24 @@ const PART_BYTES_MAX: usize = u16::MAX as usize;
 
 /// A buffer that has grown beyond this is released.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-/// Most answers take less than this, and waking a process on another core takes longer than they.
+/// How long to spin before sleeping. Most answers arrive within this time, which is faster than
+/// waking a process on another core.
 const POLL_TIME: Duration = Duration::from_micros(50);
-/// How often the replica checks the worker while it waits.
+/// How often the replica checks on the worker while waiting for it.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// One end of a mailbox. The worker has the first turn.
+/// One end of a mailbox. The worker sends first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     Replica = 0,
     Worker = 1,
 }
 
-/// Describes the latest part. Writing it ends a turn.
+/// Describes the latest part. Writing the header hands control to the other side.
 #[derive(Clone, Copy, Debug, Default)]
 struct Header {
     sender: u8,
-    /// The tag of the message in its last part, and otherwise 0.
+    /// The message's tag if this is its last part, and 0 otherwise.
     tag: u8,
     length: u16,
     /// The core on which the sender ran. A receiver on the same core must not spin.
@@ -65,28 +68,31 @@ impl Header {
     }
 }
 
-/// Decides whether a side yields its core to the other one before it sleeps.
+/// Decides whether a side should yield its core to the other side before going to sleep.
 ///
-/// A yield takes half the time of sleeping and waking. But beside a busy process it costs a time
-/// slice, whereas a process that sleeps is preferred when it wakes. So the yields pause if slow
-/// ones are frequent. Single ones occur on any machine.
+/// Yielding takes half as long as sleeping and being woken. But if a busy process shares the core,
+/// a yield costs a whole time slice, whereas the scheduler favors a process that wakes from sleep.
+/// We therefore stop yielding for a while if slow yields become frequent. An occasional slow yield
+/// happens on any machine.
 #[derive(Debug, Default)]
 struct Yields {
     /// The number of yields since the last slow one.
     fast: Cell<u32>,
-    /// The number of waits until the next yield.
+    /// The number of waits left before we try yielding again.
     paused: Cell<u32>,
 }
 
 impl Yields {
-    /// Longer than most turns, and shorter than a time slice.
+    /// A yield counts as slow above this time, which is longer than most round trips but shorter
+    /// than a time slice.
     const SLOW: Duration = Duration::from_micros(500);
-    /// A slow yield after fewer fast ones begins a pause.
+    /// We pause yielding if a slow yield follows fewer than this many fast ones.
     const FAST_MIN: u32 = 8;
-    /// The waits of a pause take several time slices.
+    /// The length of a pause in waits, which together take several time slices.
     const PAUSE: u32 = 2_000;
 
-    /// Yields through `run`, which returns how long that took. Returns `false` during a pause.
+    /// Yields by calling `run`, which returns how long the yield took. Returns `false` while
+    /// yielding is paused.
     fn attempt(&self, run: impl FnOnce() -> Duration) -> bool {
         if let Some(paused) = self.paused.get().checked_sub(1) {
             self.paused.set(paused);
@@ -108,14 +114,14 @@ fn timed_yield() -> Duration {
     started.elapsed()
 }
 
-/// Fails if a side must stop waiting for the other one.
+/// A callback that fails if this side should stop waiting for the other.
 pub(crate) type Check<'a> = &'a mut dyn FnMut() -> io::Result<()>;
 
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     memory: Arc<SharedMemory>,
     side: Side,
-    /// Where the other side ran last.
+    /// The core that the other side last ran on.
     other_core: u32,
     yields: Yields,
     /// The message that is being sent, or was received.
@@ -125,8 +131,8 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Creates the file that both sides map. Its size is sealed, since an access to a mapping whose
-    /// file the other side has truncated would end the process.
+    /// Creates the file that both sides map. We seal its size, because if one side truncated the
+    /// file, the other would crash on its next access to the mapping.
     pub(crate) fn create() -> io::Result<File> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = File::from(memfd_create("quorate-scripts", flags)?);
@@ -153,7 +159,7 @@ impl Mailbox {
         })
     }
 
-    /// The ID of the process at the replica's end.
+    /// The replica's process ID.
     pub(crate) fn replica_id(&self) -> u64 {
         self.memory.load(REPLICA_ID)
     }
@@ -168,7 +174,8 @@ impl Mailbox {
         self.clear();
         for frame in frames {
             put_varint(&mut self.buffer, frame.len() as u64);
-            // A long frame leaves as it is copied, so that it is not held twice.
+            // Send a long frame piece by piece as we copy it, so that we never hold two full
+            // copies.
             for piece in frame.chunks(PART_BYTES_MAX).chain([&[][..]]) {
                 self.buffer.extend_from_slice(piece);
                 while self.buffer.len() >= PART_BYTES_MAX {
@@ -206,29 +213,29 @@ impl Mailbox {
         frames(&self.buffer)
     }
 
-    /// The first of them.
+    /// The first frame of the received message.
     pub(crate) fn first(&self) -> &[u8] {
         self.frames().next().unwrap_or_default()
     }
 
-    /// Ends this side's turn.
+    /// Writes a part and hands control to the other side.
     fn put(&self, tag: u8, part: &[u8]) {
         let core = sched_getcpu() as u32;
         let header = Header { sender: self.side as u8, tag, length: part.len() as u16, core };
         self.memory.copy_in(PART, part);
         self.memory.store(HEADER, header.encode());
 
-        // With the memory fence in `wait`: this side sees the flag, or the other one sees the
-        // header.
+        // Pairs with the memory fence in `wait`. Either this side sees the sleep flag, or the other
+        // side sees the header.
         fence(Ordering::SeqCst);
         if self.memory.load(SLEEPS[1 - self.side as usize]) != 0 {
             self.memory.wake(HEADER);
         }
     }
 
-    /// Waits for this side's turn.
+    /// Waits until the other side hands control back.
     ///
-    /// It polls first, or yields if the other side needs this core. Then it sleeps.
+    /// This first spins, or yields if the other side needs this core, and then goes to sleep.
     fn wait(&self, check: Check<'_>) -> io::Result<Header> {
         check()?;
         let started = Instant::now();
@@ -249,8 +256,8 @@ impl Mailbox {
                 }
             }
 
-            // Only the replica has something to check meanwhile. The worker sleeps without a
-            // timeout, so it takes no processor time while it is idle.
+            // Only the replica has anything to check while it waits. The worker sleeps without a
+            // timeout, so it uses no CPU time while idle.
             let timeout = (self.side == Side::Replica).then_some(CHECK_INTERVAL);
             self.memory.store(SLEEPS[self.side as usize], 1);
             fence(Ordering::SeqCst);
@@ -288,7 +295,7 @@ mod tests {
             }
         });
 
-        // The worker has no timeout, so a lost wake-up would last.
+        // The worker has no timeout, so a lost wake-up would hang forever.
         let deadline = Instant::now() + Duration::from_secs(100);
         let check = &mut || match Instant::now() < deadline {
             true => Ok(()),

@@ -1,8 +1,8 @@
-//! `cmsgpack`: MessagePack as in lua-cmsgpack 0.4.
+//! The `cmsgpack` library, which implements MessagePack like lua-cmsgpack 0.4.
 //!
-//! Lua has one type of number and one of table, so the value selects the encoding. A number is
-//! packed as an integer or a 32-bit float if that loses nothing, and a table as an array if its
-//! keys are exactly 1 to N. `prelude.lua` offers these functions to scripts.
+//! Lua has only one number type and one table type, so the encoding depends on the value. A number
+//! is packed as an integer or a 32-bit float if that is lossless. A table is packed as an array if
+//! its keys are exactly 1 to N. `prelude.lua` exposes these functions to scripts.
 
 use crate::conversion::{DEPTH_MAX, number, shape};
 use crate::interpreter::Limits;
@@ -13,7 +13,7 @@ use rmp::{Marker, decode, encode};
 const NESTING_MAX: usize = 16;
 /// Maximum number of values that one call returns.
 const VALUES_MAX: usize = 8_000;
-/// Most entries that a map reserves before they are read, since the input may state any length.
+/// The most entries that we preallocate for a map, because the input can claim any length.
 const RESERVED_MAX: usize = 16;
 
 pub(crate) fn pack(lua: &Lua, limits: &Limits, values: MultiValue) -> Result<MultiValue> {
@@ -65,8 +65,8 @@ pub(crate) fn unpack(lua: &Lua, _: &Limits, values: MultiValue) -> Result<MultiV
     take_values(lua, &mut &packed(&values)?.as_bytes()[..], usize::MAX)
 }
 
-/// Takes a text, a number of values and an offset. Returns the next offset, which is -1 at the end
-/// of the text, and the values.
+/// Takes a string, a value count and an offset. Returns the next offset (-1 at the end of the
+/// string), followed by the values.
 pub(crate) fn unpack_limit(lua: &Lua, _: &Limits, values: MultiValue) -> Result<MultiValue> {
     let text = packed(&values)?.as_bytes();
     let count = values.get(1).and_then(number).ok_or_else(|| Error::runtime("number expected"))?;
@@ -75,7 +75,8 @@ pub(crate) fn unpack_limit(lua: &Lua, _: &Limits, values: MultiValue) -> Result<
         return Err(Error::runtime("Invalid request to unpack."));
     }
     let mut input = &text[offset as usize..];
-    // As in Redis, this is a plain `unpack`: all values, and no offset before them.
+    // As in Redis, this case behaves like plain `unpack`, which returns all values without a
+    // leading offset.
     if count == 0.0 && offset == 0.0 {
         return take_values(lua, &mut input, usize::MAX);
     }

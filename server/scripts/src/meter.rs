@@ -1,22 +1,23 @@
-//! The processor time of a script.
+//! Measures a script's CPU time.
 //!
-//! A limit in elapsed time would make the outcome of a script depend on the neighbours of the
-//! leader. A script runs in two places, in turns: the worker, and the replica's thread, which
-//! executes its commands. Its time is the sum of both. Each side also polls while it waits for the
-//! other, so the sum can exceed the elapsed time; then that counts instead.
+//! We limit CPU time rather than wall-clock time, so that a script's outcome doesn't depend on what
+//! else is running on the leader's host. A script alternates between two places: the worker, and
+//! the replica's thread, which executes the commands that it calls. Its CPU time is the sum of
+//! both. Each side also spins while waiting for the other, so the sum can exceed the elapsed time.
+//! In that case we use the elapsed time instead.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// A script also ends after this multiple of its limit in elapsed time. Otherwise a worker that was
-/// stopped by a signal would hold the cluster for ever.
+/// A script is also stopped once its elapsed time reaches this multiple of the limit. Otherwise a
+/// worker that was suspended by a signal would stall the cluster forever.
 const ELAPSED_FACTOR: u32 = 10;
-/// For a script that ends within this time the elapsed time counts, which saves a system call. It
-/// is too short to be charged in any case.
+/// If a script finishes within this time, we use its elapsed time, which saves a system call. Such
+/// a script is too short to be charged for anyway.
 const SHORT: Duration = Duration::from_micros(250);
 
-/// A reading of the processor time is used again for this long.
+/// How long a CPU time reading is reused.
 const READING_AGE_MAX: Duration = Duration::from_micros(100);
 
 thread_local! {
@@ -24,14 +25,14 @@ thread_local! {
     static READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
 }
 
-/// The processor time of this thread so far.
+/// This thread's CPU time so far.
 fn thread_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-/// As `thread_time`, but read up to [`READING_AGE_MAX`] before `now`. That clock needs a system
-/// call, for which both sides wait, so short scripts share one reading. The time that one script
-/// misses in this way counts for a later one.
+/// Like `thread_time`, but the reading may be up to [`READING_AGE_MAX`] older than `now`. Reading
+/// this clock takes a system call that delays both sides, so short scripts share one reading. Any
+/// time that this misses for one script is charged to a later one.
 pub(crate) fn recent_thread_time(now: Instant) -> Duration {
     let recent = READING.get().filter(|(at, _)| now - *at < READING_AGE_MAX);
     let (at, time) = recent.unwrap_or_else(|| (now, thread_time()));
@@ -39,26 +40,26 @@ pub(crate) fn recent_thread_time(now: Instant) -> Duration {
     time
 }
 
-/// Measures one script, with its compilation. It must stay on the thread that has started it.
+/// Measures one script, including its compilation. A meter must stay on the thread that started it.
 #[derive(Debug)]
 pub struct Meter {
     pub(crate) limit: Duration,
     started: Instant,
-    /// The processor time of this thread at the start.
+    /// This thread's CPU time when the meter started.
     thread_before: Duration,
-    /// What the worker has taken since the start, as far as is known.
+    /// The CPU time that the worker is known to have used since the meter started.
     pub(crate) worker: Duration,
 }
 
 impl Meter {
-    /// Starts to measure a script that may take `limit`.
+    /// Starts measuring a script that may use up to `limit` of CPU time.
     pub fn start(limit: Duration) -> Self {
         let started = Instant::now();
         let thread_before = recent_thread_time(started);
         Self { limit, started, thread_before, worker: Duration::ZERO }
     }
 
-    /// The processor time so far.
+    /// The CPU time used so far.
     pub fn spent(&self) -> Duration {
         let elapsed = self.started.elapsed();
         if elapsed < SHORT {
@@ -73,7 +74,7 @@ impl Meter {
         self.started.elapsed()
     }
 
-    /// Whether the limit may be reached at `now`. This needs no system call.
+    /// Whether the limit could have been reached by `now`. This makes no system call.
     pub(crate) fn may_be_over(&self, now: Instant) -> bool {
         now - self.started >= self.limit
     }

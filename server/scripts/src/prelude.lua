@@ -1,5 +1,5 @@
--- Runs once for each state. Returns the global variables of scripts, and the function that calls
--- one. All tables that scripts share are frozen, so that a script cannot affect a later one.
+-- Runs once per Lua state. Returns the globals that scripts see, and a function that calls a
+-- script. All shared tables are frozen, so that one script cannot affect a later one.
 
 local natives = ...
 local find = string.find
@@ -15,7 +15,7 @@ end
 
 -- Errors
 
--- Errors from Rust are userdata. Like a lack of memory, they end the script.
+-- Errors raised from Rust are userdata. Like running out of memory, they abort the script.
 local function caught(is_ok, ...)
     if is_ok then return true, ... end
     local reason = ...
@@ -44,9 +44,9 @@ local function raising(native)
     return function(...) return raise_unless(native(...)) end
 end
 
--- Deferred commands (`statements.rs`). The error of one surfaces at a later call, or at the end of
--- the script. That is invisible only if the script cannot catch it: whatever catches errors begins
--- with `stop_deferring`.
+-- Deferred commands (see `statements.rs`). If one fails, its error surfaces at a later call or at
+-- the end of the script. A script that catches errors could notice the delay, so every function
+-- that catches errors calls `stop_deferring` first.
 
 local FLUSH, DEFER = 0, 1
 local may_defer
@@ -63,7 +63,7 @@ local function stop_deferring()
     may_defer = false
 end
 
--- The libraries of Lua 5.1
+-- The Lua 5.1 standard libraries
 
 local strings =
     pick(string, 'byte char find format gmatch gsub len lower match rep reverse sub upper')
@@ -83,7 +83,7 @@ local next_seed
 
 function numbers.randomseed(seed)
     next_seed = next_seed or math.random(2 ^ 31 - 1)
-    -- Luau takes 32 bits, and would give all times in milliseconds the same seed.
+    -- Luau uses only 32 bits, so all millisecond timestamps would give the same seed.
     math.randomseed(seed % 2 ^ 31)
 end
 
@@ -123,9 +123,9 @@ function bit.tohex(bits, digits)
     return string.sub(text, 9 - math.min(math.abs(digits), 8))
 end
 
--- The library struct, by `string.pack`
+-- The `struct` library, built on `string.pack`
 
--- Iterates over the options of a format: each in the form of `string.pack`, its letter, its size.
+-- Iterates over a format's options, yielding each one's `string.pack` form, letter and size.
 local function options(format)
     local next_option, order = string.gmatch(format, '(%S)(%d*)'), '='
     return function()
@@ -183,7 +183,7 @@ function struct.size(format)
     return size
 end
 
--- The library redis
+-- The `redis` library
 
 local major, minor, patch = string.match(natives.version, '(%d+)%.(%d+)%.(%d+)')
 local redis = {
@@ -221,7 +221,7 @@ end
 
 function redis.status_reply(text) return { ok = text } end
 
--- The libraries cjson and cmsgpack
+-- The `cjson` and `cmsgpack` libraries
 
 local cjson = {
     encode = raising(natives.encode_json), decode = raising(natives.decode_json),
@@ -250,7 +250,7 @@ for name, library in pairs({
 end
 globals._G, globals._VERSION = globals, 'Lua 5.1'
 
--- Libraries search for this limit of Lua 5.1 by trying. That of Luau takes too long to reach.
+-- Some libraries probe for this Lua 5.1 limit. Luau's own limit would take too long to reach.
 function globals.unpack(list, first, last)
     first, last = first or 1, last or #list
     if last - first >= 7999 then error('too many results to unpack', 2) end

@@ -1,33 +1,36 @@
-//! Finds the calls whose result a script discards, so that it need not wait for them.
+//! Finds the calls whose result a script discards, so that the script doesn't have to wait for
+//! them.
 //!
-//! Half of the commands of a queue are such calls, and each wait is a round trip to the replica.
-//! A function of Luau cannot tell whether its result is used, so the source marks these calls:
+//! In a typical job queue's scripts, half of the commands are such calls, and each wait is a round
+//! trip to the replica. A Luau function cannot tell whether its result is used, so we rewrite the
+//! source to mark these calls:
 //!
 //! ```lua
 //! rcall("DEL", key)    -- becomes:    do __statement(rcall)("DEL", key) end
 //! ```
 //!
-//! `__statement` in `prelude.lua` replaces `redis.call`, and returns any other function as it is.
-//! A block is no expression, so a mistake in this module cannot hide a result: the marked source
-//! then does not compile, and the script runs without marks.
+//! `__statement` is defined in `prelude.lua`. It swaps `redis.call` for a deferring version, and
+//! returns any other function unchanged. A `do` block is not an expression, so a mistake in this
+//! module can never drop a result that is needed. The marked source would simply fail to compile,
+//! and the script would run unmarked.
 
 use crate::tokens::{Token, insert, tokenize};
 
-/// The keywords that an expression or a name follows, but never a statement.
+/// Keywords that can be followed by an expression or a name, but never by a statement.
 const NO_STATEMENT_AFTER: [&str; 12] = [
     "and", "elseif", "for", "function", "if", "in", "local", "not", "or", "return", "until",
     "while",
 ];
 
-/// The source with marks on all statements of the form `name("…", …)` or `name.name("…", …)`.
-/// `None` if it has none, or is unusual.
+/// Marks all statements of the form `name("…", …)` or `name.name("…", …)`. Returns `None` if there
+/// are none, or if the source uses syntax that we don't handle.
 pub(crate) fn mark_calls(source: &[u8]) -> Option<Vec<u8>> {
     let tokens = tokenize(source)?;
     let mut insertions: Vec<(usize, &[u8])> = Vec::new();
     let mut open = Vec::new();
     for (index, token) in tokens.iter().enumerate() {
         match token.text {
-            // The tokens do not cover Luau's interpolated strings.
+            // Our tokenizer doesn't handle Luau's interpolated strings.
             b"`" | b"__statement" => return None,
             b"(" => open.push(index),
             b")" => {
@@ -48,7 +51,7 @@ pub(crate) fn mark_calls(source: &[u8]) -> Option<Vec<u8>> {
     (!insertions.is_empty()).then(|| insert(source, insertions))
 }
 
-/// The offset of the name or `name.name` at the end of `tokens`, if a statement begins with it.
+/// If `tokens` ends in `name` or `name.name` and a statement starts there, returns its offset.
 fn statement_start(tokens: &[Token<'_>]) -> Option<usize> {
     let (before, first) = match tokens {
         [before @ .., table, Token { text: b".", .. }, _] => (before, table),
@@ -56,7 +59,8 @@ fn statement_start(tokens: &[Token<'_>]) -> Option<usize> {
         [] => return None,
     };
 
-    // No expression continues with a name, so one that is complete has ended its statement.
+    // A name can never continue a complete expression, so after such an expression it must start a
+    // new statement.
     let is_at_start = before.last().is_none_or(|previous| {
         is_plain_word(previous)
             || previous.is_string()
@@ -66,7 +70,8 @@ fn statement_start(tokens: &[Token<'_>]) -> Option<usize> {
     (is_name && is_at_start).then_some(first.start)
 }
 
-/// Whether a call that `next` follows is a whole statement, and not the beginning of one.
+/// Given the token after a call, returns whether the call is a whole statement rather than just the
+/// start of one.
 fn ends_statement(next: Option<&Token<'_>>) -> bool {
     next.is_none_or(|next| next.is_word() || next.text == b";")
 }

@@ -1,8 +1,9 @@
-//! Enough of Lua's lexical rules to insert text into a script (Lua 5.1 Reference Manual, 2.1).
+//! A minimal Lua tokenizer, just good enough to insert text into a script (see the Lua 5.1
+//! Reference Manual, section 2.1).
 //!
-//! `statements.rs` and `varargs.rs` rewrite a source before it is compiled, and must not mistake
-//! the content of a string or a comment for code. Nothing is validated here: the compiler does
-//! that.
+//! `statements.rs` and `varargs.rs` rewrite the source before it is compiled, and must not mistake
+//! the contents of a string or comment for code. Nothing is validated here, because the compiler
+//! does that.
 
 /// A word, a string, `...`, or a single other byte.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +28,8 @@ impl Token<'_> {
     }
 }
 
-/// The tokens of a source, without spaces and comments. `None` for a string without an end.
+/// Splits the source into tokens, skipping whitespace and comments. Returns `None` if a string is
+/// unterminated.
 pub(crate) fn tokenize(source: &[u8]) -> Option<Vec<Token<'_>>> {
     let mut tokens = Vec::new();
     let mut start = 0;
@@ -42,7 +44,7 @@ pub(crate) fn tokenize(source: &[u8]) -> Option<Vec<Token<'_>>> {
     Some(tokens)
 }
 
-/// The source with each text at its offset. Texts with the same offset keep their order.
+/// Inserts each text into the source at its offset. Texts with the same offset keep their order.
 pub(crate) fn insert(source: &[u8], mut insertions: Vec<(usize, &[u8])>) -> Vec<u8> {
     insertions.sort_by_key(|(offset, _)| *offset);
     let mut result = Vec::new();
@@ -60,8 +62,8 @@ fn is_letter(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || *byte == b'_'
 }
 
-/// The length of the first word, string, comment or `...`, and otherwise 1. `None` for a string
-/// without an end.
+/// Returns the length of the leading word, string, comment or `...`, or 1 for anything else.
+/// Returns `None` if a string is unterminated.
 fn token_length(text: &[u8]) -> Option<usize> {
     Some(match text {
         [b'.', b'.', b'.', ..] => 3,

@@ -1,25 +1,26 @@
-//! The local table `arg`, which a function with `...` has in Redis (`LUA_COMPAT_VARARG` of Lua 5.1)
-//! and not in Luau. The queue qless depends on it.
+//! Emulates the implicit `arg` table in vararg functions. Redis provides it through Lua 5.1's
+//! `LUA_COMPAT_VARARG`, but Luau does not. The qless job queue depends on it.
 
 use crate::tokens::{insert, tokenize};
 
-/// The declaration at the start of a body. It has no line end, so errors keep their line numbers.
+/// The declaration that we insert at the start of a function body. It contains no newline, so line
+/// numbers in errors stay correct.
 const TABLE: &[u8] = b" local arg = {n = _G.select('#', ...), ...};";
 /// The declaration for a function whose body uses `...`. In Lua 5.1 its `arg` is nil.
 const NIL: &[u8] = b" local arg;";
 
-/// A function whose `end` has not come yet.
+/// A function whose `end` we have not reached yet.
 #[derive(Default)]
 struct Function {
-    /// The offset behind its parameters.
+    /// The offset just after its parameter list.
     body: Option<usize>,
     declaration: Option<&'static [u8]>,
     /// The number of open blocks inside it that close with `end`.
     blocks: usize,
 }
 
-/// The source with `arg` declared in each such function that uses the name. `None` if the source is
-/// malformed, which the compiler reports.
+/// Declares `arg` in every vararg function that uses the name. Returns `None` if the source is
+/// malformed, which the compiler will then report.
 pub(crate) fn declare_arg(source: &[u8]) -> Option<Vec<u8>> {
     let mut open: Vec<Function> = Vec::new();
     let mut insertions = Vec::new();

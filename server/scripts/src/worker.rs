@@ -1,12 +1,14 @@
-//! The process that contains the interpreter, and the messages between it and the replica.
+//! The worker process that hosts the interpreter, and the protocol between it and the replica.
 //!
-//! No interpreter checks its limits everywhere. Luau's compiler overflows the stack on a script of
-//! 12 KB, and one call of `math.max` can take minutes. So the replica kills the process when
-//! its time is over, and the kernel limits its memory. A crash costs one script.
+//! We use a separate process because no interpreter checks its limits everywhere. For example,
+//! Luau's compiler overflows the stack on a 12 KB script, and a single call to `math.max` can take
+//! minutes. The replica kills the process when a script runs out of time, and the kernel limits its
+//! memory. A crash only fails the script that was running.
 //!
-//! A message is a tag and frames. The file of the mailbox is the standard input of the worker.
-//! The first frame from a running script holds its deferred commands, each as a frame of arguments.
-//! The last frame of an outcome has the processor time of the worker so far, in nanoseconds.
+//! Each message consists of a tag and some frames, and goes through the mailbox, whose file is the
+//! worker's standard input. In a message from a running script, the first frame holds the deferred
+//! commands, each as a frame of arguments. In a message that reports an outcome, the last frame
+//! holds the worker's total CPU time in nanoseconds.
 
 use crate::confinement::confine;
 use crate::interpreter::{IDLE_BYTES_MAX, Machine, Request, SYNTAX_ERROR};
@@ -28,17 +30,19 @@ use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// To the worker: the SHA-1 and the source. It answers `DONE`, with one byte that is 1 for a
-/// read-only script, or `ABORTED`.
+/// To the worker: a script's SHA-1 and source. The worker answers with `ABORTED`, or with `DONE`
+/// and one byte that is 1 if the script is read-only.
 const LOAD: u8 = 1;
-/// To the worker: the SHA-1, the number of keys with the working memory, and the arguments.
+/// To the worker: the SHA-1, the key count together with the working memory size, and the
+/// arguments.
 const RUN: u8 = 2;
-/// From the worker: deferred commands, and the arguments of a further one, if any. To the worker:
-/// the reply to that one, or the error of a deferred one.
+/// From the worker: the deferred commands, optionally followed by one more command's arguments. To
+/// the worker: that command's reply, or the error from a deferred command.
 const CALL: u8 = 3;
-/// From the worker: deferred commands, and the reply of the script. An empty one follows its start.
+/// From the worker: the deferred commands and the script's reply. The worker also sends an empty
+/// `DONE` once it has started.
 const DONE: u8 = 4;
-/// The same, from a worker that holds too much memory to continue.
+/// Like `DONE`, but the worker is using too much memory and must be replaced.
 const DONE_AND_FULL: u8 = 5;
 /// From the worker: the text of an error.
 const ABORTED: u8 = 6;
@@ -47,28 +51,29 @@ const ABORTED: u8 = 6;
 const USUAL_BYTES: usize = 1 << 10;
 /// Maximum length of the arguments of the deferred commands, with their framing.
 const DEFERRED_BYTES_MAX: usize = 8 << 10;
-/// The address space that a worker may add after its start: this much, and this multiple of the
-/// working memory. The interpreter has lower limits of its own, but not in all that it calls.
+/// After startup, a worker's address space may grow by this fixed amount plus this multiple of the
+/// working memory. The interpreter has its own lower limits, but they don't cover everything that
+/// it calls.
 const ADDRESS_BYTES: u64 = 96 << 20;
 const ADDRESS_MULTIPLE: u64 = 8;
-/// The working memory changes with each write. The limits of the process follow it in steps of this
-/// size, so that most scripts need no system call to set them.
+/// The working memory changes with every write. We round the process limits to steps of this size,
+/// so that most scripts need no system call to update them.
 const LIMIT_STEP_BYTES: usize = 4 << 20;
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-const CRASHED: &str =
-    "ERR the interpreter ended, probably for lack of memory or stack; nothing was executed";
+const CRASHED: &str = "ERR the Lua interpreter crashed, so nothing was executed. The script probably ran out of \
+     memory or stack, so try a smaller or less deeply nested one";
 
-const OVER_TIME: &str = "ERR the script took longer than command-time-limit and was stopped; \
-                         nothing was executed. Split its work, or raise the limit with CONFIG SET";
+const OVER_TIME: &str = "ERR the script took longer than command-time-limit and was stopped, so nothing was executed. \
+     Split up its work, or raise the limit with CONFIG SET";
 
-/// The worker's process, as the replica watches it.
+/// The replica's handle to the worker process.
 #[derive(Debug)]
 struct Process {
     child: Child,
-    /// Its processor time, as far as meters have counted it.
+    /// The process's CPU time that has already been charged to meters.
     counted: Duration,
     checked_at: Instant,
-    /// Its address space after its start.
+    /// The size of its address space right after startup.
     initial_bytes: u64,
 }
 
@@ -78,13 +83,13 @@ impl Process {
         process.and_then(|process| process.stat()).map_err(io::Error::other)
     }
 
-    /// The process has had `total` processor time so far.
+    /// Charges `meter` for any new CPU time, given that the process has used `total` so far.
     fn count(&mut self, total: Duration, meter: &mut Meter) {
         meter.worker += total.saturating_sub(self.counted);
         self.counted = self.counted.max(total);
     }
 
-    /// Counts the time that the kernel reports, in its coarse ticks.
+    /// Charges `meter` for the CPU time that the kernel reports, which has coarse tick granularity.
     fn measure(&mut self, meter: &mut Meter) {
         if let Ok(stat) = self.stat() {
             let ticks = Duration::from_secs(stat.utime + stat.stime);
@@ -92,10 +97,10 @@ impl Process {
         }
     }
 
-    /// Fails with `TimedOut` if the time of `meter` is over, and otherwise if the process has
-    /// ended.
+    /// Fails with `TimedOut` if `meter` has run out of time, or with another error if the process
+    /// has exited.
     fn check(&mut self, meter: &mut Meter) -> io::Result<()> {
-        // The rest needs system calls, and most answers come at once.
+        // The remaining checks need system calls, and most answers arrive immediately.
         let now = Instant::now();
         if now < self.checked_at + CHECK_INTERVAL {
             return Ok(());
@@ -109,7 +114,7 @@ impl Process {
             }
         }
         if self.child.try_wait()?.is_some() {
-            // Its time is no longer known, so the elapsed time counts.
+            // The worker's CPU time is no longer available, so fall back to the elapsed time.
             meter.worker = Duration::MAX / 2;
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -128,7 +133,7 @@ pub struct Worker {
     mailbox: Mailbox,
     /// Whether each compiled script is read-only, by its SHA-1.
     scripts: HashMap<Vec<u8>, bool>,
-    /// Whether it waits for the next script.
+    /// Whether the worker is idle and ready for the next script.
     is_usable: bool,
     /// See [`Worker::set_working_bytes`].
     working_bytes: usize,
@@ -136,23 +141,24 @@ pub struct Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // It may have ended.
+        // It may already have exited.
         let _ = self.process.child.kill();
         let _ = self.process.child.wait();
     }
 }
 
 impl Worker {
-    /// Starts this program with `arguments`, which must lead to [`serve`].
+    /// Starts the current binary with `arguments`, which must make it call [`serve`].
     ///
     /// # Errors
-    /// If the process does not start, or cannot confine itself.
+    /// Fails if the process doesn't start or cannot sandbox itself.
     pub fn start(arguments: &[&str]) -> io::Result<Self> {
         let file = Mailbox::create()?;
         let mailbox = Mailbox::open(&file, Side::Replica)?;
-        // This name stays valid when an upgrade replaces the file.
+        // This path stays valid even if an upgrade replaces the binary on disk.
         let mut command = Command::new("/proc/self/exe");
-        // The replica's environment may hold credentials. The sanitizer has its options there.
+        // Clear the environment, because the replica's may hold credentials. Sanitizer builds keep
+        // it, because it holds the sanitizer's options.
         if !cfg!(address_sanitizer) {
             command.env_clear();
         }
@@ -165,7 +171,9 @@ impl Worker {
         let mut worker =
             Self { process, mailbox, scripts: HashMap::new(), is_usable: true, working_bytes: 0 };
         worker.mailbox.receive(&mut || match worker.process.child.try_wait()? {
-            Some(_) => Err(io::Error::other("it has ended at once: does the system deny seccomp?")),
+            Some(_) => Err(io::Error::other(
+                "the process exited immediately. Check that this system allows seccomp filters",
+            )),
             None if started.elapsed() >= START_TIMEOUT => Err(io::ErrorKind::TimedOut.into()),
             None => Ok(()),
         })?;
@@ -174,15 +182,16 @@ impl Worker {
         Ok(worker)
     }
 
-    /// Sets the unit of memory for the next scripts: [`quorate_store::Workspace::working_bytes`].
+    /// Sets the working memory for the following scripts. See
+    /// [`quorate_store::Workspace::working_bytes`].
     ///
     /// # Errors
-    /// If the kernel refuses the limit.
+    /// Fails if the kernel rejects the limit.
     pub fn set_working_bytes(&mut self, bytes: usize) -> io::Result<()> {
-        // The last step also covers the deferred commands and the framing of a message.
+        // The extra step covers the deferred commands and the message framing.
         let limit = (bytes / LIMIT_STEP_BYTES + 2) * LIMIT_STEP_BYTES;
         if limit != self.mailbox.message_bytes_max {
-            // The worker cannot raise it: its filter denies that call.
+            // The worker cannot raise this limit, because its seccomp filter blocks the call.
             let wanted =
                 self.process.initial_bytes + ADDRESS_BYTES + ADDRESS_MULTIPLE * limit as u64;
             let own = getrlimit(Resource::As);
@@ -195,8 +204,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Whether it waits for the next script. Otherwise it may still run one that has met a ceiling,
-    /// and must be dropped.
+    /// Whether the worker is ready for the next script. If not, it may still be running a script
+    /// that exceeded a hard limit, and must be dropped.
     pub fn is_usable(&self) -> bool {
         self.is_usable
     }
@@ -206,7 +215,7 @@ impl Worker {
         !matches!(self.process.child.try_wait(), Ok(None))
     }
 
-    /// The processor time in the outcome that was received last.
+    /// The CPU time reported in the most recent outcome.
     fn reported_time(&self) -> Duration {
         let word = self.mailbox.frames().last().and_then(|frame| frame.first_chunk());
         Duration::from_nanos(word.map_or(0, |word| u64::from_le_bytes(*word)))
@@ -234,11 +243,11 @@ impl Worker {
         String::from_utf8_lossy(self.mailbox.first()).into_owned().into()
     }
 
-    /// Compiles a script, unless that was done before. Returns whether it is read-only, or the
-    /// error of the compiler.
+    /// Compiles a script unless it is already loaded. Returns whether the script is read-only, or
+    /// the compile error.
     ///
     /// # Errors
-    /// If the compiler has met a ceiling.
+    /// Fails if the compiler exceeded a hard limit.
     pub fn load(
         &mut self,
         (sha, source): (&[u8], &[u8]),
@@ -257,11 +266,11 @@ impl Worker {
         Ok(Ok(is_read_only))
     }
 
-    /// Runs a loaded script and appends its reply. `execute` appends the reply to a command, and
-    /// returns the limit of `meter` from then on.
+    /// Runs a loaded script and appends its reply. `execute` must append the reply to a command,
+    /// and return the new time limit for `meter`.
     ///
     /// # Errors
-    /// If the script has met a ceiling, or `execute` has.
+    /// Fails if the script or `execute` exceeded a hard limit.
     pub fn run(
         &mut self,
         script: &Script<'_>,
@@ -291,8 +300,8 @@ impl Worker {
             return Err(self.error());
         }
 
-        // The last deferred commands arrive with the result. If one fails, its error replaces the
-        // result, since the script would have ended there.
+        // The last deferred commands arrive together with the result. If one of them fails, its
+        // error replaces the result, because the script would have stopped at that point.
         let has_succeeded =
             commands.run_deferred(self.mailbox.first(), &mut || self.process.check(meter))?;
         let returned = self.mailbox.frames().nth(1).ok_or(CRASHED)?;
@@ -324,8 +333,9 @@ impl<F: FnMut(Args<'_>, &mut BytesMut) -> Result<Duration, Aborted>> Commands<F>
         Ok(())
     }
 
-    /// Returns `false` at the first error, which is then the reply. It would have ended the script
-    /// if that had waited, so the later commands are not executed.
+    /// Runs the deferred commands. Stops at the first error, which becomes the reply, and returns
+    /// `false`. If the script had waited for that command, the error would have stopped it, so the
+    /// later commands must not run.
     fn run_deferred(&mut self, commands: &[u8], check: Check<'_>) -> Result<bool, Aborted> {
         for command in frames(commands) {
             check().map_err(aborted)?;
@@ -341,7 +351,7 @@ impl<F: FnMut(Args<'_>, &mut BytesMut) -> Result<Duration, Aborted>> Commands<F>
 /// The worker's end of the mailbox.
 struct Link {
     mailbox: Mailbox,
-    /// Commands that the next message carries.
+    /// Commands to send with the next message.
     deferred: BytesMut,
 }
 
@@ -349,7 +359,7 @@ impl Link {
     /// See [`Execute`](crate::interpreter::Execute).
     fn execute(&mut self, request: Request<'_>, reply: &mut BytesMut) -> Result<(), Aborted> {
         let args = match request {
-            Request::Defer(args) if self.has_room_for(args) => {
+            Request::Defer(args) if self.has_space_for(args) => {
                 put_framed(&mut self.deferred, |out| args.iter().for_each(|it| put_bytes(out, it)));
                 return Ok(());
             }
@@ -365,16 +375,17 @@ impl Link {
         Ok(())
     }
 
-    fn has_room_for(&self, args: Args<'_>) -> bool {
+    fn has_space_for(&self, args: Args<'_>) -> bool {
         let bytes: usize = args.iter().map(|arg| 1 + arg.len()).sum();
         self.deferred.len() + bytes <= DEFERRED_BYTES_MAX
     }
 
-    /// Sends the outcome of a request of the replica. Returns the tag of its next one.
+    /// Sends the outcome of the replica's request, and returns the tag of its next request.
     fn finish(&mut self, tag: u8, text: &[u8]) -> io::Result<u8> {
-        // A script that has met a limit has no effect, so its deferred commands are dropped.
+        // A script that exceeded a limit has no effect, so drop its deferred commands.
         let deferred = (tag != ABORTED).then_some(&self.deferred[..]);
-        // The worker does all its work on this thread, so this is the time of the process.
+        // The worker does all of its work on this thread, so the thread's CPU time is also the
+        // process's.
         let time = (recent_thread_time(Instant::now()).as_nanos() as u64).to_le_bytes();
         let next = self.mailbox.ask(tag, deferred.into_iter().chain([text, &time]), &mut || Ok(()));
         self.deferred.clear();
@@ -382,17 +393,21 @@ impl Link {
     }
 }
 
-/// The main function of a worker. It runs until it is killed. Scripts see `redis_version`.
+/// The worker's main function. It runs until the process is killed. `redis_version` is the version
+/// that scripts see.
 ///
 /// # Errors
-/// If the standard input is no mailbox, the replica has ended, or the process cannot be confined.
+/// Fails if standard input is not a mailbox, the replica has exited, or the process cannot be
+/// sandboxed.
 pub fn serve(redis_version: &str) -> io::Result<()> {
-    // A replica that is killed must not leave an endless script behind.
+    // If the replica is killed, don't leave an endless script running.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let mailbox = Mailbox::open(&io::stdin().as_fd().try_clone_to_owned()?.into(), Side::Worker)?;
-    // This also detects a replica that ended before the signal was requested.
+    // This also catches a replica that exited before we requested the signal.
     if mailbox.replica_id() != u64::from(parent_id()) {
-        return Err(io::Error::other("no replica is the parent of this process"));
+        return Err(io::Error::other(
+            "this command is internal: only a replica can start a script worker",
+        ));
     }
     let link = Rc::new(RefCell::new(Link { mailbox, deferred: BytesMut::new() }));
     let shared = Rc::clone(&link);
@@ -418,8 +433,8 @@ pub fn serve(redis_version: &str) -> io::Result<()> {
         };
 
         let (outcome, text) = match &result {
-            // Both sides keep their buffers for the reply until the next script. So the worker is
-            // also replaced after a long reply, which releases them.
+            // Both sides keep their reply buffers until the next script. After a long reply, we
+            // replace the worker to free them.
             Ok(()) if machine.is_full() || reply.len() > IDLE_BYTES_MAX => {
                 (DONE_AND_FULL, &reply[..])
             }

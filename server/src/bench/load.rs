@@ -1,4 +1,4 @@
-//! The loads that an agent generates.
+//! The workloads that a benchmark agent generates.
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
@@ -25,7 +25,7 @@ fn closed_loop(leader: &Handle, load: Load, polls: bool) -> Result<Sample> {
     while let Some((proposed_at, pending)) = in_flight.pop_front() {
         let outcome = if polls { pending.spin_wait(TIMEOUT) } else { pending.wait() };
         let now = Instant::now();
-        outcome.context("a command failed")?;
+        outcome.context("a benchmark command failed")?;
         latencies.saturating_record((now - proposed_at).as_nanos() as u64);
         if now - start < load.time {
             in_flight.push_back(propose());
@@ -39,8 +39,8 @@ fn closed_loop(leader: &Handle, load: Load, polls: bool) -> Result<Sample> {
     })
 }
 
-/// Proposes in a closed loop until another leader has committed a command. Returns the longest time
-/// between two replies. Calls `on_ready` after the first one.
+/// Proposes commands in a closed loop until a new leader has committed one, and returns the longest
+/// gap between two replies. Calls `on_ready` after the first reply.
 pub(super) fn failover(follower: &Handle, on_ready: impl FnOnce()) -> Result<Duration> {
     follower.propose(&[7; 64]).wait()?;
     let old = follower.leader();
@@ -50,7 +50,11 @@ pub(super) fn failover(follower: &Handle, on_ready: impl FnOnce()) -> Result<Dur
     let mut replied_at = start;
     let mut longest = Duration::ZERO;
     loop {
-        ensure!(start.elapsed() < TIMEOUT, "no new leader has committed after {TIMEOUT:?}");
+        ensure!(
+            start.elapsed() < TIMEOUT,
+            "failover did not complete: no new leader committed a command within {TIMEOUT:?}. \
+             Check the network between the hosts"
+        );
         let leader = follower.leader();
         if follower.propose(&[7; 64]).wait().is_ok() {
             longest = longest.max(replied_at.elapsed());

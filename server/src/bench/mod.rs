@@ -17,7 +17,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-/// With cores to spare, threads poll for longer than any pause between two commands.
+/// How long threads poll if there are spare cores. It is longer than any pause between two
+/// commands.
 const SPIN: Duration = Duration::from_secs(2);
 /// A replica publishes its status at least this often.
 const STATUS_AGE_MAX: Duration = Duration::from_millis(60);
@@ -26,7 +27,11 @@ const STATUS_AGE_MAX: Duration = Duration::from_millis(60);
 /// a request, so that it cannot outlive `quorate bench`.
 pub fn run() -> Result<ExitCode> {
     // The agent deletes logs in its working directory.
-    ensure!(fs::exists("quorate-bench")?, "only `quorate bench` runs this command");
+    ensure!(
+        fs::exists("quorate-bench")?,
+        "this is an internal command that `quorate bench` starts on each host: run `quorate \
+         bench` instead"
+    );
     let (sender, requests) = std::sync::mpsc::channel();
     thread::spawn(move || {
         let _ = io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line));
@@ -40,7 +45,9 @@ pub fn run() -> Result<ExitCode> {
 }
 
 fn serve(request: Request, running: &mut Option<Running>) -> Result<Value> {
-    let started = running.as_ref().context("no replica is running");
+    let started = running
+        .as_ref()
+        .context("the benchmark agent has not started a replica yet; please report this bug");
     Ok(match request {
         Request::Describe(address) => json!(hardware::describe(address)?),
         Request::Doctor { device, quick } => {
@@ -70,7 +77,7 @@ fn serve(request: Request, running: &mut Option<Running>) -> Result<Value> {
     })
 }
 
-/// A state machine without state. It has checkpoints so that the log is trimmed.
+/// A stateless state machine. It supports checkpoints so that the log gets trimmed.
 pub(crate) struct Nothing;
 
 impl StateMachine for Nothing {
@@ -100,7 +107,8 @@ struct Running {
 
 impl Running {
     fn start(setup: Setup) -> Result<Self> {
-        // The previous cluster's log goes, but a passive follower's fence proof is reused.
+        // Delete the previous cluster's log, but keep a passive follower's fence proof so that it
+        // can be reused.
         let _ = fs::remove_dir_all("scratch-log");
         let is_passive = setup.mode == Mode::PassiveRdma;
         let Setup { election_timeout, polls, .. } = setup;
@@ -142,7 +150,7 @@ impl Running {
         }
         let reconnects = status.peers.iter().map(|peer| peer.link.reconnects).sum();
         let sends_messages_over_tcp =
-            status.peers.iter().any(|it| it.link.control_carrier == "tcp");
+            status.peers.iter().any(|it| it.link.control_transport == "tcp");
         Ok(State {
             leads,
             ballot: status.ballot.to_string(),

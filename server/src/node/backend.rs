@@ -21,36 +21,38 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// How long `QUORATE INIT` waits besides its grace period. It is short, so that the request does
-/// not outlast an interrupted `quorate init`, which repeats it.
+/// How long `QUORATE INIT` waits in addition to its grace period. It is short so that the request
+/// does not outlive an interrupted `quorate init`. That command retries anyway.
 const INIT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// The part of the replica's limit on a submission that the front end leaves unused.
+/// Headroom for framing that the front end leaves below the replica's submission size limit.
 const FRAMING_BYTES: usize = 64 << 10;
 
-/// How often a new replica is asked for its state before the first command.
+/// How many times to poll a starting replica's status before the first command.
 const STATUS_POLLS_MAX: usize = 20;
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often the leader is compared with the last announced one.
+/// How often to check whether the leader has changed since the last announcement.
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A replica as a [`Backend`] of the front end.
+/// Implements the front end's [`Backend`] on top of a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaBackend {
     node: NodeId,
     handle: Handle,
-    /// The same for the requests of clients, which can turn to another replica.
+    /// The handle for client requests, whose senders can switch to another replica if this one is
+    /// unavailable.
     relay: Handle,
     on_follower: OnFollower,
     /// Client addresses of the initial members.
     members: Arc<[(NodeId, String)]>,
     health: Arc<Health>,
     broker: Arc<Broker>,
-    /// Whether the state has been up to date since the start.
+    /// Whether the replica has finished replaying its log after startup.
     is_loaded: Arc<AtomicBool>,
-    /// Whether the state has included every write that was acknowledged before the start. Until
-    /// then, the settings that it contains may be outdated, or still those of the file.
+    /// Whether the state includes every write that was acknowledged before startup. Until it does,
+    /// the settings stored in it may be stale, or may still be the ones from the configuration
+    /// file.
     is_current: Arc<AtomicBool>,
     /// Whether a client has asked for the leader since the last announcement interval.
     is_leader_wanted: Arc<AtomicBool>,
@@ -82,8 +84,8 @@ impl ReplicaBackend {
         }
     }
 
-    /// Does what a server does besides serving connections, for as long as it is polled.
-    /// `initialize` sets the parameters of the store if the cluster is new.
+    /// Runs the server's background tasks for as long as the future is polled. `initialize` is the
+    /// command that sets the store's parameters if the cluster is new.
     pub async fn run_background(self, sentinel_name: String, initialize: Bytes) {
         tokio::join!(
             biased;
@@ -95,19 +97,19 @@ impl ReplicaBackend {
         );
     }
 
-    /// Each replica proposes its own parameters; the first ones count.
+    /// Every replica proposes its own parameters, and the first proposal to commit wins.
     async fn initialize_store(&self, command: &[u8]) {
         let is_initialized = &self.health.keyspace.initialized;
         while !is_initialized.load(Ordering::Relaxed) && !self.handle.is_stopped() {
-            // Without a quorum this fails.
+            // This fails while there is no quorum.
             if self.handle.propose(command).await.is_err() {
                 tokio::time::sleep(STATUS_INTERVAL).await;
             }
         }
     }
 
-    /// Rejects commands while this replica applies its log after a restart. Their replies would
-    /// wait for that, up to the timeout.
+    /// Rejects commands while this replica is replaying its log after a restart. Otherwise clients
+    /// would hang until the replay finishes or their request times out.
     async fn check_loaded(&self) -> Result<(), SubmitError> {
         for _ in 0..STATUS_POLLS_MAX {
             if self.is_loaded.load(Ordering::Relaxed) {
@@ -117,7 +119,7 @@ impl ReplicaBackend {
             if self.is_loading(&status) {
                 return Err(SubmitError::Loading);
             }
-            // Without a cluster, the replica has not read its log yet, or it is a new one.
+            // No cluster ID means that the replica is new or has not read its log yet.
             match status.cluster {
                 Some(_) => self.is_loaded.store(true, Ordering::Relaxed),
                 None => tokio::time::sleep(STATUS_INTERVAL).await,
@@ -126,7 +128,8 @@ impl ReplicaBackend {
         Ok(())
     }
 
-    /// Whether commands get `-LOADING`. `INFO` must agree: ioredis waits for that.
+    /// Whether commands get `-LOADING`. `INFO` must report the same, because ioredis polls it to
+    /// wait for loading to finish.
     fn is_loading(&self, status: &Status) -> bool {
         !self.is_loaded.load(Ordering::Relaxed) && status.is_replaying()
     }
@@ -138,7 +141,7 @@ impl ReplicaBackend {
         Ok(())
     }
 
-    /// Learns the settings of the cluster as soon as there is a leader, also without a client.
+    /// Learns the cluster's settings as soon as there is a leader, even if no client has connected.
     async fn learn_settings(&self) {
         while self.handle.leader().is_none() || self.catch_up().await.is_err() {
             tokio::time::sleep(STATUS_INTERVAL).await;
@@ -162,8 +165,9 @@ impl ReplicaBackend {
         Err(SubmitError::NotLeader { leader: self.client_address(&status, leader) })
     }
 
-    /// Anticipates the store's rejection of commands that add data. In the log they would take the
-    /// space that deletions need. The read barrier lets an acknowledged deletion count.
+    /// Rejects a command that adds data before it is proposed, if the store would reject it anyway.
+    /// In the log it would use up space that deletions need. The read barrier ensures that we see
+    /// every acknowledged deletion first.
     async fn check_disk(&self) -> Result<(), SubmitError> {
         self.relay.barrier().await.map_err(Self::submit_error)?;
         self.health.keyspace.low_disk().map_or(Ok(()), |_| Err(SubmitError::DiskLow))
@@ -196,8 +200,9 @@ impl ReplicaBackend {
             && (self.on_follower == OnFollower::Forward || status.role == RoleName::Leader)
     }
 
-    /// The address of the leader, if this replica can vouch for it. One that cannot serve may still
-    /// remember a leader of the past. That in `status` can be older than the availability.
+    /// The leader's address, if this replica is sure of it. An unavailable replica may still
+    /// remember an old leader. We ask the handle because the leader in `status` can be staler than
+    /// the availability.
     fn leader_address(&self, status: &Status) -> Option<String> {
         self.client_address(status, self.handle.leader().filter(|_| self.can_serve())?)
     }
@@ -208,13 +213,14 @@ impl ReplicaBackend {
         loop {
             tokio::time::sleep(ANNOUNCEMENT_INTERVAL).await;
             if self.is_leader_wanted.swap(false, Ordering::Relaxed) {
-                // A quiescent replica notices a leader that hangs only with a request, and the
-                // clients of a Sentinel send all their commands to that leader.
+                // A quiescent replica only notices a hung leader when it has a request to send.
+                // Sentinel clients send all their commands to the leader, so we send a request
+                // ourselves.
                 drop(self.handle.barrier());
             }
 
             let Some(new) = self.leader_address(&self.handle.status()) else { continue };
-            // The first leader is announced too: a client may have seen one before it.
+            // Announce the first leader too, because a client may have seen an earlier one.
             let old = known.replace(new.clone());
             if old.as_ref() != Some(&new) {
                 let old = old.as_ref().unwrap_or(&new);
@@ -224,7 +230,7 @@ impl ReplicaBackend {
         }
     }
 
-    /// Lets all replicas count the subscribers of this one.
+    /// Publishes this replica's subscriber counts to all replicas.
     async fn report_subscriptions(&self) {
         let propose = |command: Bytes| {
             let outcome = self.handle.propose(&command);
@@ -261,8 +267,8 @@ fn json(status: &ServerStatus) -> String {
     json.unwrap_or_else(|error| serde_json::json!({ "error": error.to_string() })).to_string()
 }
 
-/// The error code of a membership change that has failed. It can be repeated in any case, so that
-/// only a mistake in the request is final.
+/// The error code for a failed membership change. Retrying a change is always safe, so we only
+/// report a final error if the request itself is wrong.
 fn failure_code(reason: &Reason) -> &'static str {
     match reason {
         Reason::Members(ReconfigurationError::Unchanged) => code::UNCHANGED,
@@ -314,7 +320,8 @@ impl Backend for ReplicaBackend {
             Freshness::AtLeast(slot) => Consistency::AtLeast(Slot(slot)),
             Freshness::Linearizable => {
                 self.check_loaded().await?;
-                // Each replica serves its own subscribers: those of a Sentinel are at followers.
+                // Followers answer this query themselves, because each replica serves its own
+                // subscribers, and Sentinel clients subscribe on followers.
                 if queries != POSITION_QUERY {
                     self.check_leader()?;
                 }
@@ -371,7 +378,7 @@ impl Backend for ReplicaBackend {
     }
 
     fn begin_checkpoint(&self) -> Result<(), AdminError> {
-        // A connection does not wait for a disk. The status shows the outcome.
+        // Don't block the connection on the disk. The client polls the status for the outcome.
         drop(self.handle.checkpoint());
         Ok(())
     }
@@ -461,14 +468,16 @@ impl Backend for ReplicaBackend {
 
     #[inline]
     fn size_limits(&self) -> SizeLimits {
-        // A request that the cluster permits must not end its connection. One that it does not
-        // permit is rejected when it is proposed.
+        // Until we know the cluster's limit, accept the largest possible request, so that we never
+        // close a connection over a valid one. An oversized request is still rejected when it is
+        // proposed.
         let command_bytes = match self.knows_settings() {
             true => self.handle.command_bytes_max(),
             false => VALUE_BYTES_RANGE.end() + COMMAND_OVERHEAD_BYTES,
         };
         let value_bytes = command_bytes.saturating_sub(COMMAND_OVERHEAD_BYTES);
-        // A backup from the library may have a lower limit, which a client must be able to raise.
+        // A backup made with the library may have a lower limit, and a client must still be able to
+        // send the command that raises it.
         let value_bytes = value_bytes.max(*VALUE_BYTES_RANGE.start());
         SizeLimits {
             max_bulk_bytes: value_bytes,
@@ -483,7 +492,7 @@ impl Backend for ReplicaBackend {
         else {
             let (min, max) = VALUE_BYTES_RANGE.into_inner();
             return Err(AdminError::InvalidArgument(format!(
-                "CONFIG SET failed - proto-max-bulk-len takes {min} to {max}"
+                "CONFIG SET failed - proto-max-bulk-len must be between {min} and {max}"
             )));
         };
         let outcome = self.handle.set_command_bytes_max(bytes + COMMAND_OVERHEAD_BYTES).await;

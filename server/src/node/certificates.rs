@@ -1,11 +1,12 @@
-//! The health of a replica's certificates.
+//! Monitors a replica's TLS certificates.
 //!
-//! Connections between replicas last for months, so they keep working after a reload has made new
-//! ones impossible. After each reload we therefore run a test handshake with every peer, and repeat
-//! it until it succeeds.
+//! Connections between replicas stay open for months, so they keep working even if a certificate
+//! reload has broken new connections. To catch that, we run a test handshake with every peer after
+//! each reload, and retry until it succeeds.
 //!
-//! A reload that peers reject is reported but not undone. If all replicas change to a new CA at
-//! once, each one is rejected until the others have reloaded too.
+//! If peers reject the reloaded certificate, we report it but don't roll back. When all replicas
+//! switch to a new CA at once, each one is expected to be rejected until the others have reloaded
+//! too.
 
 use parking_lot::Mutex;
 use quorate::status::Status;
@@ -20,11 +21,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Interval between two rounds of handshakes with the peers that have not passed one yet.
+/// How often to retry the handshake with peers that have not passed it yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The certificates of a server, and what its peers think of them.
+/// A server's certificates, and whether its peers accept them.
 #[derive(Clone, Debug, Default)]
 pub struct CertificateHealth {
     /// One entry for each port with TLS.
@@ -80,7 +81,10 @@ impl CertificateHealth {
             while let Some(Ok((peer, outcome))) = handshakes.join_next().await {
                 match outcome {
                     Outcome::Passed => {
-                        tracing::info!(peer = peer.0, "the peer accepts the changed TLS files");
+                        tracing::info!(
+                            peer = peer.0,
+                            "test handshake with the reloaded TLS files succeeded"
+                        );
                         passed.insert(peer);
                         self.rejections.lock().remove(&peer);
                     }

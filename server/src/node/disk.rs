@@ -1,10 +1,13 @@
-//! Limits the data to what the disk of this replica can checkpoint.
+//! Limits the data set to a size that this replica's disk can checkpoint.
 //!
-//! The replica keeps its log from filling the disk (rule K15), but for that two checkpoints must
-//! fit. This module computes how much data allows that, and reports it to the store
-//! (`server/store/src/limits/disks.rs`). It is a limit, and not an alarm, since writes can be
-//! faster than any measurement. It follows from the free space *and* the replica's own files, so it
-//! does not move with checkpoints, and a deletion ends the rejections at once.
+//! The replica keeps its log from filling the disk (rule K15), but that only works if two
+//! checkpoints fit. This module computes the largest data set for which they do, and reports it to
+//! the store (`server/store/src/limits/disks.rs`), which enforces it.
+//!
+//! We enforce a limit instead of raising an alarm because writes can fill the disk faster than we
+//! can measure it. The limit is based on the free space *plus* the replica's own files. It
+//! therefore doesn't fluctuate as checkpoints come and go, and writes resume as soon as data is
+//! deleted.
 
 use super::health::Health;
 use bytes::BytesMut;
@@ -18,30 +21,33 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
-/// A new replica measures again after this time: its clients may write before it has reported.
+/// The measurement interval while a replica is starting. It is short because clients may start
+/// writing before the first report.
 const START_INTERVAL: Duration = Duration::from_millis(50);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(DISK_LIMIT_LIFETIME_MS / 3);
-/// A limit is reported when the data is this close to it. Further away the cluster may quiesce.
+/// We only report a limit once the data set is this close to it, so that a cluster with plenty of
+/// space can quiesce.
 const REPORTED_WITHIN_BYTES: u64 = 1 << 30;
 /// The segments of a log that has just been trimmed: the current one, the next one, and two spares.
 const LOG_SEGMENTS: u64 = 4;
-/// The most by which the files of a large checkpoint exceed its size. Those of a small one are at
-/// most twice as large.
+/// The maximum amount by which a large checkpoint's files exceed its size. A small checkpoint's
+/// files are at most twice its size.
 const ROUNDING_BYTES: u64 = 64 << 20;
 
-/// The file system of a data directory, in bytes.
+/// Space on a data directory's file system, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Disk {
     size: u64,
     free: u64,
-    /// The files of this replica.
+    /// The size of this replica's log files.
     log: u64,
     checkpoints: u64,
     segment: u64,
 }
 
 impl Disk {
-    /// `None` if that fails, or if files came or went meanwhile: they could count twice.
+    /// Returns `None` if the measurement fails, or if files were created or deleted during it,
+    /// because they could be counted twice.
     fn measure(directory: &Path) -> Option<Self> {
         let files = Self::files(directory)?;
         let space = rustix::fs::statvfs(directory).ok().filter(|space| space.f_blocks > 0)?;
@@ -59,7 +65,8 @@ impl Disk {
                 Some("checkpoint") => disk.checkpoints += bytes,
                 Some("segment" | "spare") => {
                     disk.log += bytes;
-                    // A larger segment holds one large record, and a checkpoint removes it.
+                    // Use the smallest segment size. A larger segment holds a single large record,
+                    // and goes away with the next checkpoint.
                     let is_least = disk.segment == 0 || (1..disk.segment).contains(&bytes);
                     disk.segment = if is_least { bytes } else { disk.segment };
                 }
@@ -69,27 +76,29 @@ impl Disk {
         Some(disk)
     }
 
-    /// The space that this replica has, or can get.
+    /// The space that this replica already uses, plus the free space.
     fn capacity(&self) -> u64 {
         self.free + self.log + self.checkpoints
     }
 
-    /// The most data for which there is room for two checkpoints, and for as much log between them.
+    /// The largest data set that leaves space for two checkpoints, and for the same amount of log
+    /// between them.
     fn data_bytes_max(&self) -> u64 {
-        // A disk that is too small for the usual segments still serves a small state, with fewer.
+        // A disk that is too small for the usual number of segments can still hold a small data
+        // set, using fewer segments.
         let least = (self.free + self.checkpoints).min(self.capacity() / 8);
-        let room = self.capacity().saturating_sub(LOG_SEGMENTS * self.segment).max(least);
-        (room / 5).max((room / 3).saturating_sub(ROUNDING_BYTES))
+        let space = self.capacity().saturating_sub(LOG_SEGMENTS * self.segment).max(least);
+        (space / 5).max((space / 3).saturating_sub(ROUNDING_BYTES))
     }
 
-    /// Whether other files take most of the file system.
+    /// Whether most of the file system is used by other files.
     fn is_shared(&self) -> bool {
         self.capacity() < self.size / 2
     }
 }
 
-/// How many voters the cluster can do without, if this replica and all that have reached `slot`
-/// work.
+/// How many voters the cluster can afford to lose, assuming that this replica and all that have
+/// reached `slot` are working.
 fn spare_voters(status: &Status, slot: Slot) -> u8 {
     let voters = status.configuration.as_ref().map_or(1, |members| members.voters.len());
     let peers = status.peers.iter().filter(|peer| peer.votes && !peer.log_failed);
@@ -99,10 +108,10 @@ fn spare_voters(status: &Status, slot: Slot) -> u8 {
 
 /// Measures the disk and reports its limit, until the replica stops.
 ///
-/// One small disk limits the whole cluster: its own data must not cost it a replica. But other
-/// files that fill the disk of one machine are a fault of that machine, which a majority has to
-/// survive. Such a limit counts only if the cluster cannot do without the replicas that have
-/// reached theirs.
+/// Normally the smallest disk limits the whole cluster, because the cluster's own data must never
+/// knock out a replica. It is different if unrelated files fill up one host's disk. That is a
+/// failure of that host, which the majority should survive, so its limit only applies if the
+/// cluster can't do without the replicas that have reached their limits.
 pub(super) async fn watch(health: Arc<Health>) {
     let directory = health.checked.directory.as_ref();
     let is_on_disk = health.replica.status().medium != MediumKind::Memory;
@@ -119,8 +128,8 @@ pub(super) async fn watch(health: Arc<Health>) {
             continue;
         };
 
-        // The free space varies a little with the file system's own data. A limit that followed
-        // that would admit a command now and then.
+        // Free space fluctuates slightly with the file system's metadata. Ignore small changes, or
+        // a full cluster would occasionally accept a write.
         let known = health.disk_limit.load(Ordering::Relaxed);
         let bytes = disk.data_bytes_max();
         let bytes = if bytes.abs_diff(known) <= bytes / 16 { known } else { bytes };
@@ -139,9 +148,9 @@ pub(super) async fn watch(health: Arc<Health>) {
         };
         let smallest = health.keyspace.smallest_disk.load(Ordering::Relaxed);
 
-        // While the store rejects data, clients may propose nothing. A report then also advances
-        // the time by which that of a failed replica lapses, and replaces one from before a
-        // restart.
+        // While the store rejects data, clients may stop proposing altogether. We keep reporting in
+        // that case, because a report advances replicated time, which lets a failed replica's limit
+        // expire. It also replaces our own report from before a restart.
         let is_current =
             |(last, at): (DiskLimit, Instant)| last == limit && at.elapsed() < RENEWAL_INTERVAL;
         let is_needed = limit.bytes < u64::MAX
@@ -154,7 +163,8 @@ pub(super) async fn watch(health: Arc<Health>) {
             reported = Some((limit, Instant::now()));
         }
 
-        // A replica that was removed cannot withdraw its limit. Higher ones follow in later rounds.
+        // A removed replica can't withdraw its limit, so the leader does that. If there are
+        // several, later iterations handle the higher limits.
         if status.role == RoleName::Leader && smallest != 0 && !is_voter(smallest) {
             report(&health, DiskLimit { replica: smallest, bytes: u64::MAX, ..limit }).await;
         }
@@ -171,8 +181,9 @@ async fn report(health: &Health, limit: DiskLimit) -> bool {
     health.replica.propose(&command).await.is_ok()
 }
 
-/// The longest submission for a disk with this limit. The log takes each record whole, even one
-/// that adds no data, so a longer one could take a checkpoint's room.
+/// The largest submission allowed on a disk with this limit. The log stores every record in full,
+/// even one that adds no data, so a larger submission could use up the space needed for a
+/// checkpoint.
 pub(super) fn call_bytes_max(limit: u64) -> usize {
     usize::try_from(DiskLimit::command_bytes_max(limit)).unwrap_or(usize::MAX)
 }
@@ -200,13 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn two_checkpoints_and_a_log_fit_at_the_ceiling_whatever_the_replica_has_written() {
+    fn two_checkpoints_and_a_log_fit_at_the_hard_limit_whatever_the_replica_has_written() {
         for size in (4..200).map(|step: u64| (step * step) << 20) {
             let empty = Disk { size, free: size, segment: 2 << 20, ..Disk::default() };
             let limit = empty.data_bytes_max();
-            let ceiling = quorate_store::Resource::Disk.ceiling_above(limit);
-            let needed =
-                2 * checkpoint_disk_bytes_max(ceiling) + limit / 2 + LOG_SEGMENTS * empty.segment;
+            let hard_limit = quorate_store::Resource::Disk.hard_limit_above(limit);
+            let needed = 2 * checkpoint_disk_bytes_max(hard_limit)
+                + limit / 2
+                + LOG_SEGMENTS * empty.segment;
             assert!(limit >= size / 10 && needed <= size, "{limit} of {size}");
 
             let used = Disk { free: size / 4, log: size / 2, checkpoints: size / 4, ..empty };

@@ -16,8 +16,8 @@ pub struct Drift {
     memory_max: Option<u64>,
     /// The most data that fits into this replica's memory, in bytes.
     capacity: Option<u64>,
-    /// The members in the file that have not been voters since this process started. One that an
-    /// operator removes later is not reported.
+    /// The members in the file that have never been voters since this process started. This way we
+    /// don't report a member that an operator removes later.
     awaited: Mutex<Vec<NodeId>>,
     /// Why the users or the secret could not be loaded at the last attempt.
     pub(super) file_error: Mutex<Option<String>>,

@@ -1,5 +1,5 @@
-//! The problems of a server that its replica cannot see, and what it tells its peers about them.
-//! [`super::verdict`] combines them with evidence from recent writes.
+//! Detects server-level problems that the embedded replica can't see, and tells the peers about
+//! them. [`super::verdict`] combines these problems with evidence from recent writes.
 
 use super::certificates::CertificateHealth;
 use super::drift::Drift;
@@ -23,17 +23,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a replica that is starting or has a problem looks whether that has ended.
+/// How often a replica that is starting or unhealthy checks whether it has recovered.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The bit of the application tag that says that a server has no problem worse than a warning.
+/// Application tag bit: the server has no problem worse than a warning.
 pub const SOUND: u32 = 1;
-/// The bit of the application tag that says that a server is connected to every voter.
+/// Application tag bit: the server is connected to every voter.
 pub const CONNECTED: u32 = 2;
 /// The other bits of the tag are a digest of the server's users.
 const FLAGS: u32 = SOUND | CONNECTED;
 
-/// What a server checks besides its replica. The default is nothing.
+/// The things that a server monitors in addition to its replica. The default is empty.
 #[derive(Debug, Default)]
 pub struct Checked {
     /// The data directory, unless the log is in memory.
@@ -54,20 +54,20 @@ pub struct Health {
     pub(crate) replica: Handle,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) checked: Checked,
-    /// Device and inode of the directory at the start.
+    /// The data directory's device and inode at startup.
     directory_id: Option<(u64, u64)>,
     pub(super) checks: Mutex<Checks>,
     /// The loop's iteration count in the newest status, and when that status was first seen.
     newest_status: Mutex<(u64, Instant)>,
-    /// `maxmemory` and `command-time-limit` at the last look at them, and its time.
-    ceiling_settings: Mutex<Option<((u64, Duration), Instant)>>,
-    /// The most data that the disk of this replica has room for.
+    /// The values of `maxmemory` and `command-time-limit` at the last check, and when that was.
+    limit_settings: Mutex<Option<((u64, Duration), Instant)>>,
+    /// The largest data set that fits on this replica's disk.
     pub(super) disk_limit: AtomicU64,
     pub(super) pauses: Pauses,
 }
 
 impl Health {
-    /// The health of the server of `replica`.
+    /// Creates the health monitor for the server that embeds `replica`.
     #[must_use]
     pub fn new(replica: Handle, keyspace: Arc<Keyspace>, checked: Checked) -> Arc<Self> {
         let directory_id = checked.directory.as_deref().and_then(log_directory_id);
@@ -78,7 +78,7 @@ impl Health {
             directory_id,
             checks: Mutex::default(),
             newest_status: Mutex::new((0, Instant::now())),
-            ceiling_settings: Mutex::default(),
+            limit_settings: Mutex::default(),
             disk_limit: u64::MAX.into(),
             pauses: Pauses::new(),
         })
@@ -88,7 +88,8 @@ impl Health {
     #[must_use]
     pub fn status(&self) -> ServerStatus {
         let (mut status, problems) = self.examine();
-        // The tags are digests of the users, against which a reader could test guesses.
+        // Hide the tags, because they are digests of the users and could be used to test password
+        // guesses.
         status.app_tag = 0;
         status.peers.iter_mut().for_each(|peer| peer.app_tag = 0);
 
@@ -113,17 +114,17 @@ impl Health {
         problems.extend(self.own_problems(&status));
 
         let tag = self.users_tag() | flags(&status, &problems);
-        // Setting it wakes the replica, which may be quiescent.
+        // Only set the tag if it changed, because that wakes a quiescent replica.
         if status.app_tag != tag {
             self.replica.set_app_tag(tag);
         }
         (status, problems)
     }
 
-    /// Returns the replica's status, and for how long it has not been renewed.
+    /// Returns the replica's status, and how long ago it was last updated.
     ///
-    /// A status stops changing when the event loop hangs, for example in an fsync. Its age is added
-    /// to the ages in it, because otherwise the last write would look recent forever.
+    /// The status stops changing when the event loop hangs, for example in an fsync. We add its age
+    /// to the ages that it contains, because otherwise the last write would look recent forever.
     pub(super) fn replica_status(&self) -> (Status, Duration) {
         let mut status = self.replica.status();
         let mut newest = self.newest_status.lock();
@@ -144,8 +145,9 @@ impl Health {
     /// Returns a peer whose users differ from this replica's. That matters because the most
     /// permissive replica decides what a client can do to the cluster.
     ///
-    /// A follower compares itself with the leader, and the leader with every follower. So the
-    /// replica whose users have just changed reports that at once, before its digest has travelled.
+    /// A follower compares itself with the leader, and the leader with every follower. This way, a
+    /// replica whose users have just changed reports the mismatch immediately, before its new
+    /// digest has reached its peers.
     pub(crate) fn peer_with_other_users(&self, status: &Status) -> Option<NodeId> {
         let leader = status.leader?;
         let mut peers = status.peers.iter().filter(|it| leader == status.node || leader == it.node);
@@ -175,18 +177,21 @@ impl Health {
             problems.push(ServerProblem::DiskTooSmall { bytes: own_limit });
         }
 
-        // A ceiling is a limit of time or memory. Failures under an earlier setting do not count.
-        let ceilings = &self.checked.statistics.ceilings;
+        // The hard limits are on time and memory. If either setting has changed, earlier failures
+        // no longer count.
+        let hard_limits = &self.checked.statistics.hard_limits;
         let settings = (memory.max, self.keyspace.time_limit());
-        let mut known = self.ceiling_settings.lock();
+        let mut known = self.limit_settings.lock();
         if let Some((before, seen_at)) = known.replace((settings, Instant::now()))
             && before != settings
         {
-            ceilings.forget_before(seen_at);
+            hard_limits.forget_before(seen_at);
         }
-        if let Some((command, error)) = ceilings.repeated() {
-            problems
-                .push(ServerProblem::CeilingMet { command: command.to_ascii_uppercase(), error });
+        if let Some((command, error)) = hard_limits.repeated() {
+            problems.push(ServerProblem::HardLimitExceeded {
+                command: command.to_ascii_uppercase(),
+                error,
+            });
         }
         problems.extend(
             self.peer_with_other_users(status).map(|peer| ServerProblem::UsersDiffer { peer }),
@@ -196,16 +201,17 @@ impl Health {
         problems
     }
 
-    /// Logs the problems of the server when they begin. While the replica cannot serve, it also
-    /// disconnects the subscribers and wakes the blocked commands, which then fail. They would wait
-    /// forever, and take the silence for no change.
+    /// Logs each server problem when it first appears. While the replica is unavailable, this also
+    /// disconnects subscribers and fails blocked commands. Otherwise those clients would wait
+    /// forever, assuming that nothing has happened.
     pub(super) async fn watch(&self, broker: &Broker) {
         let mut logged = Vec::new();
         let mut was_sound = false;
         while !self.replica.is_stopped() {
             self.pauses.tick();
             let next = Instant::now() + WATCH_INTERVAL;
-            // The peers are waiting to hear that this replica has started or recovered.
+            // Check more often while unhealthy, because the peers are waiting to hear that this
+            // replica has started or recovered.
             while !was_sound && Instant::now() + RECOVERY_INTERVAL < next {
                 sleep(RECOVERY_INTERVAL).await;
                 let (status, problems) = self.examine();
@@ -215,7 +221,8 @@ impl Health {
 
             let (status, mut problems) = self.examine();
             was_sound = flags(&status, &problems) == FLAGS;
-            // The replica logs its own problems, but not the server's commands for them.
+            // The replica already logs its own problems, so we only repeat those for which we have
+            // a hint to add.
             problems.retain(|it| !matches!(it, ServerProblem::Replica(_)) || it.hint().is_some());
             let kind = |problem: &ServerProblem| {
                 (std::mem::discriminant(problem), problem.is_warning(), problem.hint())
@@ -232,7 +239,7 @@ impl Health {
     }
 }
 
-/// What a server tells its peers about whether it could take over from one that is stopped.
+/// The flags that tell the peers whether this server could take over if another one is stopped.
 fn flags(status: &Status, problems: &[ServerProblem]) -> u32 {
     let is_sound = status.leader.is_some()
         && status.availability != Availability::Unavailable
@@ -241,7 +248,7 @@ fn flags(status: &Status, problems: &[ServerProblem]) -> u32 {
     (if is_sound { SOUND } else { 0 }) | if is_connected { CONNECTED } else { 0 }
 }
 
-/// Device and inode of a directory, if it has the superblock and a segment of a log.
+/// The directory's device and inode, if it contains a log's superblock and at least one segment.
 fn log_directory_id(directory: &Path) -> Option<(u64, u64)> {
     let mut names = std::fs::read_dir(directory).ok()?.flatten().map(|file| file.file_name());
     let has_segment = names.any(|name| name.as_encoded_bytes().starts_with(b"segment-"));

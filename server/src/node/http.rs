@@ -4,15 +4,15 @@
 //! | --- | --- |
 //! | `/` | the [status page](super::page) |
 //! | `/metrics` | the metrics of the replica |
-//! | `/healthz` | 200 while the process and the replica's thread run |
+//! | `/healthz` | 200 as long as the process and the replica's thread are running |
 //! | `/ready` | 200 if this replica serves, votes and is up to date, otherwise 503 and the reason |
-//! | `/ready/cluster` | the same, and it is safe to stop the next replica |
+//! | `/ready/cluster` | like `/ready`, but it must also be safe to stop one replica |
 
 use crate::node::metrics::{self, Monitored};
 use crate::node::page;
 use crate::node::verdict::Scope;
 use anyhow::{Context, Result};
-use quorate::sockets::Strangers;
+use quorate::sockets::PendingLogins;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,8 +21,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of connections whose request is not being answered. A further one displaces the
-/// oldest. With the next limit it stays below the descriptors that clients cannot take.
+/// Maximum number of connections that we are not answering yet. A new connection evicts the oldest.
+/// Together with [`ANSWERS_MAX`], this stays within the file descriptors that are reserved for uses
+/// other than clients.
 const SILENT_MAX: usize = 48;
 /// Maximum number of requests that are answered at a time.
 const ANSWERS_MAX: usize = 16;
@@ -31,10 +32,10 @@ const ANSWERS_MAX: usize = 16;
 const PAGE_CHECKS_MAX: usize = ANSWERS_MAX / 2;
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Maximum duration of an answer.
+/// Timeout for answering a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The version is that of Prometheus' text format.
+/// The version refers to the Prometheus text format.
 const PLAIN_TEXT: &str = "text/plain; version=0.0.4";
 
 /// The server, once it has started.
@@ -55,19 +56,19 @@ pub async fn listen(address: &str) -> Result<TcpListener> {
         async { TcpListener::bind(&quorate::sockets::listen_addresses(address)?[..]).await };
     listen.await.with_context(|| {
         format!(
-            "cannot listen for metrics on {address}: metrics.listen is HOST:PORT; choose another \
-             port, or none"
+            "cannot listen for metrics on {address}: set metrics.listen to a free HOST:PORT, or \
+             remove it"
         )
     })
 }
 
-/// Answers requests until the runtime ends.
+/// Answers requests until the runtime shuts down.
 pub async fn serve(listener: TcpListener, server: Started) {
     let limits = Arc::new(Limits {
         answers: Arc::new(Semaphore::new(ANSWERS_MAX)),
         page_checks: Arc::new(Semaphore::new(PAGE_CHECKS_MAX)),
     });
-    let strangers = Strangers::default();
+    let pending_logins = PendingLogins::default();
     let accept = async {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
@@ -75,13 +76,13 @@ pub async fn serve(listener: TcpListener, server: Started) {
                 continue;
             };
             let request = receive(stream, Arc::clone(&server), Arc::clone(&limits));
-            strangers.greet(SILENT_MAX, request).await;
+            pending_logins.greet(SILENT_MAX, request).await;
         }
     };
-    tokio::join!(accept, strangers.expire());
+    tokio::join!(accept, pending_logins.expire());
 }
 
-/// Reads a request, and passes it to a task that no other connection displaces.
+/// Reads a request, and hands it to a separate task so that new connections can't evict it.
 async fn receive(mut stream: TcpStream, server: Started, limits: Arc<Limits>) {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
@@ -101,7 +102,8 @@ async fn receive(mut stream: TcpStream, server: Started, limits: Arc<Limits>) {
     if query == "page" {
         permits.extend(Arc::clone(&limits.page_checks).acquire_owned().await);
     }
-    // Other requests may wait for a disk or for their clients, which must not restart this replica.
+    // The liveness probe bypasses the limit. Other requests may be stuck on a disk or a slow
+    // client, and that must not get this replica restarted.
     if path != "/healthz" {
         permits.extend(Arc::clone(&limits.answers).acquire_owned().await);
     }
@@ -144,9 +146,11 @@ async fn reply(path: &str, server: Option<&Monitored>) -> (&'static str, String)
     const UNAVAILABLE: &str = "503 Service Unavailable";
     match (path, server) {
         ("/metrics", Some(server)) => (OK, metrics::text(server).await),
-        ("/healthz", Some(server)) if server.health.replica.is_stopped() => {
-            (UNAVAILABLE, "the replica's thread ended\n".into())
-        }
+        ("/healthz", Some(server)) if server.health.replica.is_stopped() => (
+            UNAVAILABLE,
+            "the replica's thread has exited; check the log output and restart the replica\n"
+                .into(),
+        ),
         ("/healthz", _) => (OK, "running\n".into()),
         ("/ready" | "/ready/cluster", Some(server)) => {
             let scope = if path == "/ready" { Scope::Replica } else { Scope::Cluster };

@@ -1,4 +1,4 @@
-//! The metrics of a server, for Prometheus.
+//! The server's Prometheus metrics.
 
 use crate::node::health::Health;
 use quorate::metrics::{Kind, Page};
@@ -27,7 +27,7 @@ pub struct Monitored {
     pub directory: PathBuf,
 }
 
-/// All metrics of a server. `docs/metrics.md` lists them.
+/// All metrics of a server. `docs/reference/metrics.md` lists them.
 pub async fn text(server: &Monitored) -> String {
     let verdict = server.health.recent_verdict().await;
     let status = server.health.status();
@@ -35,11 +35,20 @@ pub async fn text(server: &Monitored) -> String {
     page.gauges([
         (
             "quorate_accepts_writes",
-            "1 if a write from this replica has just committed, and the data is below its limits.",
+            "1 if a write from this replica has just committed and the data set is below its \
+             memory and disk limits.",
             f64::from(verdict.accepts_writes),
         ),
-        ("quorate_ready", "1 if /ready succeeds.", f64::from(verdict.ready)),
-        ("quorate_safe_to_stop", "1 if /ready/cluster succeeds.", f64::from(verdict.safe_to_stop)),
+        (
+            "quorate_ready",
+            "1 if this replica is ready to serve clients (/ready succeeds).",
+            f64::from(verdict.ready),
+        ),
+        (
+            "quorate_safe_to_stop",
+            "1 if it is safe to stop one replica (/ready/cluster succeeds).",
+            f64::from(verdict.safe_to_stop),
+        ),
         (
             "quorate_status_age_seconds",
             "Time since the event loop last updated these metrics.",
@@ -48,7 +57,7 @@ pub async fn text(server: &Monitored) -> String {
     ]);
     page.gauges([(
         "quorate_users_differ",
-        "1 if the users differ between this replica and its leader, or one of its followers.",
+        "1 if this replica's ACL users differ from its leader's or from a follower's.",
         f64::from(server.health.peer_with_other_users(&server.health.replica.status()).is_some()),
     )]);
     let expiry = |certificates: &Certificates| {
@@ -58,12 +67,13 @@ pub async fn text(server: &Monitored) -> String {
     page.family(
         Kind::Gauge,
         "quorate_certificate_expiry_time_seconds",
-        "When the certificate in use, an intermediate or its CA expires, since 1970.",
+        "Unix time at which the certificate in use, an intermediate or its CA expires.",
         server.health.checked.certificates.ports.iter().map(expiry),
     );
     page.gauges([(
         "quorate_backup_last_success_time_seconds",
-        "When a backup from this replica was last stored, since 1970; 0: none since its start.",
+        "Unix time of the last successful backup from this replica, or 0 if there was none since \
+         it started.",
         server.statistics.last_backup_seconds.load(Ordering::Relaxed) as f64,
     )]);
     topology(&mut page, &status);
@@ -74,7 +84,8 @@ pub async fn text(server: &Monitored) -> String {
     page.into_text()
 }
 
-/// The members and the links to them. Their addresses are left out, because the port has no login.
+/// Metrics about the members and the links to them. Addresses are left out, because this port is
+/// unauthenticated.
 fn topology(page: &mut Page, status: &Status) {
     page.gauges([("quorate_replica_id", "ID of this replica.", f64::from(status.node.0))]);
 
@@ -92,13 +103,14 @@ fn topology(page: &mut Page, status: &Status) {
     let link = |PeerStatus { node, link, .. }: &PeerStatus| {
         // Other errors are left out: they change often, and each text would be a new series.
         let reason = label_value(if link.is_fallback() { &link.last_error } else { "" });
-        let transport = link.carrier;
+        let transport = link.transport;
         (format!("peer=\"{node}\",transport=\"{transport}\",fallback_reason=\"{reason}\""), 1.0)
     };
     page.family(
         Kind::Gauge,
         "quorate_peer_link_info",
-        "Always 1; the labels have the transport of the log, and why the link fell back to TCP.",
+        "Always 1. The labels show the transport used for log replication, and the reason for any \
+         fallback to TCP.",
         status.peers.iter().map(link),
     );
 }
@@ -116,10 +128,14 @@ fn store(page: &mut Page, keyspace: &Keyspace) {
         ("quorate_store_keys", "Keys.", keyspace.counts().map(|it| it[0] as f64).sum()),
         (
             "quorate_store_bytes",
-            "Size of the keys and values, as maxmemory counts it.",
+            "Size of the keys and values, as counted against maxmemory.",
             memory.used as f64,
         ),
-        ("quorate_store_max_bytes", "The limit maxmemory; 0: none.", memory.max as f64),
+        (
+            "quorate_store_max_bytes",
+            "The maxmemory limit, or 0 if there is none.",
+            memory.max as f64,
+        ),
     ]);
 }
 
@@ -138,7 +154,7 @@ fn clients(page: &mut Page, statistics: &Statistics) {
         ),
         (
             "quorate_client_connections_rejected_total",
-            "Client connections rejected at the limit.",
+            "Client connections rejected because of the connection limit.",
             load(&statistics.rejected),
         ),
         (
@@ -151,26 +167,26 @@ fn clients(page: &mut Page, statistics: &Statistics) {
     ]);
 }
 
-/// The file system with the data. Omitted if it cannot be read.
+/// Metrics about the data directory's file system. Omitted if it cannot be read.
 fn disk(page: &mut Page, directory: &Path) {
     let Ok(disk) = statvfs(directory) else { return };
     let bytes = |blocks: u64| (blocks * disk.f_frsize) as f64;
     page.gauges([
         (
             "quorate_disk_available_bytes",
-            "Free space for the data directory.",
+            "Free space on the data directory's file system.",
             bytes(disk.f_bavail),
         ),
         (
             "quorate_disk_size_bytes",
-            "Size of the file system with the data directory.",
+            "Size of the data directory's file system.",
             bytes(disk.f_blocks),
         ),
     ]);
 }
 
-/// The metrics that every exporter of Prometheus has, under their usual names. Omitted without
-/// `/proc`.
+/// The standard Prometheus process metrics, under their usual names. Omitted if `/proc` is not
+/// available.
 fn process(page: &mut Page) {
     let Ok(usage) = ProcessUsage::now() else { return };
     let files_max = getrlimit(Resource::Nofile).current.map_or(f64::INFINITY, |max| max as f64);
@@ -178,16 +194,16 @@ fn process(page: &mut Page) {
     page.family(
         Kind::Counter,
         "process_cpu_seconds_total",
-        "User and system processor time.",
+        "Total user and system CPU time.",
         [(String::new(), cpu_seconds)],
     );
     page.gauges([
         ("process_resident_memory_bytes", "Resident memory.", usage.resident_bytes as f64),
         ("process_open_fds", "Open file descriptors.", usage.open_files as f64),
-        ("process_max_fds", "Limit of open file descriptors.", files_max),
+        ("process_max_fds", "Maximum number of open file descriptors.", files_max),
         (
             "process_start_time_seconds",
-            "Start of the process, since 1970.",
+            "Unix time at which the process started.",
             usage.started_at_seconds,
         ),
     ]);

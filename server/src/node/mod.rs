@@ -1,4 +1,5 @@
-//! `quorate serve`: one replica, with the store as its state machine and Redis clients in front.
+//! `quorate serve`: runs one replica that uses the store as its state machine and serves Redis
+//! clients.
 
 pub mod backend;
 mod certificates;

@@ -1,22 +1,25 @@
-//! Notices that the whole process has stood still: suspended, swapped out, or in a frozen machine.
+//! Detects when the whole process has been paused, for example because it was suspended or swapped
+//! out, or its VM was frozen.
 //!
-//! The deadline of a command counts from its arrival at the replica. After a pause the sockets hold
-//! commands that only seem to arrive, and whose clients have long written newer values elsewhere.
-//! So writes are held back briefly, and those whose connections turn out to be closed are dropped.
+//! A command's deadline counts from when the replica reads it. After a pause, the sockets contain
+//! old commands that look as if they had just arrived, although their clients may have given up
+//! long ago and written newer values through another replica. We therefore hold back writes briefly
+//! after a pause, and drop those whose connections turn out to be closed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 
-/// A longer time between two ticks is a pause. They are a second apart.
+/// Ticks are normally a second apart. A gap longer than this counts as a pause.
 const PAUSE_MS: u64 = 5_000;
-/// The time after a pause in which the connections find what has waited for them.
+/// How long to hold back writes after a pause, so that each connection can find out whether it was
+/// closed.
 const AFTERMATH_MS: u64 = 1_000;
 
 /// The times are milliseconds since `start`.
 #[derive(Debug)]
 pub(super) struct Pauses {
     start: Instant,
-    /// Without a further tick, a pause begins then.
+    /// If no tick happens before this time, the process has been paused.
     tick_due: AtomicU64,
     aftermath_until: AtomicU64,
 }
@@ -30,12 +33,13 @@ impl Pauses {
         self.start.elapsed().as_millis() as u64
     }
 
-    /// The process runs.
+    /// Records that the process is running.
     pub(super) fn tick(&self) {
         let now = self.now();
         if now > self.tick_due.load(Ordering::Relaxed) {
             tracing::warn!(
-                "this process was paused; dropping the writes of clients that have left"
+                "this process was paused for several seconds; dropping buffered writes from \
+                 clients that have disconnected in the meantime"
             );
             self.aftermath_until.store(now + AFTERMATH_MS, Ordering::Relaxed);
         }

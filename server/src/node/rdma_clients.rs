@@ -1,4 +1,4 @@
-//! The port for Redis clients over RDMA.
+//! The listener for Redis clients that connect over RDMA.
 
 use anyhow::{Context as _, Result, ensure};
 use quorate::sockets::descriptors_for_clients;
@@ -33,11 +33,12 @@ pub(crate) fn listen(address: &str, config: &ClientConfig) -> Result<Box<dyn Str
     let stream_bytes = options.stream.registered_bytes();
     ensure!(
         config.rdma_memory_max >= stream_bytes,
-        "client.rdma_memory_max must be at least {stream_bytes}, the bytes of one connection"
+        "client.rdma_memory_max must be at least {stream_bytes} bytes, which is what a single \
+         connection needs"
     );
 
     let addresses = quorate::sockets::listen_addresses(address)?;
-    let address = *addresses.first().context("the name has no address")?;
+    let address = *addresses.first().context("the host name does not resolve to any address")?;
     let acceptor = Endpoint::start(&Library::load()?, options)?.listen(address)?;
     Ok(Box::new(RdmaListener(acceptor)))
 }

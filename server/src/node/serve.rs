@@ -29,25 +29,27 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Maximum number of front-end threads if the configuration does not set it.
 const THREADS_MAX: usize = 4;
-/// From this many CPUs on, client threads do all client I/O by default. That relieves the replica's
-/// thread but takes about a third more CPU time in total, which only pays with cores to spare.
+/// With at least this many CPUs, client threads do all client I/O by default. That takes load off
+/// the replica's thread but uses about a third more CPU time in total, so it only pays off with
+/// spare cores.
 const LARGE_HOST_CPUS: usize = 4;
 /// Length of the accept queue. When it is full the kernel drops a client's first packet, and the
 /// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
 const BACKLOG: u32 = 4096;
-/// Minimum length of the secret of a cluster.
+/// Minimum length of the cluster secret.
 const SECRET_BYTES_MIN: usize = Secret::BYTES_MIN;
-/// How long after a signal a replica waits for a command that is still running. Its clients may
-/// take the first five seconds. Container runtimes kill a process after ten.
+/// How long after a signal the replica waits for a running command. Draining the clients may take
+/// the first five seconds, and container runtimes kill the process after ten.
 const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Runs a replica until a signal, the end of standard input or a defect stops it.
+/// Runs a replica until it gets a signal, its standard input closes (with `stop_with_stdin`), or it
+/// panics.
 ///
 /// # Errors
-/// What prevented the start, and what to do.
+/// If the replica cannot start, or its thread panics. The message says what to do.
 pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
     check_exposure(config)?;
-    // A file mode is no reason for an outage, so here it is only a warning.
+    // A bad file mode is not worth an outage, so we only warn here.
     if let Err(error) = permissions::check_keys_are_private(config) {
         tracing::warn!("{error}");
     }
@@ -67,7 +69,7 @@ pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
         .on_thread_start(quorate_ffi::thread::avoid_dedicated_cores)
         .enable_all()
         .build()
-        .context("cannot start the threads of the front end")?;
+        .context("cannot start the client threads")?;
     let ran = runtime.block_on(run(&config, threads, stop_with_stdin));
     // A thread may still read from standard input.
     runtime.shutdown_background();
@@ -96,13 +98,13 @@ impl ClientThreads {
     }
 }
 
-/// Raises the soft limit of open files to the hard limit. The usual soft limit of 1024 is less than
-/// `connections_max`, and clients would take the descriptors that the log needs.
+/// Raises the soft limit on open files to the hard limit. The usual soft limit of 1024 is below
+/// `connections_max`, so clients could use up the file descriptors that the log needs.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        tracing::warn!(%error, "cannot raise the open file limit, so fewer clients may be able to connect");
     }
 }
 
@@ -112,7 +114,8 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
     let interrupts = Arc::clone(&is_starting);
     let stop = tokio::spawn(async move {
         stop.await;
-        // Opening a log takes long and blocks its thread. There is nothing to finish yet.
+        // Opening a log can take a long time and blocks its thread. During startup there is nothing
+        // to shut down cleanly, so just exit.
         if interrupts.load(Ordering::Acquire) {
             std::process::exit(0);
         }
@@ -157,7 +160,7 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
     let stop = async {
         tokio::select! {
             _ = stop => {}
-            () = handle.stopped() => tracing::error!("the replica's thread ended"),
+            () = handle.stopped() => tracing::error!("the replica's thread exited unexpectedly; shutting down"),
         }
         signaled_at = Instant::now();
         notify_supervisor(NotifyState::Stopping);
@@ -184,15 +187,19 @@ async fn start(
     statistics: &Arc<resp::Statistics>,
 ) -> Result<(TcpListener, Replica, Arc<Health>)> {
     let Some(own) = config.member(config.replica.node) else {
-        bail!("replica {} is not among the members", config.replica.node);
+        bail!(
+            "replica.node is {}, but no [[member]] has this ID: correct replica.node, or add a \
+             [[member]] table for this replica",
+            config.replica.node
+        );
     };
 
-    // The ports come first: a replica that cannot serve clients must not join its cluster.
+    // Open the ports first, because a replica that can't serve clients must not join its cluster.
     let address = config.client.listen.as_ref().unwrap_or(&own.client);
     let listener = listen(address).with_context(|| {
         format!(
             "cannot listen for clients on {address}: choose another client address or port, or \
-             stop what uses it"
+             stop the process that is using it"
         )
     })?;
     let started = http::Started::default();
@@ -234,11 +241,13 @@ async fn start(
         clients = %listener.local_addr()?,
         peers = %own.peer,
         medium = %status.medium,
-        "serving; an acknowledged write survives: {}",
-        status.durability
+        "serving; {}",
+        status.durability.guarantee()
     );
     if status.durability == quorate::options::Durability::Volatile {
-        tracing::warn!("durability is `memory`: all data is lost when this process ends");
+        tracing::warn!(
+            "durability is `memory`, so this replica loses all its data when the process exits"
+        );
     }
     Ok((listener, replica, health))
 }
@@ -253,23 +262,26 @@ fn backend(config: &Config, health: Arc<Health>, broker: Arc<Broker>) -> Replica
 /// Stops the replica.
 ///
 /// # Errors
-/// When its thread had already ended, which only a panic causes.
+/// If its thread had already exited, which only happens after a panic.
 async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
     let failed = replica.handle().is_stopped();
     // Joining blocks, so it happens outside of the runtime's threads.
     let stopped = tokio::task::spawn_blocking(move || replica.stop());
     if let Ok(stopped) = tokio::time::timeout(timeout, stopped).await {
-        stopped.context("the replica panicked")?;
+        stopped.context("the replica panicked while stopping; please report this bug")?;
     }
     if failed {
-        bail!("the replica's thread panicked; the log has the reason. Restart the replica");
+        bail!(
+            "the replica's thread panicked: see the log output above for the reason, then restart \
+             the replica"
+        );
     }
     Ok(())
 }
 
 /// Listens on the first usable IP address of `address`.
 fn listen(address: &str) -> io::Result<TcpListener> {
-    let mut failure = io::Error::other("the name has no address");
+    let mut failure = io::Error::other("the host name does not resolve to any address");
     for address in quorate::sockets::listen_addresses(address)? {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         // A restarted replica reuses the port at once.
@@ -288,9 +300,14 @@ fn listen_as_sentinel(config: &Config) -> Result<Option<(TcpListener, u16)>> {
     let Some((offset, own)) = config.client.sentinel_port_offset.zip(own) else { return Ok(None) };
     let client = config.client.listen.as_ref().unwrap_or(&own.client);
     let address = resp::sentinel_address(client, offset).filter(|_| offset > 0);
-    let listener = address.context("that is no other valid port").and_then(|it| Ok(listen(&it)?));
+    let listener = address
+        .context("the offset must be greater than 0 and result in a valid port")
+        .and_then(|it| Ok(listen(&it)?));
     let listener = listener.with_context(|| {
-        format!("cannot listen {offset} ports above {client}: change client.sentinel_port_offset")
+        format!(
+            "cannot open the Sentinel port, {offset} ports above {client}: change \
+             client.sentinel_port_offset"
+        )
     })?;
     Ok(Some((listener, offset)))
 }
@@ -332,10 +349,10 @@ fn start_replica(
     Ok(builder.start(machine)?)
 }
 
-/// Checks the files that a configuration names, without starting a replica.
+/// Checks the files that a configuration refers to, without starting a replica.
 ///
 /// # Errors
-/// The first unusable file, and what to do.
+/// If a file is unusable. The message gives the first such file and says what to do.
 pub fn check_files(config: &Config) -> Result<()> {
     check_exposure(config)?;
     check_credentials(config)?;
@@ -351,7 +368,8 @@ fn check_credentials(config: &Config) -> Result<()> {
     config.replica.secret_file.as_deref().map(read_secret).transpose().map(drop)
 }
 
-/// Reports it if the users or the secret no longer load. Only a restart would show that otherwise.
+/// Periodically checks that the users file and the secret still load. Otherwise the operator would
+/// only find out at the next restart.
 async fn watch_credentials(config: Config, health: Arc<Health>) {
     const INTERVAL: Duration = Duration::from_secs(2);
     let has_files = config.client.users.is_some() || config.replica.secret_file.is_some();
@@ -360,31 +378,34 @@ async fn watch_credentials(config: Config, health: Arc<Health>) {
         tokio::time::sleep(INTERVAL).await;
         let config = Arc::clone(&config);
         let checked = tokio::task::spawn_blocking(move || check_credentials(&config).is_err());
-        // The error may quote a line of the users file, and problems are readable without a login.
-        let error = "its users or its secret cannot be loaded; run `quorate config check` there";
+        // Use a generic message, because the real error may quote the users file, and problems can
+        // be read without logging in.
+        let error =
+            "its users file or secret cannot be loaded; run `quorate config check` on its host";
         let has_failed = checked.await.unwrap_or(false);
         *health.checked.drift.file_error.lock() = has_failed.then(|| error.into());
     }
 }
 
-/// Whether strangers can reach a port with this address.
+/// Whether a port with this address is reachable from an untrusted network.
 fn is_exposed(config: &Config, address: &str) -> bool {
-    // An address that is invalid has an error of its own.
+    // An invalid address is reported elsewhere.
     let resolved = quorate::sockets::listen_addresses(address);
     !config.replica.trusted_network
         && resolved.is_ok_and(|all| !all.iter().all(|it| it.ip().to_canonical().is_loopback()))
 }
 
-/// Where strangers can reach a port for clients, if they can.
+/// The address of a client port that is reachable from an untrusted network, if there is one.
 fn exposed_client_port(config: &Config) -> Option<&str> {
     let own = config.member(config.replica.node).filter(|_| !config.replica.trusted_network)?;
     let client = config.client.listen.as_ref().unwrap_or(&own.client);
-    // For the connection manager, a loopback address stands for all devices.
-    let over_rdma = config.client.listen_rdma.as_ref().map(|_| "an RDMA device of this host");
+    // The RDMA connection manager treats a loopback address as all devices.
+    let over_rdma = config.client.listen_rdma.as_ref().map(|_| "this host's RDMA devices");
     if is_exposed(config, client) { Some(client) } else { over_rdma }
 }
 
-/// The users of the client port. If strangers can reach it, none may be open to them.
+/// Loads the client port's users. If the port is exposed to an untrusted network, no user may be
+/// accessible without a password.
 fn users(config: &Config) -> Result<Users> {
     let Some(file) = &config.client.users else { return Ok(Users::default()) };
     let users = Users::open(file, resp::commands::exists)?;
@@ -394,7 +415,7 @@ fn users(config: &Config) -> Result<Users> {
     }
 }
 
-/// Refuses ports beyond loopback that anything could use.
+/// Refuses to listen on non-loopback addresses without authentication.
 fn check_exposure(config: &Config) -> Result<()> {
     let ReplicaConfig { secret_file, tls_certificate, listen_peer, .. } = &config.replica;
     let Some(own) = config.member(config.replica.node) else { return Ok(()) };
@@ -403,20 +424,20 @@ fn check_exposure(config: &Config) -> Result<()> {
     let peer = listen_peer.as_ref().unwrap_or(&own.peer);
     if secret_file.is_none() && tls_certificate.is_none() && is_exposed(config, peer) {
         missing += &format!(
-            "Anything that reaches {peer} could act as a replica: set `secret_file` in [replica].\n"
+            "Anyone who can reach {peer} could act as a replica: set `secret_file` in [replica].\n"
         );
     }
     if let (None, Some(client)) = (&config.client.users, exposed_client_port(config)) {
         missing += &format!(
-            "Anything that reaches {client} could read and delete all data: set `users` in \
+            "Anyone who can reach {client} could read and delete all data: set `users` in \
              [client].\n"
         );
     }
     if !missing.is_empty() {
         bail!(
-            "this replica would be open to its network.\n{missing}`quorate setup HOST...` generates \
-             these files, and certificates for TLS. To run the replica unprotected, set \
-             `trusted_network = true` in [replica]"
+            "this replica would be open to its network without authentication.\n\
+             {missing}`quorate setup HOST...` generates these files, along with TLS certificates. \
+             To run the replica unprotected, set `trusted_network = true` in [replica]"
         );
     }
     Ok(())
@@ -429,7 +450,7 @@ fn replica_certificate_files(config: &Config) -> Option<CertificateFiles> {
     Some(CertificateFiles { port: Port::Peers, address, certificate, key: tls_key?, ca: tls_ca })
 }
 
-/// The same for clients.
+/// The files for client TLS, if the configuration enables it.
 fn client_certificate_files(config: &Config) -> Option<CertificateFiles> {
     let ClientConfig { tls_certificate, tls_key, tls_ca, .. } = config.client.clone();
     let address = config.member(config.replica.node)?.client.clone();
@@ -441,12 +462,13 @@ fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>>
     Ok(files.map(Certificates::open).transpose()?)
 }
 
-/// Reads the secret of the cluster. Each line is one, and a peer needs only one of them.
+/// Reads the cluster secret. Each line is a separate secret, and a peer only has to know one of
+/// them.
 fn read_secret(file: &Path) -> Result<Secret> {
     let text = std::fs::read(file).with_context(|| {
         format!(
-            "cannot read the secret of the cluster in {}: copy it from another replica, or \
-                 create it with `openssl rand -hex 32`",
+            "cannot read the cluster secret from {}: copy it from another replica, or create it \
+             with `openssl rand -hex 32`",
             file.display()
         )
     })?;
@@ -454,25 +476,30 @@ fn read_secret(file: &Path) -> Result<Secret> {
     let lines: Vec<&[u8]> = lines.filter(|line| !line.is_empty()).collect();
     // A comment would be accepted as a secret, and is easy to guess.
     if lines.len() > 2 || lines.iter().any(|line| line.starts_with(b"#")) {
-        bail!("{} must have one secret, or two on a line each, and no comment", file.display());
+        bail!(
+            "{} is not a valid secret file: it must contain one secret, or two on separate lines, \
+             and no comments",
+            file.display()
+        );
     }
     let secret = lines.into_iter().map(Secret::new).reduce(Secret::or);
     secret.filter(Secret::is_long_enough).with_context(|| {
         format!(
-            "the secret in {} is shorter than {SECRET_BYTES_MIN} bytes: each line is one, as from \
-             `openssl rand -hex 32`",
+            "the secret in {} is shorter than {SECRET_BYTES_MIN} bytes (each line counts as one \
+             secret): generate a new one with `openssl rand -hex 32`",
             file.display()
         )
     })
 }
 
-/// The configured number of connections, or as many as there are descriptors for clients.
+/// The configured connection limit, capped at the number of file descriptors available for clients.
 fn connections_max(configured: usize, descriptors: u64) -> usize {
     let possible = usize::try_from(descriptors).unwrap_or(usize::MAX);
     if configured > possible {
         tracing::warn!(
-            "client.connections_max is reduced from {configured} to {possible}: raise the hard \
-             limit of open files (LimitNOFILE in the systemd unit)"
+            "client.connections_max is reduced from {configured} to {possible} because there are \
+             not enough file descriptors: raise the hard limit on open files (LimitNOFILE in the \
+             systemd unit)"
         );
     }
     configured.min(possible)
@@ -503,12 +530,14 @@ fn front_end_settings(
     })
 }
 
-/// Waits for `SIGTERM`, `SIGINT` or the end of the parent process. The signals are handled from the
-/// call on: the first process of a container ignores them before.
+/// Waits for `SIGTERM`, `SIGINT` or the parent process to exit. The signal handlers are installed
+/// right away, not on first poll, because PID 1 in a container ignores signals that have no
+/// handler.
 fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // Log rotation sends it. It would end the process, and there is nothing to open again.
+    // Log rotation tools send `SIGHUP`, which would terminate the process. We have no log file to
+    // reopen, so we ignore it.
     let _ignored = signal(SignalKind::hangup())?;
     let orphaned = async move {
         if !stop_with_stdin {
@@ -520,7 +549,8 @@ fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
             match tokio::io::AsyncReadExt::read(&mut stdin, &mut bytes).await {
                 Ok(0) => return,
                 Ok(_) => {}
-                // The runtime ends after a failed start, whose error is still to be reported.
+                // This happens when the runtime shuts down after a failed start. Keep waiting, so
+                // that the error can still be reported.
                 Err(_) => std::future::pending().await,
             }
         }

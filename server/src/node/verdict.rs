@@ -1,8 +1,8 @@
-//! Computes a server's health [`Verdict`] from evidence.
+//! Computes a server's health [`Verdict`].
 //!
-//! The absence of errors shows little: a disk that hangs under an idle cluster causes none. A check
-//! therefore needs a recent write that has committed and is durable. If clients have sent none, it
-//! proposes a no-op write, called a probe.
+//! The absence of errors proves little. For example, a hung disk causes no errors while the cluster
+//! is idle. A health check therefore requires a recent write that is committed and durable. If
+//! clients haven't sent one, the check proposes a no-op write, which we call a probe.
 
 use super::health::{CONNECTED, Health, SOUND};
 use bytes::BytesMut;
@@ -16,13 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A commit counts as evidence for this many milliseconds, so that frequent checks share their
-/// probes. It is less than the second that `quorate status` waits for a hung replica: what that
-/// command reports about the others has happened after the hang.
+/// A commit counts as evidence for this many milliseconds, so that frequent checks can share a
+/// probe. This is shorter than the one second that `quorate status` waits for a hung replica, so
+/// whatever that command reports about the other replicas happened after the hang began.
 const RECENT_MS: u64 = 750;
 /// How often a check looks at the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Minimum time between two probes, which unauthenticated HTTP requests can cause.
+/// Minimum time between two probes. We rate-limit them because unauthenticated HTTP requests can
+/// trigger them.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// The age at which a verdict for the metrics is renewed in the background.
 const REFRESH_AFTER: Duration = Duration::from_secs(3);
@@ -38,11 +39,11 @@ pub(crate) enum Scope {
     Cluster,
 }
 
-/// What the checks of one server share.
+/// State shared by all health checks on one server.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     probed_at: Option<Instant>,
-    /// The start of the newest check of the cluster.
+    /// When the latest cluster-wide check started.
     started_at: Option<Instant>,
     /// The newest verdict about the cluster, and when it was reached.
     newest: Option<(Verdict, Instant)>,
@@ -65,8 +66,9 @@ impl Health {
                 Scope::Replica => verdict.ready,
                 Scope::Cluster => verdict.safe_to_stop,
             };
-            // Waiting cures neither of these, but must still show whether writes work. Without a
-            // leader it may well help, because an election takes less than the timeout.
+            // Waiting won't fix either of these, but we still wait long enough to learn whether
+            // writes work. If there is no leader we keep waiting, because an election takes less
+            // time than the timeout.
             let is_unfit = !status.votes || first_obstacle(&problems, scope).is_some();
             let has_failed = status.availability == Availability::Unavailable;
             let is_final = is_unfit && status.leader.is_some() && (has_write || has_failed);
@@ -84,8 +86,8 @@ impl Health {
         verdict
     }
 
-    /// A verdict about the cluster that is at most 10 s old. Frequent scrapes neither wait for
-    /// evidence nor cause a write each.
+    /// Returns a cluster-wide verdict that is at most 10 s old. Caching it means that frequent
+    /// scrapes don't each wait for evidence or cause a write.
     pub(crate) async fn recent_verdict(self: &Arc<Self>) -> Verdict {
         let known = {
             let mut checks = self.checks.lock();
@@ -123,8 +125,8 @@ fn evidence_slot(status: &Status) -> Slot {
     if status.last_commit_ms.is_some_and(|age| age <= RECENT_MS) { newest } else { newest.next() }
 }
 
-/// Whether this replica has applied `slot`, and has just completed a write of its own. The commits
-/// of other replicas show nothing about the path from this one to the leader.
+/// Whether this replica has applied `slot` and has just completed a write of its own. Other
+/// replicas' commits say nothing about the path from this replica to the leader.
 fn has_own_write(status: &Status, slot: Slot) -> bool {
     status.applied_slot >= slot
         && status.availability == Availability::Serving
@@ -142,14 +144,14 @@ fn first_obstacle(problems: &[ServerProblem], scope: Scope) -> Option<&ServerPro
 
 fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: bool) -> Verdict {
     let seconds = EVIDENCE_TIMEOUT.as_secs();
-    // A slot stays committed, so here a peer's report counts however old it is.
+    // A committed slot stays committed, so we can use a peer's report here no matter how old it is.
     let commits = status.peers.iter().map(|peer| peer.commit_slot);
     let unready = if let Some(problem) = first_obstacle(problems, Scope::Replica) {
         Some(problem.with_hint())
     } else if commits.fold(status.commit_slot, Slot::max) < slot {
         Some(Problem::NoCommit { seconds }.with_hint())
     } else if !status.votes {
-        Some("this replica is a learner".into())
+        Some("this replica is a learner, so it does not vote".into())
     } else if status.applied_slot.min(status.durable_slot) < slot {
         Some(ServerProblem::VoterBehind { node: status.node, slot }.with_hint())
     } else {
@@ -166,8 +168,8 @@ fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: boo
         problems.iter().filter(selected).map(Hint::with_hint).collect()
     };
     Verdict {
-        // A load balancer sends no clients to a replica with an obstacle, and nobody can connect
-        // with an expired certificate, however well the replica's own write went.
+        // Even if the replica's own write succeeded, clients can't write if the load balancer has
+        // dropped this replica, or if its certificate has expired.
         accepts_writes: has_write
             && first_obstacle(problems, Scope::Replica).is_none()
             && !problems.iter().any(|it| it.rejects_writes() || is_expired(it)),
@@ -183,8 +185,8 @@ fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: boo
 #[must_use]
 pub fn unavailable_voter(status: &Status, slot: Slot) -> Option<ServerProblem> {
     let has_slot = |peer: &PeerStatus| {
-        // A peer votes only for what is durable in its log. But under an earlier ballot that may be
-        // another value than the committed one, such as a former leader still holds.
+        // A peer only votes for what is durable in its log. But a vote under an earlier ballot may
+        // be for a different value than the committed one, for example on a former leader.
         let (ballot, voted_slot) = peer.vote;
         let has_same_value = ballot >= status.ballot || peer.commit_slot >= slot;
         // A peer that is still fetching a checkpoint may vote, but could not serve as leader.

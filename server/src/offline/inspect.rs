@@ -1,11 +1,12 @@
-//! `quorate log inspect`: lists the records of a log with their times and command names, or finds
-//! certain commands in it.
+//! `quorate log inspect`: lists a log's records with their timestamps and command names, or
+//! searches it for specific commands.
 //!
-//! It shows what was logged and executes nothing, so it needs no memory for the data and also works
-//! on a corrupt log. A retried command can therefore appear twice, and failed ones appear too.
+//! This shows what was logged without executing anything, so it needs no memory for the data set
+//! and also works on a corrupt log. It also means that a retried command can appear twice, and that
+//! failed commands are listed too.
 //!
 //! The listing shows every record, including values that a later leader has replaced. The search
-//! looks only at each slot's current value, because that is what a replay applies.
+//! only looks at each slot's current value, because that is what a replay applies.
 
 use super::log_command::{kind, summary, verdict};
 use anyhow::{Context, Result, bail};
@@ -22,7 +23,8 @@ use std::process::ExitCode;
 
 /// Payload bytes per read of the log.
 const READ_BYTES: usize = 4 << 20;
-/// A log records that a slot has committed only with a later slot, such as this command's probe.
+/// A slot's commit is only recorded in the log along with a later slot. `quorate status` writes a
+/// probe, which provides one.
 const UNCONFIRMED: &str = "  (not known to be committed: run `quorate status`, and look again)";
 
 pub(super) fn run(args: &InspectArgs) -> Result<ExitCode> {
@@ -42,26 +44,27 @@ pub(super) fn run(args: &InspectArgs) -> Result<ExitCode> {
     // Records that are being written or trimmed look corrupt.
     let code = if log.is_live() { ExitCode::SUCCESS } else { verdict(&report) };
     if log.is_live() {
-        text += "the replica is running, so this is no check for corruption\n";
+        text += "the log was not checked for corruption, because the replica is running\n";
     } else if wanted.is_empty() || code != ExitCode::SUCCESS {
         text += &summary(&report);
     }
     if !wanted.is_empty() {
         text += match matches {
-            0 => "no such command is in this log\n",
-            _ => "to go back: quorate replay DIR --before POSITION --export FILE\n",
+            0 => "no matching command was found in this log\n",
+            _ => "to undo a command, run: quorate replay DIR --before POSITION --export FILE\n",
         };
     }
     out.write(|out| out.write_all(text.as_bytes()).and_then(|()| out.flush()));
     match out.written {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(error).context("cannot write the records")
+            Err(error).context("cannot write the records to standard output")
         }
         _ => Ok(code),
     }
 }
 
-/// Standard output. A closed pipe (`| head`) ends it, but the exit code still covers the whole log.
+/// Standard output. If the pipe is closed (`| head`), we stop printing, but the exit code still
+/// reflects the whole log.
 struct Output {
     out: BufWriter<StdoutLock<'static>>,
     written: io::Result<()>,
@@ -104,7 +107,7 @@ fn find(
     let mut decoder = Decoder::new(start.unwrap_or_default());
     let (mut entries, mut matches) = (Vec::new(), 0);
     while next <= recovered.last_slot {
-        // The caller reports corruption, and the slots after it may still be of use.
+        // Ignore errors. The caller reports corruption, and the slots after it may still be useful.
         let _ = log.read(next, READ_BYTES, &mut entries);
         next = entries.last().map_or(next, |entry| entry.slot).next();
         for Entry { slot, value, .. } in entries.drain(..) {
@@ -130,7 +133,8 @@ fn find(
     Ok(matches)
 }
 
-/// The name under which a command appears in the log. A typo must not look like a clean log.
+/// The name under which a command appears in the log. Unknown names are an error, so that a typo
+/// isn't mistaken for "no matches".
 fn logged_name(name: &str) -> Result<&'static str> {
     let lowercase = name.to_ascii_lowercase().replace(' ', "|");
     let operation = OPERATIONS.iter().find(|operation| operation.name == lowercase);
@@ -138,7 +142,10 @@ fn logged_name(name: &str) -> Result<&'static str> {
         ("multi" | "exec", _) => Ok("exec"),
         ("eval" | "evalsha", _) => Ok("eval"),
         (_, Some(operation)) => Ok(operation.name),
-        (_, None) => bail!("`{name}` is not a command that enters the log; try FLUSHALL or DEL"),
+        (_, None) => bail!(
+            "`{name}` is not a write command that appears in the log: check the spelling, or try \
+             a name such as FLUSHALL or DEL"
+        ),
     }
 }
 
@@ -153,7 +160,8 @@ pub(super) fn history_line(start: Option<HistoryStart>) -> String {
     format!("the history reaches back to {reach}")
 }
 
-/// Names a command, and those inside it: `FLUSHALL`, or `EXEC (SET x2, FLUSHALL)`.
+/// Formats a command's name along with any nested commands: `FLUSHALL`, or
+/// `EXEC (SET x2, FLUSHALL)`.
 pub(super) fn command_names(command: &[u8]) -> String {
     let mut outer = None;
     let mut inner = Tally::default();

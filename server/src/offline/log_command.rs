@@ -1,4 +1,4 @@
-//! `quorate log`: inspects a log. Only `skip` changes it.
+//! `quorate log`: inspects, verifies and exports a log. Only `skip` modifies it.
 
 use anyhow::{Context, Result};
 use quorate::Slot;
@@ -7,7 +7,7 @@ use quorate_cli::arguments::{LogCommand, SkipArgs};
 use quorate_cli::{print, println};
 use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
-    Damage, End, LogReader, RecordSummary, Report, Truncation, export, truncation, verify,
+    Corruption, End, LogReader, RecordSummary, Report, Truncation, export, truncation, verify,
 };
 use serde_json::json;
 use std::io::{BufWriter, Write};
@@ -37,14 +37,14 @@ pub fn run(command: &LogCommand) -> Result<ExitCode> {
     }
 }
 
-/// Reads every checkpoint, and prints its condition. Returns whether all are intact, and one of
-/// them reaches the beginning of the log.
+/// Reads every checkpoint and prints its condition. Returns whether all are intact and there is no
+/// gap between a checkpoint and the start of the log.
 fn verify_checkpoints(directory: &Path) -> Result<bool> {
     let log = LogReader::open(directory)?;
     let store = log.checkpoints().context("cannot list the checkpoints")?;
     let mut problems = Vec::new();
-    for slot in store.damaged() {
-        problems.push(format!("DAMAGED: the certificate of the checkpoint at slot {slot}"));
+    for slot in store.corrupted() {
+        problems.push(format!("CORRUPT: the certificate of the checkpoint at slot {slot}"));
     }
 
     let mut covered = Slot::ZERO;
@@ -54,17 +54,18 @@ fn verify_checkpoints(directory: &Path) -> Result<bool> {
                 covered = checkpoint.id.slot;
                 println!("the checkpoint at slot {covered} is intact");
             }
-            Err(error) => problems.push(format!("DAMAGED: {error}")),
+            Err(error) => problems.push(format!("CORRUPT: {error}")),
         }
     }
 
-    // The log is trimmed below `first_slot`. Its entries are also useless where a checkpoint has
-    // replaced them, which the certificate states first and the superblock later (rule K4).
+    // The log has been trimmed below `first_slot`. Entries that an installed checkpoint has
+    // replaced are unusable too. That is recorded in the checkpoint's certificate first, and in the
+    // superblock later (rule K4).
     let first = log.recovered().first_slot.max(log.recovered().valid_from).max(store.log_from());
     if first > covered.next() {
         problems.push(format!(
-            "MISSING: slots {} to {} are neither in the usable log nor in an intact checkpoint. A \
-             replica with this directory fetches the state from the others",
+            "MISSING: slots {} to {} are neither in the usable log nor in an intact checkpoint. \
+             If you start the replica with this directory, it will fetch the state from its peers",
             covered.next(),
             first.previous()
         ));
@@ -80,24 +81,24 @@ fn skip(args: &SkipArgs) -> Result<ExitCode> {
     let slot = args.slot;
     let plan = Skip::plan(directory, Slot(slot))?;
     println!(
-        "Slot {slot} of replica {} contains {} bytes of commands. Clients may have no reply to \
-         them and send them again",
+        "Slot {slot} on replica {} contains {} bytes of commands. Clients that got no reply to \
+         these commands may send them again",
         plan.node(),
         plan.bytes()
     );
     if !args.accept_loss {
         println!(
-            "Nothing was changed. To lose these commands, stop ALL replicas, and run on each \
-             one:\n  quorate log skip DIR {slot} --accept-loss"
+            "Nothing was changed. To discard these commands, stop ALL replicas and run this on \
+             each one:\n  quorate log skip DIR {slot} --accept-loss"
         );
         return Ok(ExitCode::from(1));
     }
     plan.carry_out()?;
-    println!("Skipped. Do the same for all other replicas before you start any");
+    println!("Skipped. Do the same on every other replica before you start any of them");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints one JSON object per line; `docs/log-export.md` describes the fields.
+/// Prints one JSON object per line; `docs/internals/log-format.md` describes the fields.
 fn export_records(directory: &Path) -> Result<ExitCode> {
     let mut out = BufWriter::new(std::io::stdout().lock());
     let mut write_error = None;
@@ -108,15 +109,15 @@ fn export_records(directory: &Path) -> Result<ExitCode> {
     })?;
 
     let end = |out: &mut dyn Write| {
-        for damage in &report.damaged {
-            writeln!(out, "{}", damage_json(damage))?;
+        for corruption in &report.corrupted {
+            writeln!(out, "{}", corruption_json(corruption))?;
         }
         writeln!(out, "{}", report_json(&report))?;
         out.flush()
     };
     match write_error.or_else(|| end(&mut out).err()) {
         Some(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(error).context("cannot write the records")
+            Err(error).context("cannot write the records to standard output")
         }
         _ => Ok(verdict(&report)),
     }
@@ -138,15 +139,15 @@ fn record_json(record: &RecordSummary, value: &[u8]) -> serde_json::Value {
     })
 }
 
-fn damage_json(damage: &Damage) -> serde_json::Value {
+fn corruption_json(corruption: &Corruption) -> serde_json::Value {
     json!({
-        "damage": damage.what,
-        "file": damage.file.display().to_string(),
-        "offset": damage.offset,
-        "bytes": damage.length,
-        "slots": damage.slots.map(|(first, last)| [first.0, last.0]),
-        "exact": damage.exact,
-        "missing": damage.missing,
+        "corruption": corruption.what,
+        "file": corruption.file.display().to_string(),
+        "offset": corruption.offset,
+        "bytes": corruption.length,
+        "slots": corruption.slots.map(|(first, last)| [first.0, last.0]),
+        "exact": corruption.exact,
+        "missing": corruption.missing,
     })
 }
 
@@ -170,7 +171,7 @@ fn report_json(report: &Report) -> serde_json::Value {
         "durable": report.durable,
         "ends_at": report.ends_at,
         "torn_bytes": torn_bytes,
-        "damaged": report.damaged.len(),
+        "corrupted": report.corrupted.len(),
         "superblock_copy_invalid": report.superblock_copy_invalid,
         "lost_by_reboot": report.lost_by_reboot,
     })
@@ -195,9 +196,9 @@ fn truncation_text(truncation: &Truncation) -> String {
     }
     if let Some(cut) = &truncation.cut {
         text += &format!(
-            "would truncate {} from byte {} to {}, {} bytes: neither a later record or \
-             segment nor the superblock confirms that their fsync completed; zeros would be \
-             written from byte {}\n",
+            "would truncate {} from byte {} to {}, {} bytes, because no later record, later \
+             segment or superblock entry confirms that they were fsynced; zeros would be written \
+             from byte {}\n",
             cut.file.display(),
             cut.from,
             cut.to,
@@ -219,12 +220,12 @@ fn truncation_text(truncation: &Truncation) -> String {
         text += "nothing would be truncated\n";
     }
 
-    for damage in report.damaged.iter().filter(|damage| damage.missing) {
+    for corruption in report.corrupted.iter().filter(|corruption| corruption.missing) {
         text += &format!(
-            "{} at byte {} is damaged, not torn: it is kept, and repaired from the other \
-             replicas\n",
-            damage.file.display(),
-            damage.offset
+            "{} at byte {} is corrupt, not an incomplete write, so it would be kept and repaired \
+             from the other replicas\n",
+            corruption.file.display(),
+            corruption.offset
         );
     }
     text
@@ -265,9 +266,10 @@ pub(super) fn summary(report: &Report) -> String {
         |(first, last)| format!("slots {first} to {last}"),
     );
     let mut text = format!(
-        "replica {}, incarnation {}, {cluster}\nmedium {}, {} segments of {} bytes, opened {} \
-         times\n{} records, {} entries of {} payload bytes, {slots}\npromised ballot {}, \
-         committed at least up to slot {}\n",
+        "replica {}, incarnation {}, {cluster}\n\
+         storage backend {}, {} segments of {} bytes, opened {} times\n\
+         {} records, {} entries of {} payload bytes, {slots}\n\
+         promised ballot {}, committed at least up to slot {}\n",
         identity.node,
         identity.incarnation,
         report.medium,
@@ -282,30 +284,30 @@ pub(super) fn summary(report: &Report) -> String {
     );
 
     text += &match report.end {
-        End::Clean => "the end is clean\n".to_string(),
+        End::Clean => "the log ends cleanly\n".to_string(),
         End::TornTail { bytes } => format!(
-            "the end is torn: {bytes} bytes were never acknowledged; the next start truncates \
-             them\n"
+            "the log ends with a torn write: {bytes} bytes that were never acknowledged will be \
+             truncated at the next start\n"
         ),
     };
 
-    for damage in &report.damaged {
-        let slots = damage
+    for corruption in &report.corrupted {
+        let slots = corruption
             .slots
             .map_or_else(String::new, |(first, last)| format!(", slots {first} to {last}"));
-        // "Repaired" refers to the contents, which exist elsewhere. The bad bytes may remain.
-        let state = if damage.missing { "DAMAGED" } else { "repaired" };
+        // "Repaired" means that the contents exist elsewhere. The bad bytes may still be on disk.
+        let state = if corruption.missing { "CORRUPT" } else { "repaired" };
         text += &format!(
             "{state}: {} at byte {}, {} bytes{slots}: {}\n",
-            damage.file.display(),
-            damage.offset,
-            damage.length,
-            damage.what
+            corruption.file.display(),
+            corruption.offset,
+            corruption.length,
+            corruption.what
         );
     }
     if report.superblock_copy_invalid {
-        text += "one of the two copies of the superblock is invalid; the next start writes it \
-                 again. A crash can cause this. If there was none, check the disk\n";
+        text += "one of the two superblock copies is invalid, and will be rewritten at the next \
+             start. A crash can cause this. If there was no crash, check the disk\n";
     }
     if report.watermark_copy_invalid {
         text += "CORRUPT: a copy of the watermark in the superblock file is invalid or unreadable. \
@@ -317,19 +319,20 @@ pub(super) fn summary(report: &Report) -> String {
                  until you re-add it under the same ID\n";
     }
     if report.lost_by_reboot {
-        text += "LOST BY REBOOT: the machine was rebooted after this log was written, which its \
-                 medium does not survive: the last records may be missing. A replica with this \
-                 directory does not vote; start it with an empty one\n";
+        text += "LOST BY REBOOT: the host was rebooted after this log was written, and its storage \
+             backend does not survive a reboot, so the last records may be missing. A replica \
+             cannot vote with this directory; start it with an empty one\n";
     }
-    text += if report.damaged.is_empty() {
-        "in the segments, all checksums match\n"
+    text += if report.corrupted.is_empty() {
+        "all checksums in the log segments match\n"
     } else if report.is_whole() {
-        "a part of the log was damaged, and nothing is missing: it held no entries, or they \
-         were written again, or a checkpoint has replaced them. Replace the disk if this repeats\n"
+        "part of the log was corrupted, but no data is missing: that part held no entries, or its \
+         entries have since been rewritten or replaced by a checkpoint. Replace the disk if this \
+         happens again\n"
     } else {
-        "acknowledged data is damaged: check the disk. At its next start the replica drops the \
-         entries that its checkpoint covers. It fetches any others from its peers, and does not \
-         vote until then\n"
+        "acknowledged data is corrupt: check the disk. At its next start, the replica drops the \
+         entries that its checkpoint covers and fetches any others from its peers. It does not \
+         vote until it has them\n"
     };
     text
 }

@@ -14,7 +14,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs the command. Without the confirmation it is a dry run.
+/// Runs the command. Without `--accept-loss` it is a dry run.
 ///
 /// # Errors
 /// When the directories do not match, no recovery is necessary, or a replica of the cluster is
@@ -25,17 +25,18 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
     let plan = if args.from_non_voter { Recovery::plan_from_non_voter } else { Recovery::plan };
     let plan = match plan(directory, &args.merge) {
         Err(error @ RecoverError::NotAVoter { .. }) => bail!(
-            "{error}. While the replicas run, `quorate status` names the one to recover from. If no \
-             voter's directory is left, restore a backup or pass --from-non-voter"
+            "{error}. If the surviving replicas are running, `quorate status` tells you which one \
+             to recover from. If no voter's directory is left, restore a backup or pass \
+             --from-non-voter"
         ),
         Err(RecoverError::HasQuorum)
             if args.merge.is_empty()
                 && let Some(lost) = recovered_from(directory) =>
         {
             bail!(
-                "this directory was already recovered from cluster {lost:016x}, and is the only \
-                 voter of a new cluster. Nothing was changed: writes that the recovery lost remain \
-                 lost. {}",
+                "this directory was already recovered from cluster {lost:016x}, and is now the \
+                 only voter of a new cluster. Nothing was changed, and running the recovery again \
+                 cannot bring back any writes that it lost. {}",
                 next_steps(config.replica.node, &args.config)
             )
         }
@@ -58,13 +59,17 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
             return Ok(ExitCode::from(1));
         }
         Some(confirmed) if *confirmed != cluster => bail!(
-            "--accept-loss is {confirmed}, but this is cluster {cluster}: nothing was changed"
+            "--accept-loss is {confirmed}, but this is cluster {cluster}, so nothing was changed: \
+             pass the cluster ID that the dry run prints"
         ),
         Some(_) => {}
     }
 
     let node = plan.node();
-    let done = plan.carry_out(quorate::random()).context("the recovery is incomplete")?;
+    let done = plan.carry_out(quorate::random()).context(
+        "the recovery did not complete, and the replica may refuse to start until you run this \
+         command again with the same directories",
+    )?;
     println!(
         "Done: cluster {:016x} has replica {node} as its only member, with all entries up to slot \
          {}. {}",
@@ -77,9 +82,9 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
 
 fn next_steps(node: u16, config: &Path) -> String {
     format!(
-        "Next:\n  1. Start replica {node} with its own configuration. It serves at once.\n  \
-         2. Give every other replica an EMPTY directory, also if it survived. Start it.\n  \
-         3. Make them voters: quorate member ensure {}\n\
+        "Next:\n  1. Start replica {node} with its usual configuration. It serves requests \
+         immediately.\n  2. Start every other replica with an EMPTY directory, even if it \
+         survived.\n  3. Make them voters: quorate member ensure {}\n\
          Until then, replica {node} has the only copy of the data.",
         quoted(config)
     )
@@ -91,7 +96,8 @@ fn recovered_from(directory: &Path) -> Option<u64> {
     BootstrapRecord::decode(log.recovered().identity.bootstrap_record.as_ref()?)?.lost_cluster()
 }
 
-/// Fails if a replica of the cluster is running: it could serve beside the new cluster.
+/// Fails if any replica of the old cluster is still running, because it could keep serving
+/// alongside the new cluster.
 fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
     let mut addresses: Vec<String> =
         config.members.iter().map(|member| member.client.clone()).collect();
@@ -109,8 +115,9 @@ fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
     for poll in &polls {
         if let Err(error @ AdminError::NoReply(_)) = &poll.status {
             bail!(
-                "cannot check that all replicas are stopped: {} accepts connections ({error}). \
-                 Stop its process, or cut its machine off: a frozen replica can continue later",
+                "cannot check that all replicas are stopped: {} accepts connections but does not \
+                 respond ({error}). A frozen replica could resume later, so kill its process or \
+                 disconnect its host",
                 poll.address
             );
         }
@@ -120,15 +127,16 @@ fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
         }
         if status.leader.is_some() {
             bail!(
-                "replica {} at {} has a leader: cluster {cluster:016x} has a quorum. Start this \
-                 replica instead",
+                "replica {} at {} has a leader, so cluster {cluster:016x} has a quorum and needs \
+                 no recovery. Start this replica normally instead",
                 status.node,
                 poll.address
             );
         }
         bail!(
-            "replica {} of cluster {cluster:016x} is running at {}: stop it. If its directory \
-             survived, pass it with --merge: it may have entries that this replica lacks",
+            "replica {} of cluster {cluster:016x} is still running at {}: stop it first. If its \
+             directory survived, pass that with --merge, because it may have entries that this \
+             replica is missing",
             status.node,
             poll.address
         );
@@ -136,7 +144,7 @@ fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
     Ok(())
 }
 
-/// The plan, and what it costs.
+/// Describes the plan and what may be lost.
 fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     let list =
         |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -169,15 +177,15 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     if last > certain {
         let _ = writeln!(
             text,
-            "UNCERTAIN  slots {} to {last}: accepted by a surviving replica, and possibly not \
-             committed. Kept",
+            "UNCERTAIN  slots {} to {last}: kept. A surviving replica accepted them, but they may \
+             not have been committed",
             certain.next()
         );
     }
     if plan.holes() > 0 {
         let _ = writeln!(
             text,
-            "           {} of them are on no surviving replica: they become empty",
+            "           {} of them are not on any surviving replica, and will be left empty",
             plan.holes()
         );
     }
@@ -187,7 +195,7 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
         let _ = writeln!(
             text,
             "LOST       entries that only the missing replicas have: any acknowledged write after \
-             slot {certain}\n           may be missing{replaced}. Their number is unknown"
+             slot {certain}\n           may be missing{replaced}. There is no way to tell how many"
         );
     } else {
         let _ = writeln!(
@@ -197,9 +205,11 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     }
     let _ = writeln!(
         text,
-        "AFTERWARDS the new cluster has another ID and rejects replicas of the old one. Never\n\
-         \x20          restart a majority of the old one: there would be two clusters (split\n\
-         \x20          brain). Commands without a reply may have been executed or not"
+        "AFTERWARDS the new cluster has a different ID and rejects the old cluster's replicas. \
+         Never\n\
+         \x20          restart a majority of the old cluster, or you will have two clusters \
+         (split\n\
+         \x20          brain). Commands that got no reply may or may not have been executed"
     );
     text
 }

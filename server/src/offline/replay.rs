@@ -1,4 +1,4 @@
-//! `quorate replay`: rebuilds an earlier state from a replica's directory, and can write it as a
+//! `quorate replay`: reconstructs an earlier state from a replica's directory, and can save it as a
 //! backup.
 
 use crate::backup::{Destination, expiry_note};
@@ -35,8 +35,9 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
         let is_executed = open(&args.directory, target)?.is_command_executed();
         ensure!(
             is_executed.map_err(|error| explain(error, &args.directory))?,
-            "the command at {slot}.{number} was logged but not executed there, because it was \
-             postponed or is a retry. Use its other position from `quorate log inspect`"
+            "the command at {slot}.{number} was logged but not executed at that position, because \
+             it was postponed or is a retry. Run `quorate log inspect` to find the command's \
+             other position, and use that one"
         );
     }
 
@@ -53,7 +54,10 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     });
     ran.map_err(|error| explain(error, &args.directory))?;
     if matches!(target, Target::Time(_)) && replay.time_ms() == 0 {
-        bail!("that time is before the first write to this cluster");
+        bail!(
+            "the time given with --to is before the first write to this cluster: choose a later \
+             time, and check its time zone"
+        );
     }
 
     let mut text = summary(&replay, target);
@@ -62,7 +66,7 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
         exported.with_context(|| cannot_write(path))?;
         text += &expiry_note(replay.machine().store());
         text +=
-            &format!("wrote this state to {}, a backup for `quorate restore`\n", path.display());
+            &format!("wrote this state to {} as a backup for `quorate restore`\n", path.display());
     }
     match written.and_then(|()| out.write_all(text.as_bytes())).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -74,7 +78,7 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
 
 fn open(directory: &Path, target: Target) -> Result<Replay<KvMachine>> {
     match Replay::open(directory, KvMachine::new(Limits::default()), target) {
-        // The library names slots only, but the operator asked for a time.
+        // The library's error only mentions slots, but the operator may have asked for a time.
         Err(error @ ReplayError::TooEarly { .. }) => {
             let start = HistoryStart::of(&LogReader::open_live(directory)?)?;
             bail!("{error}; {}. Try another replica, or restore a backup", history_line(start))
@@ -90,7 +94,8 @@ fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
         ReplayError::NoSuchCommand { .. } => error.into(),
         _ if is_running => {
             anyhow!(
-                "{error}. If that is unexpected, retry or stop the replica: it is changing its log"
+                "{error}. The replica is running and changing its log, which may be the cause: \
+                 try again, or stop the replica first"
             )
         }
         _ => error.into(),
@@ -134,12 +139,12 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
     );
     let is_late = matches!(target, Target::Time(time_ms) if time_ms > replay.time_ms());
     if (is_late || target == Target::End) && applied == chosen && accepted > chosen {
-        text += "warning: the newest writes are missing, because a log records that a write has \
-                 committed only with the next one. If the cluster is running, `quorate status` \
-                 commits a no-op write; then repeat this command\n";
+        text += "warning: the newest writes are missing, because the log only records a commit along \
+             with the next write. If the cluster is running, run `quorate status`, which commits \
+             a no-op write, and then run this command again\n";
     } else if is_late && applied == chosen {
-        text += "warning: this replica's committed log ends before the requested time. If it was \
-                 stopped or behind by then, later writes are missing\n";
+        text += "warning: this replica's committed log ends before the requested time. If the replica \
+             was stopped or lagging at that time, later writes are missing\n";
     }
     text
 }

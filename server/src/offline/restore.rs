@@ -1,4 +1,4 @@
-//! `quorate restore`: creates a new cluster from a backup, or from an RDB file of Redis.
+//! `quorate restore`: creates a new cluster from a backup or a Redis RDB file.
 
 use crate::backup::{Summary, Tee, expiry_note};
 use crate::progress::{Counted, Progress, megabytes};
@@ -26,7 +26,8 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Runs the command.
 ///
 /// # Errors
-/// When the backup is damaged or incomplete, or a directory is not empty. Then nothing is restored.
+/// If the backup is corrupt or incomplete, or a directory is not empty. In that case nothing is
+/// restored.
 pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     if let Some(directory) = &args.dir {
         return restore_local(args, directory);
@@ -39,7 +40,9 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     let mut listed = configs.iter().flat_map(|config| &config.members);
     print("Next: start all replicas, and run `quorate init` to create the new cluster.\n");
     if listed.any(|member| !is_member(member.node)) {
-        print("The others need an EMPTY directory, or this same backup.\n");
+        print(
+            "The other replicas need an EMPTY directory, or one restored from this same backup.\n",
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -49,7 +52,7 @@ fn restore_local(args: &RestoreArgs, directory: &Path) -> Result<ExitCode> {
     let directory = ClusterDirectory::lock(manifest::directory(Some(directory))?)?;
     let path = &directory.path;
     if Manifest::read(path)?.is_some() {
-        bail!("there is a cluster in {}: choose another directory", path.display());
+        bail!("there is already a cluster in {}: choose another directory", path.display());
     }
 
     let manifest = Manifest::default();
@@ -68,7 +71,10 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
     let started = Instant::now();
     let members: Vec<Builder> = configs.iter().map(builder).collect();
     if configs.iter().any(|config| config.replica.durability == MediumKind::Memory) {
-        bail!("durability = \"memory\" has no directory to restore to");
+        bail!(
+            "cannot restore to a replica with durability = \"memory\", because it keeps no data \
+             on disk: choose another durability in its configuration"
+        );
     }
 
     let file = open(backup).and_then(|file| Ok((file.metadata()?.len(), file)));
@@ -78,7 +84,7 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
     let is_rdb = rdb::version(&header).is_some();
     let failed = || format!("{} was not restored", backup.display());
 
-    // A pipe can be read only once.
+    // A pipe can only be read once, so it gets a random identity and skips the pass below.
     let mut identity = [random(), random(), random()];
     let mut note = String::new();
     if input.metadata()?.is_file() {
@@ -118,27 +124,33 @@ fn restore_backup(input: impl Read, members: &[Builder]) -> Result<Summary> {
     let (mut copy, output) = io::pipe()?;
     let summary = std::thread::spawn(move || {
         let summary = Summary::read(&mut copy);
-        // The restore reports corruption, and must not fail on a closed pipe instead.
+        // Drain the pipe, so that the restore reports any corruption instead of failing on a closed
+        // pipe.
         let _ = io::copy(&mut copy, &mut io::sink());
         summary
     });
     quorate::backup::restore(Tee { input, output }, members)?;
     let summary = summary.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    summary.context("it is not a backup of this server. Empty the data directories again")
+    summary.context(
+        "this backup was not made by a Quorate server, so it cannot be served. Empty the data \
+         directories before you try again",
+    )
 }
 
 /// Opens a file, or standard input for `-`.
 fn open(path: &Path) -> io::Result<File> {
     match path == Path::new("-") {
         false => File::open(path),
-        true if io::stdin().is_terminal() => {
-            Err(io::Error::other("standard input is a terminal: redirect it, or name a file"))
-        }
+        true if io::stdin().is_terminal() => Err(io::Error::other(
+            "refusing to read a backup from a terminal: redirect standard input, or give a \
+                 file name",
+        )),
         true => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
     }
 }
 
-/// Three numbers that depend on the whole file, so that each machine imports it to the same state.
+/// Derives three numbers from the whole file, so that importing it gives the same state on every
+/// host.
 fn identify(input: impl Read) -> io::Result<[u64; 3]> {
     let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
     let mut hasher = Sha256::new();
@@ -166,8 +178,8 @@ fn read_rdb(
     let input = BufReader::with_capacity(BUFFER_BYTES, input);
     let imported = match rdb::import(input, (Limits::default(), memory_max), hash_key) {
         Err(rdb::Error::TooLarge) => bail!(
-            "its data takes more than {} MB, the limit of memory: raise `memory_max` in [limits] of \
-             the configuration, or use a machine with more memory",
+            "the data needs more than the memory limit of {} MB: raise `memory_max` under \
+             [limits] in the configuration, or use a host with more memory",
             megabytes(memory_max)
         ),
         imported => imported?,
@@ -180,16 +192,18 @@ fn read_rdb(
         }
         if !args.skip_unsupported {
             bail!(
-                "these records are not supported:\n{list}Remove them and save again, or import the \
-                 rest with --skip-unsupported"
+                "these records are not supported:\n\
+                 {list}Remove them and save the RDB file again, or import everything else with \
+                 --skip-unsupported"
             );
         }
         print(&format!("warning: these records were skipped:\n{list}"));
     }
     if imported.is_append_only_base {
         print(
-            "warning: this file is the base of an append-only directory. It lacks the writes since \
-             the last rewrite: for all data, use the file of `redis-cli --rdb`\n",
+            "warning: this is the base file of an append-only (AOF) directory, so it is missing \
+             all writes since the last rewrite. To get all data, create an RDB file with \
+             `redis-cli --rdb`\n",
         );
     }
     warn_about_unusable_keys(&imported.store);
@@ -234,7 +248,7 @@ fn is_geo_index(collection: &Collection) -> bool {
     collection.kind() == Kind::SortedSet && collection.export().take(100).all(is_geohash)
 }
 
-/// A replica with those options that its directory depends on.
+/// A replica builder with just the options that affect its directory.
 fn builder(config: &Config) -> Builder {
     Replica::builder(config.replica.node)
         .directory(&config.replica.directory)
@@ -242,7 +256,7 @@ fn builder(config: &Config) -> Builder {
         .segment_bytes(config.unstable.segment_bytes)
 }
 
-/// The restore is complete, whether or not its result can be printed.
+/// Prints without failing, because the restore is complete whether or not we can print the result.
 fn print(text: &str) {
     let _ = io::stdout().write_all(text.as_bytes());
 }

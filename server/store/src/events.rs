@@ -1,31 +1,31 @@
-//! Events for the subscribers of a replica: published messages and changes of keys.
+//! Events for a replica's subscribers, namely published messages and key changes.
 //!
-//! Events are not part of the state. Each replica records those that its own clients subscribed to,
-//! and its caller takes them after each command.
+//! Events are not part of the replicated state. Each replica only records the events that its own
+//! clients have subscribed to, and the store's caller collects them after each command.
 
 use crate::subscriptions::SubscriptionKind;
 use bytes::Bytes;
 
 /// Maximum size of the events of one command.
 pub(crate) const EVENT_BYTES_MAX: usize = 64 << 20;
-/// What an event counts for besides its data.
+/// The per-event overhead that we count in addition to the data.
 const EVENT_OVERHEAD_BYTES: usize = 128;
 
-/// What a command did, for subscribers.
+/// Something that a command did and that subscribers may want to know about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "named in the description of each variant")]
 pub enum Event {
-    /// `PUBLISH channel message`, or `SPUBLISH` for the kind of shard channels.
+    /// `PUBLISH channel message`, or `SPUBLISH` if `kind` is a shard channel.
     Message { kind: SubscriptionKind, channel: Bytes, message: Bytes },
-    /// A change of a key, with its name in Redis' keyspace notifications, such as `set`.
+    /// A key changed. `name` is the event's name in Redis' keyspace notifications, such as `set`.
     Key { name: &'static str, database: u8, key: Bytes },
-    /// A key has received elements for which a blocked client may wait.
-    /// At most `count` blocked pops can succeed because of it.
+    /// A key received elements that a blocked client may be waiting for. At most `count` blocked
+    /// pops can succeed as a result.
     Ready { database: u8, key: Bytes, count: usize },
 }
 
 impl Event {
-    /// What the event counts for in limits of memory.
+    /// The event's size for the purpose of memory limits.
     pub fn bytes(&self) -> usize {
         EVENT_OVERHEAD_BYTES
             + match self {
@@ -46,12 +46,12 @@ pub struct Recorded {
     pub ready: bool,
 }
 
-/// More events than a command may have.
+/// A command produced more events than can be buffered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too many events")]
+#[error("a command produced more pub/sub events than can be buffered")]
 pub struct TooManyEvents;
 
-/// Events since the last call of [`Store::take_events`], and the selection of what is recorded.
+/// The events since the last call to [`Store::take_events`], and which kinds of events to record.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     pub(crate) recorded: Recorded,
@@ -60,8 +60,9 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    /// Records an event. Beyond the limit, all events of the command are dropped and recording
-    /// stops. `bytes` stays above the limit, by which `Store::take_events` detects the loss.
+    /// Records an event. If that exceeds the limit, all of the command's events are dropped and
+    /// recording stops. `bytes` then stays above the limit, which is how `Store::take_events`
+    /// detects the loss.
     pub(crate) fn push(&mut self, event: Event) {
         self.bytes += event.bytes();
         if self.bytes <= EVENT_BYTES_MAX {
@@ -77,7 +78,7 @@ impl Events {
         (self.list.len(), self.bytes)
     }
 
-    /// Drops the events behind a position. If there were too many, that remains so.
+    /// Drops the events after a position. If the limit was already exceeded, it stays exceeded.
     pub(crate) fn truncate(&mut self, (len, bytes): (usize, usize)) {
         if self.bytes <= EVENT_BYTES_MAX {
             self.list.truncate(len);

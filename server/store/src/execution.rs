@@ -1,11 +1,13 @@
-//! The way of a command through the store: its turn, its budget, its execution and its cost.
+//! How the store executes a command: decoding it, giving it a budget, running it and reporting its
+//! cost.
 //!
-//! The server's state machine (`server/machine/src/lib.rs`) enters here. It calls `Store::apply`
-//! on every replica for each command of the log, and `Store::query` on one replica for a read that
-//! bypasses the log. Both append exactly one reply, also for malformed input.
+//! This is the entry point for the server's state machine (`server/machine/src/lib.rs`). It calls
+//! `Store::apply` on every replica for each command in the log, and `Store::query` on a single
+//! replica for reads that bypass the log. Both append exactly one reply, even for malformed input.
 //!
-//! The reply and the cost of `apply` must depend only on the state, the command and its time stamp.
-//! Replicas compare their replies, and must end a log entry at the same command.
+//! The reply and the cost returned by `apply` must depend only on the state, the command and its
+//! timestamp. Replicas compare their replies, and they must all cut a log entry short at the same
+//! command.
 
 use crate::atomic::scripts::is_script;
 use crate::commands::{Failure, Outcome, Run};
@@ -18,10 +20,11 @@ use crate::store::Store;
 use bytes::{Bytes, BytesMut};
 use std::time::Duration;
 
-/// More work than any log entry may take, so that the replica ends the entry (rule S7). A
-/// command behind a script that the leader has not run would otherwise overtake that script.
+/// More work than any log entry is allowed, which forces the replica to end the entry (rule S7).
+/// Otherwise, a command that follows an unresolved script would overtake that script.
 const ENDS_ENTRY: Duration = Duration::from_secs(1);
-const NOT_A_READ: &str = "ERR a write cannot be answered as a read";
+const NOT_A_READ: &str =
+    "ERR internal error: a write was submitted as a read. Please report this bug";
 
 impl From<Malformed> for Failure {
     fn from(malformed: Malformed) -> Self {
@@ -30,18 +33,19 @@ impl From<Malformed> for Failure {
 }
 
 impl Store {
-    /// Applies a command from the log, and appends one reply in the encoding of [`Token`].
+    /// Applies a command from the log and appends one reply, encoded as [`Token`]s.
     ///
-    /// `now_ms` is the replicated time in milliseconds since the Unix epoch; it is ignored if it is
-    /// before the store's time. A malformed command returns an error and advances only the time.
+    /// `now_ms` is the replicated time in milliseconds since the Unix epoch. It is ignored if it is
+    /// earlier than the store's time. A malformed command gets an error reply, and changes nothing
+    /// except for advancing the time.
     ///
-    /// Returns the counted work, which is equal on all replicas. The caller must end a request
-    /// after a command whose work is a second or more, as the replica does. A script that the
-    /// leader has not run relies on that for its order.
+    /// Returns the work that was counted, which is the same on all replicas. If it is a second or
+    /// more, the caller must not apply the rest of the request, just as the replica doesn't. This
+    /// keeps commands in order when the leader has left a script unresolved.
     pub fn apply(&mut self, now_ms: u64, encoded: &[u8], reply: &mut BytesMut) -> Duration {
         self.advance(now_ms);
         self.sequence += 1;
-        self.update_ceilings();
+        self.update_hard_limits();
         let (database, encoded) = split_database(encoded);
 
         let start = reply.len();
@@ -53,7 +57,7 @@ impl Store {
             }
         };
         if is_unresolved(&command) {
-            // The leader had no time or no room left for it in this entry.
+            // The leader had no time or space left to run this script in this entry.
             Token::Postponed.encode(reply);
             return ENDS_ENTRY;
         }
@@ -66,12 +70,12 @@ impl Store {
         self.selected = 0;
         self.free_discarded();
 
-        // A script counts for the work that it took at the leader.
+        // A script is charged the work that it took on the leader.
         counted(if let Command::Effects { work, .. } = command { work } else { budget.spent() })
     }
 
-    /// As [`Store::apply`]. A value that fills seven eighths of `command` is not copied: the
-    /// store keeps a reference.
+    /// Like [`Store::apply`], but avoids a copy. If a value makes up at least seven eighths of
+    /// `command`, the store keeps a reference to it instead.
     pub fn apply_shared(&mut self, now_ms: u64, command: &Bytes, reply: &mut BytesMut) -> Duration {
         self.shared_command = Some(command.clone());
         let cost = self.apply(now_ms, command, reply);
@@ -79,18 +83,19 @@ impl Store {
         cost
     }
 
-    /// Loads the keys of commands into the processor's cache.
+    /// Prefetches the commands' keys into the CPU cache.
     pub fn prepare(&self, commands: &[&[u8]]) {
         if commands.len() < 2 {
             return;
         }
-        // Most commands begin with a key. For others this reads something else, without effect.
+        // Most commands start with a key. For the others, this harmlessly prefetches something
+        // else.
         self.table.prefetch(commands.iter().filter_map(|command| first_argument(command)));
     }
 
-    /// Answers a read, and a write with an error. Returns the counted work.
+    /// Answers a read and returns the work that was counted. A write gets an error reply.
     ///
-    /// `now_ms` only affects the remaining time that `TTL` returns. Whether a key has expired
+    /// `now_ms` only affects the remaining time that `TTL` reports. Whether a key has expired
     /// depends on the replicated time.
     pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) -> Duration {
         let (database, query) = split_database(query);
@@ -110,10 +115,10 @@ impl Store {
         Budget::new(self.working_bytes(), self.limits, self.settings.time_limit_ms)
     }
 
-    /// Executes a command of `length` bytes at the store's time.
+    /// Executes a command at the store's current time. `length` is its encoded size in bytes.
     ///
     /// # Errors
-    /// The command had no effect then. It may have appended a part of a reply.
+    /// A command that fails has no effect, but it may have appended a partial reply.
     #[inline]
     fn execute(
         &mut self,
@@ -127,20 +132,20 @@ impl Store {
             Command::Transaction { watches, commands, .. } => {
                 self.transaction(watches, commands, budget, reply)
             }
-            // The leader has checked the limits on the same state (rule S13).
+            // The leader has already checked the limits against the same state (rule S13).
             Command::Effects { digest, writes, reply: result, .. } => {
                 self.apply_effects(digest, writes, result, reply)
             }
             _ => {
                 if command.adds_data() {
-                    self.check_limits(0)?;
+                    self.check_soft_limits(0)?;
                 }
-                self.write_below_ceilings(command, length, budget, reply)
+                self.write_within_hard_limits(command, length, budget, reply)
             }
         }
     }
 
-    /// Executes a single write that the limits of memory and disks have admitted.
+    /// Executes a single write that has passed the memory and disk limit checks.
     #[inline]
     pub(crate) fn write(
         &mut self,
@@ -180,7 +185,7 @@ impl Store {
         Ok(())
     }
 
-    /// Answers a read between writes, or selects another database for them.
+    /// Answers a read that is mixed in with writes, or selects another database for those writes.
     pub(crate) fn read_selected(
         &mut self,
         command: &Command<'_>,
@@ -202,7 +207,8 @@ impl Store {
         budget: &mut Budget,
         reply: &mut BytesMut,
     ) -> Outcome {
-        // A database is created when it is first selected, which a read cannot do through `&self`.
+        // Databases are created when they are first selected, but a read only has `&self` and
+        // cannot do that.
         let unused;
         let keys = match self.databases.get(usize::from(database)) {
             Some(keys) => keys,
@@ -250,7 +256,7 @@ impl Database {
                     Token::Bulk(format!("{time}-{sequence}").as_bytes()).encode(reply);
                 }
             }
-            // The transaction or script around it changes the database.
+            // The enclosing transaction or script takes care of switching the database.
             Command::Select { .. } => Token::Ok.encode(reply),
             _ => return Err(NOT_A_READ.into()),
         }

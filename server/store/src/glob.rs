@@ -11,12 +11,13 @@ pub fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     matches_within(pattern, text, ignore_case, &mut steps)
 }
 
-/// As [`matches()`], with a limit. `steps` decreases by the number of bytes of the pattern that
-/// were compared. At 0 the result is `false`, and means nothing.
+/// Like [`matches()`], but with a step budget. `steps` is reduced by the number of pattern bytes
+/// compared. If it reaches 0, the function returns `false` without having decided.
 pub fn matches_within(pattern: &[u8], text: &[u8], ignore_case: bool, steps: &mut u64) -> bool {
     let mut p = 0;
     let mut t = 0;
-    // Offsets behind the latest star in the pattern, and of the text that it was last tried on.
+    // The pattern offset just after the latest star, and the text offset where we last tried that
+    // star.
     let mut retry: Option<(usize, usize)> = None;
 
     loop {
@@ -59,7 +60,8 @@ pub fn matches_within(pattern: &[u8], text: &[u8], ignore_case: bool, steps: &mu
     }
 }
 
-/// Matches one byte against the pattern element at `p`. Returns the offset behind the element, too.
+/// Matches one byte against the pattern element at `p`. Also returns the offset just past that
+/// element.
 fn match_one(pattern: &[u8], p: usize, byte: u8, ignore_case: bool) -> (bool, usize) {
     let fold = |b: u8| if ignore_case { b.to_ascii_lowercase() } else { b };
     match pattern[p] {
@@ -70,7 +72,8 @@ fn match_one(pattern: &[u8], p: usize, byte: u8, ignore_case: bool) -> (bool, us
     }
 }
 
-/// Matches a class whose first byte behind `[` is at `p`. An unclosed class ends with the pattern.
+/// Matches a character class, where `p` is the offset just after the `[`. An unclosed class extends
+/// to the end of the pattern.
 fn match_class(pattern: &[u8], mut p: usize, byte: u8, ignore_case: bool) -> (bool, usize) {
     let fold = |b: u8| if ignore_case { b.to_ascii_lowercase() } else { b };
     let negated = pattern.get(p) == Some(&b'^');

@@ -1,19 +1,20 @@
-//! The key-value state machine: deterministic, in memory, with replicated time.
+//! The server's key-value state machine. It is deterministic, keeps all data in memory, and uses
+//! replicated time instead of a clock.
 //!
-//! A [`Command`] arrives as bytes, the [`Store`] applies it, and the reply leaves as bytes
-//! ([`Token`]s). The crate contains no wire protocol, no I/O and no consensus.
+//! The [`Store`] takes an encoded [`Command`], applies it, and returns the reply encoded as
+//! [`Token`]s. This crate contains no wire protocol, I/O or consensus code.
 //!
-//! Two stores that applied the same commands with the same timestamps are equal in every observable
-//! way, on every machine: the order of keys depends only on the keys, and decimals are added in
-//! fixed point.
+//! Two stores that have applied the same commands with the same timestamps are indistinguishable,
+//! even on different hardware. For example, key order depends only on the keys, and decimals are
+//! added in fixed point.
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `commands` | the table of Redis commands ([`OPERATIONS`]), and a function for each |
-//! | `data` | databases, their hash table, and the trees of collections |
-//! | `atomic` | savepoints, transactions and the effects of scripts |
-//! | `limits` | what a command may cost, the room for data, and whose turn it is |
-//! | `formats` | commands and replies in the log, checkpoints, RDB files |
+//! | `commands` | the table of Redis commands ([`OPERATIONS`]) and their implementations |
+//! | `data` | databases, their hash table, and the trees that hold collections |
+//! | `atomic` | savepoints, transactions and script effects |
+//! | `limits` | limits on a command's work, and on memory and disk usage |
+//! | `formats` | the encodings of commands, replies, checkpoints and RDB files |
 #![forbid(unsafe_code)]
 
 mod atomic;
@@ -45,7 +46,7 @@ pub use formats::restore::CheckpointError;
 pub use formats::{frame, rdb};
 pub use limits::budget::{Limits, TIME_LIMIT_RANGE_MS};
 pub use limits::disks::{DISK_LIMIT_LIFETIME_MS, DISK_LOW, DiskLimit};
-pub use limits::room::Resource;
+pub use limits::headroom::Resource;
 pub use number::{FloatError, add_decimals, format_double, parse_integer};
 pub use store::Store;
 pub use subscriptions::{SubscriptionKind, Subscriptions};

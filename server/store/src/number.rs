@@ -1,7 +1,8 @@
-//! Number formats of Redis: strict integers and decimal fractions.
+//! Parses and formats numbers the way Redis does, with strict integers and decimal fractions.
 //!
-//! The results become stored values and replies, so they must be equal on every architecture.
-//! Nothing here depends on the C library or on the `long double` that Redis computes with.
+//! The results end up in stored values and replies, so they must be identical on every
+//! architecture. Nothing here depends on the C library, or on the `long double` type that Redis
+//! uses.
 
 use std::fmt::Write as _;
 
@@ -39,7 +40,7 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
     if negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() }
 }
 
-/// Parses a score. `inf` is one; NaN and a finite number beyond the range of `f64` are not.
+/// Parses a score. Accepts `inf`, but rejects NaN and finite numbers outside the range of `f64`.
 pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok().filter(|text| text.len() < MAX_FLOAT_TEXT_BYTES)?;
     let number: f64 = text.parse().ok()?;

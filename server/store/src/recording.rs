@@ -1,9 +1,9 @@
-//! How the store records the events of `events.rs` while it applies commands.
+//! Records the events defined in `events.rs` while the store applies commands.
 //!
-//! Commands call `notify` and its relatives after each change. Without subscribers that costs one
-//! test of a flag. The front end selects the events before each command and takes them after it
-//! (`Publisher::observe`). The selection differs between replicas, so nothing here may affect a
-//! reply, the state or the count of work.
+//! Commands call `notify` or a similar method after each change. If there are no subscribers, that
+//! only costs a flag check. The front end selects which events to record before each command and
+//! collects them afterwards (see `Publisher::observe`). The selection differs between replicas, so
+//! nothing in this module may affect a reply, the state or the work count.
 
 use crate::events::{EVENT_BYTES_MAX, Event, Recorded, TooManyEvents};
 use crate::store::Store;
@@ -24,7 +24,7 @@ impl Store {
     /// Takes the recorded events, oldest first.
     ///
     /// # Errors
-    /// If there were too many.
+    /// Fails if there were too many events to buffer, in which case they are lost.
     pub fn take_events(&mut self) -> Result<Vec<Event>, TooManyEvents> {
         let list = std::mem::take(&mut self.events.list);
         match std::mem::take(&mut self.events.bytes) > EVENT_BYTES_MAX {
@@ -49,7 +49,8 @@ impl Store {
         }
     }
 
-    /// Records the change of a deadline (0 for none). One in the past has removed the key.
+    /// Records a deadline change, where 0 means no deadline. A deadline in the past means that the
+    /// key was deleted.
     #[inline]
     pub(crate) fn notify_deadline(&mut self, key: &[u8], deadline_ms: u64) {
         if self.events.recorded.keys {
@@ -57,8 +58,8 @@ impl Store {
         }
     }
 
-    /// Records that a write has replaced an entry with this deadline (0 for none), if the entry had
-    /// expired.
+    /// Records an expiry event if a write overwrote an entry whose deadline (0 for none) had
+    /// already passed.
     #[inline]
     pub(crate) fn notify_replaced(&mut self, key: &[u8], deadline_ms: u64) {
         if self.events.recorded.keys && self.is_past(deadline_ms) {

@@ -1,11 +1,12 @@
-//! The state: keys, values, deadlines and versions, with the primitives that keep them consistent.
+//! The store's state (keys, values, deadlines and versions), and the primitives that keep it
+//! consistent.
 //!
-//! `execution.rs` has the way of a command, and `commands` what each one does.
+//! See `execution.rs` for how a command is executed, and `commands` for what each command does.
 //!
-//! Commands change keys only through the methods here, which end in `insert`, `remove_entry` or
-//! `edit_entry`. These three record the old entry for an open savepoint, and keep the index of
-//! deadlines and the count of memory in step with the table. A flush replaces all of a database at
-//! once (`atomic/journal.rs`).
+//! Commands only change keys through the methods in this file, all of which end up in `insert`,
+//! `remove_entry` or `edit_entry`. Those three record the old entry if a savepoint is open, and
+//! keep the deadline index and the memory accounting in sync with the table. A flush is the
+//! exception, and replaces a whole database at once (see `atomic/journal.rs`).
 
 use crate::atomic::journal::Journal;
 use crate::commands::Outcome;
@@ -25,18 +26,18 @@ use std::hash::Hasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most keys that one step of time removes, and their length after which it ends. The others are
-/// removed by the next steps; for every command they have expired already.
+/// Each advance of time removes at most this many expired keys, or this many bytes of them. The
+/// rest are removed by later advances, but commands already treat them as expired.
 const EXPIRED_PER_STEP: usize = 1_000;
 const EXPIRED_BYTES_PER_STEP: usize = 1 << 20;
 /// Values of at least this length are freed after the command that removed them.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
-/// From these sizes on, another thread frees a flushed table or the removed values. For less,
-/// starting a thread costs more than it saves. Values have the higher threshold, because they
-/// consist of few allocations.
+/// At or above these sizes, a flushed table or removed values are freed on another thread. For
+/// anything smaller, starting a thread costs more than it saves. The threshold for values is higher
+/// because they consist of few allocations.
 const FREED_TABLE_BYTES: usize = 1 << 20;
 const FREED_VALUE_BYTES: usize = 16 << 20;
-/// Number of keys from which on a store keeps its hash function.
+/// A store with at least this many keys no longer changes its hash function.
 const LARGE_TABLE: usize = 10_000;
 
 /// Upper bound of the modification count. Versions are sent to clients as `i64`.
@@ -45,24 +46,25 @@ pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 62;
 /// The replicated settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
-    /// Limit of [`Store::memory_bytes`]; 0 for none. `None` until it was set for the first time.
+    /// The soft limit on [`Store::memory_bytes`], where 0 means no limit. `None` until it is first
+    /// set.
     pub(crate) memory_max: Option<u64>,
-    /// The ceiling of each [`crate::Resource`]; `u64::MAX` without a limit.
-    pub(crate) ceilings: [u64; 2],
+    /// The hard limit for each [`crate::Resource`], or `u64::MAX` if there is none.
+    pub(crate) hard_limits: [u64; 2],
     /// See [`Store::time_limit`].
     pub(crate) time_limit_ms: u64,
 }
 
-/// The key-value state machine. Equal sequences of [`Store::apply`] and [`Store::advance`] produce
-/// equal states on every machine.
+/// The key-value state machine. The same sequence of [`Store::apply`] and [`Store::advance`] calls
+/// produces the same state on every host.
 ///
-/// The store's time is replicated: only the leader's timestamps advance it. A key exists until that
-/// time reaches its deadline.
+/// The store uses replicated time, which only advances through the leader's timestamps. A key
+/// exists until that time reaches its deadline.
 #[derive(Debug)]
 pub struct Store {
     pub(crate) limits: Limits,
-    /// The databases up to the highest one that was selected. Their number may differ between
-    /// replicas, since a checkpoint omits empty ones, so no reply may depend on it.
+    /// All databases up to the highest one ever selected. Checkpoints omit empty databases, so the
+    /// length may differ between replicas and no reply may depend on it.
     pub(crate) databases: Vec<Database>,
     /// The database of the current write; 0 between commands.
     pub(crate) selected: u8,
@@ -71,22 +73,22 @@ pub struct Store {
     pub(crate) modifications: u64,
     /// Number of applied commands.
     pub(crate) sequence: u64,
-    /// The sources of scripts, as a hash by their SHA-1.
+    /// The script cache, a hash from SHA-1 to source code.
     pub(crate) scripts: Collection,
     pub(crate) subscriptions: Subscriptions,
     pub(crate) disks: Disks,
-    /// Keys that this process has removed after their deadline. Not part of the state.
+    /// The number of expired keys that this process has removed. This is not replicated state.
     pub(crate) expired: u64,
     pub(crate) events: Events,
     pub(crate) journal: Journal,
-    /// The command of [`Store::apply_shared`], while it runs.
+    /// The command that [`Store::apply_shared`] is currently running.
     pub(crate) shared_command: Option<Bytes>,
     /// Removed values and their total length.
     discarded: Vec<Value>,
     pub(crate) discarded_bytes: usize,
 }
 
-/// A write finds its keys in the selected database.
+/// A store dereferences to the selected database, which is where writes look up their keys.
 impl std::ops::Deref for Store {
     type Target = Database;
 
@@ -116,7 +118,7 @@ impl Store {
             selected: 0,
             settings: Settings {
                 memory_max: None,
-                ceilings: [u64::MAX; 2],
+                hard_limits: [u64::MAX; 2],
                 time_limit_ms: TIME_LIMIT_DEFAULT_MS,
             },
             modifications: 0,
@@ -133,16 +135,16 @@ impl Store {
         }
     }
 
-    /// The earliest deadline of a key, in milliseconds since the Unix epoch. It has passed while
-    /// expired keys are left. The leader commits a timestamp for it, so that keys expire without
-    /// traffic.
+    /// The earliest key deadline, in milliseconds since the Unix epoch. It is in the past if there
+    /// are expired keys left to remove. The leader commits a timestamp when it is reached, so that
+    /// keys expire even without any traffic.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         self.databases.iter().filter_map(|it| it.deadlines.first()).min().map(|(ms, _)| ms)
     }
 
-    /// Advances the replicated time and removes keys that have expired, a bounded number in each
-    /// call. A time that is not later is ignored: the commands of a log entry share one time, and
-    /// must not each pay for another round of removals.
+    /// Advances the replicated time and removes a limited number of expired keys. Does nothing
+    /// unless `now_ms` is later than the store's time. All commands in a log entry share one
+    /// timestamp, and they should not each pay for another round of removals.
     pub fn advance(&mut self, now_ms: u64) {
         if now_ms <= self.time_ms {
             return;
@@ -169,8 +171,9 @@ impl Store {
         self.free_discarded();
     }
 
-    /// Sets the time and the deadlines of all keys back, so that each key keeps its time to live.
-    /// That is no modification of the keys. Times inside values, such as those of streams, remain.
+    /// Moves the time and all key deadlines back by the same amount, so that each key keeps its
+    /// TTL. This doesn't count as modifying the keys. Times stored inside values, such as in
+    /// streams, are left unchanged.
     pub fn set_time_back(&mut self, by_ms: u64) {
         self.in_each_database(|store| {
             let expiring = store.table.entries().filter(|entry| entry.deadline_ms != 0);
@@ -178,7 +181,7 @@ impl Store {
                 expiring.map(|entry| (entry.key.into(), entry.version)).collect();
             for (key, version) in keys {
                 if let (Some(value), Some(deadline_ms)) = store.remove_entry(&key, true) {
-                    // The deadline 0 would mean that there is none.
+                    // A deadline of 0 would mean that the key never expires.
                     let deadline_ms = deadline_ms.saturating_sub(by_ms).max(1);
                     store.insert(&key, NewValue::Moved(value), deadline_ms, version);
                 }
@@ -207,7 +210,7 @@ impl Store {
         &mut self.databases[usize::from(self.selected)]
     }
 
-    /// The databases by their numbers. Those behind the last one are empty.
+    /// The databases, indexed by number. Any databases past the end of the slice are empty.
     pub fn databases(&self) -> &[Database] {
         &self.databases
     }
@@ -232,7 +235,7 @@ impl Store {
         self.time_ms
     }
 
-    /// The number of keys, with those that have expired and are not removed yet.
+    /// The number of keys, including expired keys that have not been removed yet.
     pub fn len(&self) -> usize {
         self.databases.iter().map(|database| database.table.len()).sum()
     }
@@ -242,20 +245,21 @@ impl Store {
         self.len() == 0
     }
 
-    /// Bytes of keys and values, with a fixed amount for the metadata of each key. Equal on all
-    /// replicas.
+    /// The size of all keys and values in bytes, plus a fixed overhead per key. It is the same on
+    /// all replicas.
     pub fn memory_bytes(&self) -> usize {
         self.databases.iter().map(|database| database.memory_bytes).sum()
     }
 
-    /// The limit of [`Store::memory_bytes`], 0 for none. Beyond it commands that add data fail.
-    /// `None` until [`Command::Initialize`](crate::Command::Initialize) was applied.
+    /// The soft limit on [`Store::memory_bytes`], above which commands that add data fail. 0 means
+    /// no limit. Returns `None` until [`Command::Initialize`](crate::Command::Initialize) has been
+    /// applied.
     pub fn memory_max(&self) -> Option<u64> {
         self.settings.memory_max
     }
 
-    /// The ceiling for the work of one command or transaction, and for the processor time of one
-    /// script: `command-time-limit`.
+    /// The `command-time-limit` setting, which is the hard limit on a command's or transaction's
+    /// work and on a script's CPU time.
     pub fn time_limit(&self) -> Duration {
         Duration::from_millis(self.settings.time_limit_ms)
     }
@@ -267,10 +271,11 @@ impl Store {
         }
         self.set_memory_max(memory_max);
 
-        // Keys can precede this command, and must all be inserted again under the new hash
-        // function. That would stall a large store, which keeps the function that it has instead:
-        // the one that its import chose, or else the default one, whose collisions a client could
-        // compute. Each server proposes this command as it starts, to get ahead of its clients.
+        // Keys may have been written before this command, and they all have to be rehashed. That
+        // would stall a large store, so a large store keeps its current hash function instead. That
+        // is either the one chosen during import, or the default one, for which a client could
+        // compute collisions. To get ahead of its clients, each server proposes this command as
+        // soon as it starts.
         if self.len() >= LARGE_TABLE {
             return;
         }
@@ -338,16 +343,17 @@ impl Store {
         }
     }
 
-    /// Changes a collection in place, and notifies subscribers of `event`. An absent key starts
-    /// empty, and a collection that ends empty is removed, unless it is a stream. Fails if the key
-    /// has another kind.
+    /// Modifies a collection in place and notifies subscribers of `event`. A missing key starts out
+    /// as an empty collection. A collection that ends up empty is deleted, unless it is a stream.
+    /// Fails if the key has a different type.
     ///
-    /// `change` returns whether the key counts as modified. If not, the key keeps its version and
-    /// has no event. A change to a packed or absent collection is then lost, but one to a tree
-    /// remains. Consumer groups rely on that, since a stream is never packed.
+    /// `change` returns whether the key counts as modified. If it returns `false`, the key keeps
+    /// its version and no event is sent. Any change to a packed or missing collection is then
+    /// discarded, but a change to a tree is kept. Consumer groups rely on this, since streams are
+    /// never packed.
     ///
-    /// Copies and conversions are charged to `budget` afterwards. That work is bounded, and cannot
-    /// fail the command, which may already have changed another key.
+    /// Copies and conversions are charged to `budget` afterwards. This work is bounded and never
+    /// fails the command, because the command may already have changed another key.
     pub(crate) fn edit(
         &mut self,
         key: &[u8],
@@ -421,7 +427,8 @@ impl Store {
         Ok(work)
     }
 
-    /// Replaces any value by a collection, or removes the key if that is empty.
+    /// Replaces a key's value, whatever its type, with a collection. Deletes the key if the
+    /// collection is empty.
     pub(crate) fn replace(&mut self, key: &[u8], event: &'static str, collection: Collection) {
         let len = collection.len();
         if len == 0 {
@@ -442,8 +449,8 @@ impl Store {
     /// Sets a value and a deadline (0 for none). A deadline in the past removes the key.
     pub(crate) fn put_until(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64) {
         if self.is_past(deadline_ms) {
-            // The caller may have taken the key out already. That cannot be told from a key that
-            // never existed, so both count as one modification.
+            // The caller may already have taken the key out. We can't distinguish that from a key
+            // that never existed, so both cases count as one modification.
             let modifications = self.modifications + 1;
             self.remove(key);
             self.modifications = modifications;
@@ -472,15 +479,15 @@ impl Store {
         existed
     }
 
-    /// Changes the value of a key in place. An absent key starts with an empty value. The caller
-    /// must have refused a key of another type, which this would replace.
+    /// Modifies a key's value in place. A missing key starts out with an empty value. The caller
+    /// must already have rejected keys of other types, because this would overwrite them.
     pub(crate) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut BytesMut) -> R) -> R {
         self.count_copy(key);
         let (value, deadline_ms) = match self.take(key) {
             Some((Value::String(value), deadline_ms)) => (value, deadline_ms),
             _ => Default::default(),
         };
-        // This copies only a value that has other references.
+        // This only copies the value if something else still references it.
         let mut value = BytesMut::from(value);
         let result = change(&mut value);
         self.put_until(key, NewValue::Moved(Value::String(value.freeze())), deadline_ms);
@@ -506,7 +513,8 @@ impl Store {
     /// Unlike `remove`, this counts no modification: that is left to the caller.
     pub(crate) fn take(&mut self, key: &[u8]) -> Option<(Value, u64)> {
         let (value, deadline_ms) = self.remove_entry(key, true);
-        // An expired key that was still in the table gets its event now: no sweep will find it.
+        // If the key had expired but was still in the table, send its expiry event now, because the
+        // background removal will no longer find it.
         self.notify_replaced(key, deadline_ms.unwrap_or(0));
         if self.is_past(deadline_ms?) {
             self.discard(value);
@@ -515,8 +523,8 @@ impl Store {
         value.zip(deadline_ms)
     }
 
-    /// Removes a key, and returns its deadline. The value is there if `keep` is set, or if it is
-    /// large.
+    /// Removes a key and returns its value and deadline. The value is only returned if `keep` is
+    /// set or if it is large.
     pub(crate) fn remove_entry(&mut self, key: &[u8], keep: bool) -> (Option<Value>, Option<u64>) {
         self.record_entry(key);
         let Database { table, deadlines, memory_bytes, .. } = self.selected_mut();
@@ -551,8 +559,8 @@ impl Store {
         self.discard(old);
     }
 
-    /// A reference to `value`, if it is most of the shared command. The reference keeps the whole
-    /// command in memory, so a smaller part is copied instead.
+    /// Returns a reference to `value` if it makes up most of the shared command. A reference keeps
+    /// the whole command in memory, so smaller values are copied instead.
     fn share(&self, value: &[u8]) -> Option<Bytes> {
         let command = self.shared_command.as_ref()?;
         let is_most = value.len() >= command.len() - command.len() / 8;
@@ -564,7 +572,8 @@ impl Store {
     /// to another thread.
     #[inline]
     pub(crate) fn discard(&mut self, value: Option<Value>) {
-        // The journal shares all that is older than its savepoint, so little is freed here.
+        // The journal still references everything that is older than its savepoint, so little is
+        // actually freed here.
         if self.journal.is_active() {
             return;
         }
@@ -597,13 +606,13 @@ pub(crate) fn free_database(database: Database) {
 }
 
 fn free_in_background(data: impl Send + 'static) {
-    // Without another thread it is freed here.
+    // If the thread cannot be started, the data is freed right here.
     let _ = quorate_ffi::thread::spawn_background("free", move || drop(data));
 }
 
-/// What a key counts for in [`Store::memory_bytes`].
+/// A key's contribution to [`Store::memory_bytes`].
 pub(crate) fn entry_bytes(key: &[u8], value: &[u8], collection: Option<&Arc<Collection>>) -> usize {
-    // Metadata, the room that pages keep free, and a deadline.
+    // Covers the metadata, the pages' spare capacity and a deadline.
     const OVERHEAD: usize = 64;
     OVERHEAD + key.len() + value.len() + collection.map_or(0, |collection| collection.bytes())
 }

@@ -1,8 +1,8 @@
-//! How many clients of each replica subscribe to each channel and pattern.
+//! Tracks how many of each replica's clients are subscribed to each channel and pattern.
 //!
-//! Each replica reports its own numbers through the log, so that every replica can count the
-//! receivers of a message. They are not data: no command of a client reads them from the store, and
-//! they do not count as its memory.
+//! Each replica reports its own counts through the log, so that every replica can work out how many
+//! receivers a message has. The counts are not user data. No client command reads them from the
+//! store, and they don't count towards its memory usage.
 
 use crate::data::collection::{Collection, Kind};
 use crate::data::tree::Element;
@@ -12,15 +12,16 @@ use bytes::BufMut;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What a subscription names. The numbers are part of the formats of commands and checkpoints.
+/// What a subscription refers to. The numeric values are part of the command and checkpoint
+/// formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SubscriptionKind {
     /// A channel (`SUBSCRIBE`).
     Channel = 0,
     /// A pattern of channels (`PSUBSCRIBE`).
     Pattern = 1,
-    /// A shard channel (`SSUBSCRIBE`). There is one shard, so they differ from channels only in
-    /// having names of their own, which no pattern matches.
+    /// A shard channel (`SSUBSCRIBE`). There is only one shard, so these are just channels in a
+    /// separate namespace that patterns don't match.
     Shard = 2,
 }
 
@@ -32,7 +33,7 @@ impl SubscriptionKind {
 /// The reported subscriptions. A clone shares them.
 #[derive(Clone, Debug, Default)]
 pub struct Subscriptions(
-    /// Hashes from names to numbers, by replica and kind. All have elements.
+    /// A hash from name to subscriber count for each replica and kind. None of the hashes is empty.
     pub(crate) Arc<BTreeMap<(u16, SubscriptionKind), Collection>>,
 );
 
@@ -41,7 +42,7 @@ fn count_of(element: &Element) -> usize {
 }
 
 impl Subscriptions {
-    /// Adds a number of subscribers to the list for [`crate::Command::Subscribed`].
+    /// Adds a subscriber count to the list for [`crate::Command::Subscribed`].
     pub fn push_count(list: &mut PackedItems, name: &[u8], kind: SubscriptionKind, count: usize) {
         list.push(|out| {
             out.put_u8(kind as u8);
@@ -50,8 +51,8 @@ impl Subscriptions {
         });
     }
 
-    /// A number by which a holder of a clone detects changes without comparing the contents. While
-    /// that clone exists, any update moves the subscriptions to another address.
+    /// Returns a number that lets you detect changes without comparing the contents. It is the
+    /// address of the shared data, which any update changes as long as you hold on to a clone.
     pub fn identity(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
@@ -66,12 +67,12 @@ impl Subscriptions {
         self.0.get(&(replica, kind)).map_or(0, Collection::len)
     }
 
-    /// The number of subscribers of a channel at all replicas but one.
+    /// The number of subscribers to a channel on all replicas other than `except`.
     pub fn subscribers(&self, kind: SubscriptionKind, channel: &[u8], except: u16) -> usize {
         self.of_others(kind, except).filter_map(|names| names.find(channel)).map(count_of).sum()
     }
 
-    /// The channels or patterns of all replicas but one, with their numbers of subscribers.
+    /// The channels or patterns on all replicas other than `except`, with their subscriber counts.
     pub fn names(
         &self,
         kind: SubscriptionKind,

@@ -1,4 +1,4 @@
-//! Scenarios of the store: determinism, time, versions and checkpoints.
+//! Tests for the store's determinism, time handling, key versions and checkpoints.
 
 mod collections;
 mod disks;
@@ -14,7 +14,7 @@ use crate::limits::budget::REPLY_TOO_LONG;
 use bytes::BytesMut;
 use proptest::prelude::*;
 
-/// What a test passes as a command: one as it is, its encoding, or words with spaces in between.
+/// Anything that a test can pass as a command: a `Command`, its encoding, or space-separated words.
 trait Request {
     fn encoded(&self) -> BytesMut;
 }
@@ -81,7 +81,7 @@ fn show(mut reply: &[u8]) -> String {
             Token::NilArray => "*nil".to_owned(),
             Token::Simple(text) => format!("+{}", String::from_utf8_lossy(text)),
             Token::Bulk(text) => format!("{:?}", String::from_utf8_lossy(text)),
-            Token::Error(text) | Token::Ceiling(text) => {
+            Token::Error(text) | Token::HardLimit(text) => {
                 format!("-{}", String::from_utf8_lossy(text))
             }
             other => format!("{other:?}"),
@@ -212,10 +212,13 @@ fn write_in_a_transaction_of_reads_is_rejected() {
     let watches = Items::Packed { count: 0, bytes: &[] };
     let reads =
         Command::Transaction { writes: false, watches, commands: Items::Args(bodies.args()) };
-    assert_eq!(run(&mut store, &reads), "*1 -ERR a write cannot be answered as a read");
+    assert_eq!(
+        run(&mut store, &reads),
+        "*1 -ERR internal error: a write was submitted as a read. Please report this bug"
+    );
 
     let nested = exec_encoded(&[], &[reads.encoded()]);
-    assert_eq!(run(&mut store, &nested), "*1 -ERR malformed command");
+    assert_eq!(run(&mut store, &nested), format!("*1 -ERR {}", crate::Malformed));
     assert!(store.is_empty());
 }
 
@@ -382,7 +385,7 @@ fn large_checkpoint_is_restored_by_several_threads() {
 }
 
 #[test]
-fn damaged_checkpoint_never_panics() {
+fn corrupt_checkpoint_never_panics() {
     let mut store = Store::default();
     for i in 0..20 {
         apply(&mut store, 10, &format!("set k{i} value pxat {}", 1_000 + i));
@@ -396,7 +399,7 @@ fn damaged_checkpoint_never_panics() {
     for at in 0..image.len() {
         let mut flipped = image.clone();
         flipped[at] ^= 0x55;
-        // The image has no checksums, so a damaged value is not detected here.
+        // The image has no checksums, so a corrupt value is not detected here.
         let _ = Store::restore(Limits::default(), &flipped);
     }
 }
@@ -441,7 +444,8 @@ fn checkpoint_with_numbers_out_of_range_is_rejected() {
         out.to_vec()
     };
 
-    // The time, modifications and keys, the hash key and sequence, the settings, and no turns.
+    // The time, the modification and key counts, the hash key and sequence, the settings, and an
+    // empty scheduler state.
     let header = |modifications, keys| {
         let numbers = [5, modifications, keys, 0, 0, 0, 0, u64::MAX, 1_000, 0];
         [b"QKVIMG06".to_vec(), numbers.map(varint).concat()].concat()
@@ -453,7 +457,7 @@ fn checkpoint_with_numbers_out_of_range_is_rejected() {
     let entry = [&b"\x01k\x01v"[..], &varint(u64::MAX), &varint(1)].concat();
     let never = [header(1, 1), varint(entry.len() as u64), entry].concat();
     let refused = Store::restore(Limits::default(), &never).unwrap_err();
-    assert!(refused.to_string().contains("deadline"), "{refused}");
+    assert!(refused.to_string().contains("expiry time"), "{refused}");
 }
 
 fn arbitrary_command() -> impl Strategy<Value = BytesMut> {

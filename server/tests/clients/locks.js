@@ -19,14 +19,14 @@ const clients = process.argv.slice(2).map((address) => {
   const [host, port] = address.split(':');
   const retryStrategy = () => 50;
   const client = new Redis({ host, port: Number(port), commandTimeout: 2000, retryStrategy });
-  // Commands fail by themselves.
+  // Each command reports its own failure.
   client.on('error', () => {});
   return client;
 });
 
 const pause = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
 
-// Repeats an action at the next replica until one replies.
+// Retries an action on the next replica until one replies.
 async function repeat(first, action) {
   for (let attempt = 0; ; attempt++) {
     try {

@@ -49,8 +49,8 @@ def until_moved(old):
 
 queue = rq.Queue(connection=sentinel.master_for("mymaster"))
 jobs = [queue.enqueue(abs, number) for number in JOBS]
-# The producer has no result backend. After a lost connection, that reads the results before it
-# subscribes again, and misses one that is stored in between (docs/queues.md).
+# The producer has no result backend. After a lost connection, the backend reads the results before
+# it resubscribes, and misses any that is stored in between (docs/server/queues.md).
 producer = celery.Celery(broker=url, set_as_current=False)
 producer.conf.broker_transport_options = app.conf.broker_transport_options
 tasks = [producer.send_task("absolute", (number,)).id for number in JOBS]

@@ -20,7 +20,7 @@ for machine in 1 2 3 4; do
     ln -s "$machines"/etc/* "$machines/$machine/etc" 2>/dev/null || true
 done
 
-define() { # the name of a program; its text is the standard input
+define() { # creates a command with this name from the script on standard input
     { echo '#!/usr/bin/env bash'; cat; } >"$machines/bin/$1"
     chmod +x "$machines/bin/$1"
 }
@@ -88,7 +88,7 @@ END
 
 step() { # place; machine; pattern of the output
     local output
-    # A console shows what failed.
+    # A `console` block may show a command that fails.
     if ! output=$("$machines/bin/on" "$2" 2>&1) && [ "$3" = "*" ]; then
         printf '%s: failed\n%s\n' "$1" "$output"
         find "$machines"/[1-4] -type f -name '*.log' -exec tail -v -n 12 {} +

@@ -1,4 +1,4 @@
-//! A load that detects lost writes and increments that were executed twice.
+//! A workload that detects lost writes, and increments that were executed twice.
 
 use super::client::{Client, Outcome, Reply};
 use std::collections::HashSet;
@@ -65,7 +65,7 @@ impl Load {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits for `count` more acknowledged commands.
+    /// Waits until `commands` more commands have been acknowledged.
     pub fn advance(&self, commands: u64) {
         let target = self.acknowledged() + commands;
         super::wait("progress of the load", super::PATIENCE, || {

@@ -1,5 +1,5 @@
-//! A cluster of processes for tests. Replicas can be killed, paused and restarted, and end with the
-//! test.
+//! A test cluster made of real processes. Replicas can be killed, paused and restarted, and they
+//! exit when the test ends.
 
 #![allow(unreachable_pub, reason = "the interface of this module for the tests")]
 
@@ -28,20 +28,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// The program under test.
+/// The binary under test.
 pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 /// Number of log lines per replica to print when a test fails.
 const LOG_LINES_SHOWN: usize = 60;
 
-/// First port. Linux uses ports from 32768 for outgoing connections, which must not take the port
-/// of a stopped replica.
+/// The first port. We stay below 32768, where Linux's ephemeral ports start, so that an outgoing
+/// connection can't take a stopped replica's port.
 const PORTS_FROM: u16 = 12_000;
 const PORT_BLOCKS: u16 = 600;
 const BLOCK: u16 = 32;
 /// Offset of the peer ports in a block, after the lock and the client ports.
 const PEERS_FROM: u16 = 16;
 
-/// The file with the secret of the replicas.
+/// The file with the replicas' shared secret.
 const SECRET: &str = "secret";
 
 /// A block of ports, reserved for this test.
@@ -49,7 +49,7 @@ const SECRET: &str = "secret";
 pub struct Ports {
     base: u16,
     _lock: TcpListener,
-    /// `None` for replicas that share the network of the test.
+    /// `None` if the replicas share the test's network namespace.
     network: Option<Network>,
 }
 
@@ -57,7 +57,7 @@ impl Ports {
     /// Reserves a free block.
     pub fn reserve() -> Self {
         static NEXT: AtomicU16 = AtomicU16::new(0);
-        // Concurrent test programs start their search at different blocks.
+        // Concurrent test binaries start their search at different blocks.
         let start = (std::process::id() % u32::from(PORT_BLOCKS)) as u16;
         for _ in 0..PORT_BLOCKS {
             let block = (start + NEXT.fetch_add(1, Ordering::Relaxed)) % PORT_BLOCKS;
@@ -78,14 +78,16 @@ impl Ports {
         format!("{host}:{}", self.base + node)
     }
 
-    /// Peer address of replica `node`. Hosts of their own are named, as in most configurations.
+    /// Peer address of replica `node`. Replicas on separate hosts use host names, as most real
+    /// configurations do.
     pub fn peer(&self, node: u16) -> String {
         let host = self.network.as_ref().map_or("127.0.0.1".into(), |_| Network::host_name(node));
         format!("{host}:{}", self.base + PEERS_FROM + node)
     }
 }
 
-/// A temporary directory on a disk, since the `file` medium rejects tmpfs. Kept if the test fails.
+/// A temporary directory on a real disk, because the `file` backend rejects tmpfs. It is kept if
+/// the test fails.
 #[derive(Debug)]
 pub struct Directory(PathBuf);
 
@@ -121,13 +123,13 @@ pub struct Replica {
     pub config: Config,
     pub file: PathBuf,
     pub log: PathBuf,
-    /// The program of the next start, by default [`QUORATE`].
-    pub program: String,
+    /// The binary to use at the next start. Defaults to [`QUORATE`].
+    pub binary: String,
     /// Arguments for `strace`; empty to run the replica without it.
     strace: Vec<String>,
-    /// Further environment variables.
+    /// Additional environment variables.
     pub environment: Vec<(String, String)>,
-    /// Soft limit of open files at the start, if it is not that of the test.
+    /// The soft limit on open files to start with, if it should differ from the test's.
     pub descriptors: Option<u32>,
     /// The network namespace, if it has one of its own.
     namespace: Option<String>,
@@ -141,7 +143,7 @@ impl Replica {
             config,
             file: home.join("replica.toml"),
             log: home.join("replica.log"),
-            program: QUORATE.into(),
+            binary: QUORATE.into(),
             strace: Vec::new(),
             environment: Vec::new(),
             descriptors: None,
@@ -156,24 +158,24 @@ impl Replica {
         fs::write(&self.file, text).expect("the configuration is written");
         let mut command = if let Some(namespace) = &self.namespace {
             let mut command = Command::new("ip");
-            command.args(["netns", "exec", namespace, &self.program]);
+            command.args(["netns", "exec", namespace, &self.binary]);
             command
         } else if let Some(limit) = self.descriptors {
             let mut command = Command::new("prlimit");
-            command.arg(format!("--nofile={limit}:")).arg(&self.program);
+            command.arg(format!("--nofile={limit}:")).arg(&self.binary);
             command
         } else if self.strace.is_empty() {
-            Command::new(&self.program)
+            Command::new(&self.binary)
         } else {
             let mut command = Command::new("strace");
-            command.args(&self.strace).args(["--", &self.program]);
+            command.args(&self.strace).args(["--", &self.binary]);
             command
         };
         command.envs(self.environment.iter().cloned());
         self.child = Some(Process::serve(command, &self.file, &self.log).expect("it starts"));
     }
 
-    /// The process of the replica, not that of `strace`.
+    /// The replica's own process, even if it runs under `strace`.
     fn process(&self) -> Option<Pid> {
         let id = self.child.as_ref()?.id();
         if self.strace.is_empty() {
@@ -189,16 +191,16 @@ impl Replica {
         }
     }
 
-    /// Kills the process if it is running, and waits for its end.
+    /// Kills the process if it is running, and waits for it to exit.
     fn kill(&mut self) {
         if let Some(process) = self.process() {
-            // It may have ended already.
+            // It may have exited already.
             let _ = kill_process(process, Signal::KILL);
         }
         if let Some(mut child) = self.child.take()
             && !self.strace.is_empty()
         {
-            // The files of the replica are free when `strace` has seen its end.
+            // The replica's files are only released once `strace` has seen it exit.
             child.wait();
         }
     }
@@ -240,23 +242,23 @@ impl Cluster {
         cluster
     }
 
-    /// [`Cluster::start`] with `transport = "shm"`. All data channels use it at first.
+    /// Like [`Cluster::start`], but with `transport = "shm"`. Waits until all data channels use it.
     pub fn start_over_shared_memory(name: &str, durability: &str) -> Self {
         let mut cluster =
             Self::prepare(name, durability, |config| config.replica.transport = TransportKind::Shm);
         cluster.start_all();
         cluster.leader();
-        cluster.carried_by("shm");
+        cluster.wait_for_transport("shm");
         cluster
     }
 
     /// Waits until all data channels between the initial members use this transport.
-    pub fn carried_by(&self, carrier: &str) {
-        self.wait(&format!("data channels over {carrier}"), || {
+    pub fn wait_for_transport(&self, transport: &str) {
+        self.wait(&format!("data channels over {transport}"), || {
             let reports: Vec<Status> = self.reports().into_iter().flatten().collect();
             let mut links = reports.iter().flat_map(|report| &report.peers).map(|peer| &peer.link);
             let complete = reports.len() == usize::from(self.initial_members);
-            let all = complete && links.all(|link| link.data_up && link.carrier == carrier);
+            let all = complete && links.all(|link| link.data_up && link.transport == transport);
             all.then_some(())
         });
     }
@@ -276,8 +278,8 @@ impl Cluster {
         Self::prepare_on(Ports::reserve(), count, name, durability, adjust)
     }
 
-    /// Configures three replicas, each on a host of its own. Returns `None` where this is not
-    /// possible.
+    /// Configures three replicas, each in its own network namespace. Returns `None` if namespaces
+    /// are not available.
     pub fn prepare_on_network(name: &str, durability: &str) -> Option<Self> {
         let ports = Ports { network: Some(Network::create(3)?), ..Ports::reserve() };
         Some(Self::prepare_on(ports, 3, name, durability, |_| {}))
@@ -367,7 +369,7 @@ impl Cluster {
         }
     }
 
-    /// Starts all replicas, and creates no cluster.
+    /// Starts all replicas without initializing the cluster.
     pub fn spawn_all(&mut self) {
         self.has_started = true;
         for replica in &mut self.replicas {
@@ -403,8 +405,9 @@ impl Cluster {
         }
     }
 
-    /// Pauses the process (SIGSTOP), and waits until it stands still. One thread takes the signal
-    /// and stops the others, which on a busy machine run long enough to win an election.
+    /// Pauses the process with SIGSTOP, and waits until all its threads have stopped. One thread
+    /// receives the signal and then stops the others, which on a busy machine can run long enough
+    /// to win an election.
     pub fn pause(&mut self, node: u16) {
         self.replica(node).signal(Signal::STOP);
         let Some(process) = self.replica(node).process() else { return };
@@ -428,12 +431,12 @@ impl Cluster {
         self.replicas[usize::from(node) - 1].signal(Signal::HUP);
     }
 
-    /// The network of replicas that have hosts of their own.
+    /// The network, if each replica has its own namespace.
     pub fn network(&self) -> &Network {
         self.ports.network.as_ref().expect("the replicas have hosts of their own")
     }
 
-    /// Exit status of a replica that ended without a signal of the test.
+    /// The exit status of a replica that exited without being signaled by the test.
     pub fn ended(&mut self, node: u16) -> Option<ExitStatus> {
         self.replica(node).child.as_mut()?.exit_status()
     }
@@ -481,7 +484,8 @@ impl Cluster {
 
     /// Waits until all initial members have the same applied slot and digest.
     pub fn converged(&self) -> Status {
-        // A status is renewed every 50 ms: old ones can be equal without the last writes.
+        // A status is only refreshed every 50 ms, so stale ones could be equal without including
+        // the last writes.
         let steps = |node| self.report(node).map(|report| report.counters.steps);
         let before: Vec<_> = (1..=self.initial_members).map(|node| (node, steps(node))).collect();
         for (node, old) in before {
@@ -586,7 +590,7 @@ pub fn voters(configuration: &Configuration) -> Option<Vec<u16>> {
     configuration.finalized.then(|| voters.collect())
 }
 
-/// Runs the program to its end.
+/// Runs the binary to completion.
 pub fn quorate(arguments: &[&str]) -> Output {
     Command::new(QUORATE).args(arguments).stdin(Stdio::null()).output().expect("quorate runs")
 }

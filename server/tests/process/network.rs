@@ -1,4 +1,5 @@
-//! A network with a host for each replica: namespaces whose links can be cut.
+//! A simulated network that gives each replica its own host, using network namespaces whose links
+//! can be cut.
 
 use std::fs;
 use std::io::Write as _;
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Number of the machine that runs the test.
+/// The host number of the test process itself.
 const TEST: u16 = 254;
 
 /// Network namespaces on a bridge. They are removed when it is dropped.
@@ -17,7 +18,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Returns `None`, and prints a line that CI counts, where namespaces cannot be created.
+    /// If namespaces cannot be created, prints a line that CI counts as a skip, and returns `None`.
     pub fn create(hosts: u16) -> Option<Self> {
         let network = Self { name: format!("q{}", std::process::id()), hosts };
         let Err(why) = network.build() else { return Some(network) };
@@ -47,14 +48,15 @@ impl Network {
                 "address add {}/24 dev eth0\nlink set eth0 up\nlink set lo up\n",
                 self.address(host)
             );
-            // Fixed entries: packets to a host without a link are lost without an error.
+            // Use static neighbor entries, so that packets to a disconnected host are dropped
+            // silently.
             for other in hosts().filter(|other| *other != host) {
                 let address = self.address(other);
                 lines += &format!("neigh replace {address} lladdr {} dev eth0\n", hardware(other));
             }
             ip(&["-n", &namespace], &lines)?;
 
-            // As on Debian: the name of the host itself is a loopback address.
+            // As on Debian, the host's own name resolves to a loopback address.
             let mut names = format!("127.0.0.1 localhost\n127.0.1.1 {}\n", Self::host_name(host));
             for other in (1..=self.hosts).filter(|other| *other != host) {
                 names += &format!("{} {}\n", self.address(other), Self::host_name(other));
@@ -78,12 +80,12 @@ impl Network {
         format!("10.{}.{}.{host}", 150 + number / 100, number % 100)
     }
 
-    /// Name of the namespace of a host, and of its port at the bridge.
+    /// The name of a host's namespace, and of its port on the bridge.
     pub fn namespace(&self, host: u16) -> String {
         format!("{}-{host}", self.name)
     }
 
-    /// Cuts the links of these hosts for this time: packets from and to them are lost.
+    /// Disconnects `hosts` for `time`, dropping all packets to and from them.
     pub fn cut(&self, hosts: &[u16], time: Duration) {
         self.set_ports(hosts, "nomaster");
         std::thread::sleep(time);

@@ -1,6 +1,7 @@
-//! Carries the TCP connections of a test's clients to replicas over RDMA.
+//! Relays a test's TCP client connections to the replicas over RDMA.
 //!
-//! A simulated card belongs to a process, so the relay is this test program, started again.
+//! A simulated NIC belongs to a single process, so the relay runs as a second instance of this test
+//! binary.
 
 #[path = "../../../transport-rdma/examples/relay/forwarder.rs"]
 mod forwarder;
@@ -17,7 +18,8 @@ const TARGETS: &str = "QUORATE_RELAY_TARGETS";
 /// The file to which the relay writes its TCP addresses, in the same form.
 const FILE: &str = "QUORATE_RELAY_FILE";
 
-/// Starts a relay with the card of `environment`. Returns it with a TCP address for each target.
+/// Starts a relay that uses the NIC in `environment`. Returns the process and a TCP address for
+/// each target.
 pub fn start(
     directory: &Path,
     environment: Vec<(String, String)>,
@@ -50,6 +52,6 @@ async fn run() {
         tokio::spawn(forwarder::forward(listener, endpoint.clone(), target));
     }
     std::fs::write(std::env::var(FILE).unwrap(), addresses.join(",") + "\n").unwrap();
-    // It ends with the test, even if that is killed.
+    // The relay exits with the test, even if the test is killed.
     tokio::io::copy(&mut tokio::io::stdin(), &mut tokio::io::sink()).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Writes at a constant rate, independent of the latency of the replies.
+//! A workload that writes at a constant rate, regardless of how long replies take.
 
 use super::client::{Client, Reply};
 use hdrhistogram::Histogram;

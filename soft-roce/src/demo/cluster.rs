@@ -1,5 +1,5 @@
-//! The demo's three replicas. They are driven through the server's binary and its Redis port, so
-//! that this crate stays quick to build.
+//! The demo's three replicas. We control them through the server binary and its Redis port instead
+//! of linking the server, which keeps this crate quick to build.
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_soft_roce::programs;
@@ -55,7 +55,8 @@ impl<'a> Cluster<'a> {
             format!("{{ node = {node}, peer = '127.0.0.1:{peer}', client = '127.0.0.1:{client}' }}")
         };
         for node in NODES {
-            // The timeouts are long because an emulated CPU is slow, and pauses on a busy host.
+            // The timeouts are long because an emulated CPU is slow and can stall when the host is
+            // busy.
             let config = format!(
                 "member = [{}]\n\
                  [replica]\nnode = {node}\ndirectory = {:?}\ndurability = '{durability}'\n\
@@ -88,7 +89,7 @@ impl<'a> Cluster<'a> {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(File::create(self.file(node, "log"))?);
-        self.running.insert(node, command.spawn().context("cannot start the server")?);
+        self.running.insert(node, command.spawn().context("cannot start the `quorate` server")?);
         Ok(())
     }
 
@@ -112,7 +113,7 @@ impl<'a> Cluster<'a> {
         self.wait(|this| {
             this.check_links()?;
             let leads = |node: &usize| this.status(*node).is_ok_and(|it| it["role"] == "leader");
-            this.running.keys().copied().find(leads).context("there is no leader")
+            this.running.keys().copied().find(leads).context("no leader has been elected")
         })
     }
 
@@ -130,7 +131,7 @@ impl<'a> Cluster<'a> {
                 self.running.iter_mut().find_map(|(node, it)| Some((*node, it.try_wait().ok()??)));
             if let Some((node, status)) = exited {
                 bail!(
-                    "replica {node} stopped ({status}):\n{}",
+                    "replica {node} exited unexpectedly ({status}):\n{}",
                     fs::read_to_string(self.file(node, "log"))?
                 );
             }
@@ -140,21 +141,37 @@ impl<'a> Cluster<'a> {
 
     fn check_links(&self) -> Result<()> {
         let (links, count) = (self.links()?, self.running.len());
-        ensure!(links.len() == count * (count - 1), "the replicas do not know each other");
+        ensure!(
+            links.len() == count * (count - 1),
+            "some replicas do not list all of their peers yet"
+        );
         for link in links {
             let is_up = link["data_up"] == true && link["control_up"] == true;
-            let is_rdma = link["carrier"] == "rdma" && link["control_carrier"] == "rdma";
-            ensure!(is_up, "a link is still down: is this machine overloaded? {link}");
-            ensure!(is_rdma, "a link does not use RDMA: {}", link["last_error"]);
+            let is_rdma = link["transport"] == "rdma" && link["control_transport"] == "rdma";
+            ensure!(
+                is_up,
+                "a link between two replicas is still down, perhaps because this host is \
+                 overloaded: {link}"
+            );
+            ensure!(
+                is_rdma,
+                "a link between two replicas does not use RDMA: {}",
+                link["last_error"]
+            );
         }
         Ok(())
     }
 
-    /// How often the links between the running replicas have fallen back to TCP.
+    /// Counts how often the links between the running replicas have fallen back to TCP.
     pub(super) fn fallbacks(&self) -> Result<u64> {
         self.links()?
             .iter()
-            .map(|link| link["fallbacks"].as_u64().context("the server is too old"))
+            .map(|link| {
+                link["fallbacks"].as_u64().context(
+                    "the `quorate` binary is too old for this demo, because its status has no \
+                 `fallbacks` counter. Rebuild it",
+                )
+            })
             .sum()
     }
 
@@ -189,7 +206,10 @@ impl<'a> Cluster<'a> {
             Some(("$", length)) if length != "-1" => {
                 Ok(std::io::read_to_string(stream.take(length.parse()?))?)
             }
-            _ => bail!("replica {node} answered {header:?} to {}", words[..2].join(" ")),
+            _ => bail!(
+                "replica {node} sent the unexpected reply {header:?} to {}",
+                words[..2].join(" ")
+            ),
         }
     }
 }
@@ -201,7 +221,7 @@ impl Drop for Cluster<'_> {
 }
 
 fn free_ports() -> Result<[[u16; 3]; 2]> {
-    // The listeners stay open until the end, so that no port is assigned twice.
+    // Keep all listeners open until we are done, so that no port is assigned twice.
     let (mut ports, mut held) = ([[0; 3]; 2], Vec::new());
     for port in ports.as_flattened_mut() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;

@@ -1,5 +1,5 @@
-//! `quorate-soft-roce demo`. Without a usable Soft-RoCE device, the command boots a virtual machine
-//! that has one, and runs itself there.
+//! `quorate-soft-roce demo`. If the host has no usable Soft-RoCE device, the command boots a
+//! virtual machine that has one and runs itself there.
 
 mod cluster;
 
@@ -16,26 +16,27 @@ use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The values that are written before and after the leader is killed.
+/// The keys that are written before and after the leader is killed.
 const BEFORE: Range<u64> = 0..100;
 const AFTER: Range<u64> = 100..120;
 const VALUE_BYTES: usize = 40_000;
-/// Each replica pins less than this.
+/// An upper bound on the memory that each replica pins.
 const PINNED_BYTES: u64 = 64 << 20;
 const GUEST_PORTS: [u16; 3] = [7001, 7002, 7003];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DemoArgs {
-    /// Keep the cluster running for your own redis-cli, until Ctrl-C.
+    /// Keep the cluster running until Ctrl-C, so that you can try it with redis-cli.
     #[arg(long)]
     stay: bool,
-    /// The `quorate` binary [default: the release build, which `cargo run` builds first].
+    /// Path to the `quorate` binary [default: the release build, which is built first if you use
+    /// `cargo run`].
     #[arg(long, value_name = "FILE")]
     server: Option<PathBuf>,
     /// Where to run the replicas.
     #[arg(long = "in", value_enum, default_value = "auto")]
     place: Location,
-    /// In a guest, the host's ports that lead to the replicas.
+    /// Inside a guest: the host ports that are forwarded to the replicas.
     #[arg(long, hide = true)]
     forwarded: Vec<u16>,
 }
@@ -45,9 +46,15 @@ pub(crate) fn run(args: &DemoArgs) -> Result<ExitCode> {
     let memlock = getrlimit(Resource::Memlock).maximum;
     let can_pin = geteuid().is_root() || memlock.is_none_or(|limit| limit >= PINNED_BYTES);
     let device = match (args.place, rxe::existing()) {
-        (Location::Here, device) => Some(device.context("this kernel has no Soft-RoCE device")?),
+        (Location::Here, device) => Some(device.context(
+            "this kernel has no active Soft-RoCE device. Create one, or use `--in vm` to run the \
+             demo in a virtual machine",
+        )?),
         (Location::Auto, Some(device)) if !can_pin => {
-            println!("Not using {device}, because `ulimit -l` is below 64 MiB.");
+            println!(
+                "Not using {device}, because the locked memory limit (`ulimit -l`) is below 64 \
+                 MiB."
+            );
             None
         }
         (Location::Auto, device) => device,
@@ -88,13 +95,16 @@ fn find_server() -> Result<PathBuf> {
                 build.env_remove(name);
             }
         }
-        ensure!(build.status()?.success(), "the build failed");
+        ensure!(build.status()?.success(), "`cargo build --release` failed. See its output above");
     }
     let own = std::env::current_exe()?;
     let nearby = ["../release/quorate", "quorate"].map(|path| own.with_file_name(path));
     let found =
         nearby.into_iter().find(|path| path.is_file()).or_else(|| programs::locate("quorate"));
-    found.context("cannot find the server: run `cargo build --release`, or pass --server")
+    found.context(
+        "cannot find the `quorate` binary. Run `cargo build --release`, or pass its path with \
+         --server",
+    )
 }
 
 fn in_machine(args: &DemoArgs, server: &Path, interrupted: &AtomicBool) -> Result<ExitCode> {
@@ -128,14 +138,16 @@ fn show(args: &DemoArgs, server: &Path, device: &str, interrupted: &AtomicBool) 
     let nvdimm = Some(Path::new(agent::PMEM)).filter(|path| path.exists());
     match nvdimm {
         Some(_) => println!("      Their logs are on the emulated NVDIMM, mapped with DAX."),
-        None => println!("      Their logs are in mapped files. For an NVDIMM, use `--in vm`."),
+        None => println!(
+            "      Their logs are in memory-mapped files. Use `--in vm` for an emulated NVDIMM."
+        ),
     }
     let public_ports = (!args.forwarded.is_empty()).then_some(GUEST_PORTS);
     let mut cluster = Cluster::create(server, device, nvdimm, public_ports, interrupted)?;
     let old = cluster.wait_for_leader()?;
 
     println!(
-        "[2/5] Replica {old} leads. Writing {} values of {} kB.",
+        "[2/5] Replica {old} is the leader. Writing {} values of {} kB each.",
         BEFORE.count(),
         VALUE_BYTES / 1000
     );
@@ -144,7 +156,7 @@ fn show(args: &DemoArgs, server: &Path, device: &str, interrupted: &AtomicBool) 
     println!("[3/5] Killing the leader with SIGKILL.");
     cluster.kill(old);
     let new = cluster.wait_for_leader()?;
-    println!("      Replica {new} took over. Writing {} more values.", AFTER.count());
+    println!("      Replica {new} is the new leader. Writing {} more values.", AFTER.count());
     write(&cluster, device, new, AFTER)?;
 
     println!("[4/5] Restarting replica {old} from its log.");
@@ -160,11 +172,14 @@ fn show(args: &DemoArgs, server: &Path, device: &str, interrupted: &AtomicBool) 
     }
     println!("      All {} values are intact.\n\n{}", AFTER.end, cluster.admin("status")?);
     println!(
-        "RDMA works. It is emulated here, so timings mean nothing: use `quorate bench` on real NICs."
+        "RDMA works. It is emulated here, so the timings are meaningless. To measure performance, \
+         run `quorate bench` on real NICs."
     );
 
     if args.stay {
-        println!("\nThe cluster stays up until Ctrl-C. From this host, the replicas are at:");
+        println!(
+            "\nThe cluster keeps running until you press Ctrl-C. Connect to any replica with:"
+        );
         let ports =
             if public_ports.is_some() { &args.forwarded[..] } else { &cluster.client_ports };
         ports.iter().for_each(|port| println!("  redis-cli -p {port}"));
@@ -179,7 +194,7 @@ fn value(key: u64) -> String {
     format!("{key:09} ").repeat(VALUE_BYTES / 10)
 }
 
-/// Writes `keys`, and checks with the kernel's counters that RDMA replicated them.
+/// Writes `keys`, then uses the kernel's counters to check that they were replicated over RDMA.
 fn write(cluster: &Cluster<'_>, device: &str, leader: usize, keys: Range<u64>) -> Result<()> {
     let counters = || {
         anyhow::Ok([rdma_packets(device)?, tcp_bytes(cluster.peer_ports)?, cluster.fallbacks()?])
@@ -196,9 +211,15 @@ fn write(cluster: &Cluster<'_>, device: &str, leader: usize, keys: Range<u64>) -
     println!("      TCP bytes between replicas: {bytes:>6}  (the kernel's bytes_sent in `ss -ti`)");
 
     // TCP may carry a few bytes of connection setup, but never a value.
-    ensure!(fallbacks == 0 && bytes < VALUE_BYTES as u64, "replication fell back to TCP");
+    ensure!(
+        fallbacks == 0 && bytes < VALUE_BYTES as u64,
+        "replication fell back to TCP, but should have used only RDMA"
+    );
     // A packet carries at most 4096 bytes.
-    ensure!(packets >= (keys.count() * VALUE_BYTES / 4096) as u64, "too few RDMA packets");
+    ensure!(
+        packets >= (keys.count() * VALUE_BYTES / 4096) as u64,
+        "the kernel counted too few RDMA packets for the values to have been replicated over RDMA"
+    );
     Ok(())
 }
 
@@ -209,14 +230,18 @@ fn rdma_packets(device: &str) -> Result<u64> {
     Ok(std::fs::read_to_string(&path).context(path)?.trim().parse()?)
 }
 
-/// The payload that both ends of the connections to these ports have sent.
+/// Returns the total payload bytes sent, in both directions, on TCP connections to these ports.
 fn tcp_bytes(ports: [u16; 3]) -> Result<u64> {
     let filter = ports.map(|port| format!("sport = :{port} or dport = :{port}")).join(" or ");
-    let ss = programs::locate("ss").context("ss is missing: install iproute2")?;
+    let ss = programs::locate("ss").context("cannot find `ss`. Install the iproute2 package")?;
     let sockets = programs::run(Command::new(ss).args(["-tinH", "state", "established", &filter]))?;
     let fields = sockets.split_whitespace().filter_map(|word| word.strip_prefix("bytes_sent:"));
     let bytes = fields.map(str::parse::<u64>).sum::<Result<u64, _>>()?;
     // Connection setup always uses TCP, so 0 would mean that nothing is being counted.
-    ensure!(bytes > 0, "ss reports no counters for the replicas' connections");
+    ensure!(
+        bytes > 0,
+        "cannot measure TCP traffic, because `ss` reports no byte counters for the replicas' \
+         connections"
+    );
     Ok(bytes)
 }

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// Number of log lines that are printed after a failure.
 const LOG_LINES: usize = 60;
 
-/// Three replicas: one on each host of a lab, or all on its only host. They end when this value is
-/// dropped; their data is kept until the lab ends.
+/// Three replicas, either one on each of a lab's hosts or all on its only host. Dropping this kills
+/// them, but their data is kept until the lab is dropped.
 pub(crate) struct Cluster<'a> {
     pub(crate) lab: &'a Lab,
     name: String,
@@ -36,7 +36,8 @@ impl<'a> Cluster<'a> {
         Self::over(lab, transport, durability, "active", test)
     }
 
-    /// The same over RDMA, with logs in memory. The followers are `active` or `passive`.
+    /// Like [`Self::with`], but over RDMA and with logs in memory. The followers are `active` or
+    /// `passive`.
     pub(crate) fn in_memory(
         lab: &'a Lab,
         followers: &'static str,
@@ -70,8 +71,8 @@ impl<'a> Cluster<'a> {
     }
 
     fn start(&mut self) -> Result<()> {
-        // Those of the last test were only sent their signal. One that still runs would keep its
-        // port, and would answer that its cluster exists.
+        // The previous test's replicas have been signaled, but may not have exited yet. One that is
+        // still running would hold on to its port and claim that the cluster already exists.
         self.wait("the end of earlier replicas", || {
             (1..=REPLICAS).all(|number| self.report(number).is_none()).then_some(())
         });
@@ -103,13 +104,14 @@ impl<'a> Cluster<'a> {
         format!("{}-{number}.{extension}", self.name)
     }
 
-    /// Configuration of replica `node` in place of the initial member `number`. The timers are long
-    /// because machines pause on a busy host. Clients use a separate interface.
+    /// Returns the configuration for replica `node`, which takes the place of the initial member
+    /// `number`. The timers are long because virtual machines stall on a busy host. Clients use a
+    /// separate interface.
     fn config(&self, number: u16, node: u16) -> String {
         let Self { transport, durability, followers, .. } = self;
         let directory = self.directory(node);
         let port = client_port(number);
-        // iWARP has no clients over RDMA, and its listener would occupy the TCP port.
+        // Clients can't use RDMA on iWARP, where the RDMA listener would also occupy the TCP port.
         let is_iwarp = self.lab.share().join("siw.ko").exists();
         let listen_rdma = match *transport {
             "rdma" if !is_iwarp => format!("listen_rdma = \"0.0.0.0:{port}\"\n"),
@@ -158,8 +160,8 @@ impl<'a> Cluster<'a> {
         (format!("{address}:{}", 7100 + node), format!("{address}:{}", client_port(number)))
     }
 
-    /// Starts replica `node` in place of the initial member `number`, which has ended, and replaces
-    /// that member.
+    /// Starts replica `node` as a replacement for the initial member `number`, which has stopped,
+    /// and updates the membership.
     pub(crate) fn replace(&mut self, number: u16, node: u16) -> Result<()> {
         let file = self.lab.share().join(self.file(number, "toml"));
         std::fs::write(file, self.config(number, node))?;
@@ -239,23 +241,27 @@ impl<'a> Cluster<'a> {
     }
 
     /// Numbers of data channels over RDMA and over TCP, as reported by the status.
-    pub(crate) fn carriers(&self) -> Option<(usize, usize)> {
+    pub(crate) fn transports(&self) -> Option<(usize, usize)> {
         let reports: Option<Vec<_>> = (1..=REPLICAS).map(|number| self.report(number)).collect();
         let peers: Vec<_> = reports?.into_iter().flat_map(|report| report.peers).collect();
-        let up = |carrier: &str| {
-            peers.iter().filter(|peer| peer.link.data_up && peer.link.carrier == carrier).count()
+        let up = |transport: &str| {
+            peers
+                .iter()
+                .filter(|peer| peer.link.data_up && peer.link.transport == transport)
+                .count()
         };
         Some((up("rdma"), up("tcp")))
     }
 
-    /// Waits until [`Self::carriers`] returns `wanted`.
-    pub(crate) fn wait_for_carriers(&self, wanted: (usize, usize)) {
+    /// Waits until [`Self::transports`] returns `wanted`.
+    pub(crate) fn wait_for_transports(&self, wanted: (usize, usize)) {
         self.wait(&format!("data channels over RDMA and TCP: {wanted:?}"), || {
-            self.carriers().filter(|found| *found == wanted)
+            self.transports().filter(|found| *found == wanted)
         });
     }
 
-    /// Leader changes and reconnects of all replicas. They differ after every change.
+    /// Returns each replica's counts of leader changes and reconnects, so that callers can tell
+    /// whether either happened.
     pub(crate) fn changes(&self) -> Result<Vec<(u64, u64)>> {
         let changes = |number| {
             let report = self
@@ -308,7 +314,7 @@ impl<'a> Cluster<'a> {
     /// Boots a host again, and starts its replica.
     pub(crate) fn revive(&mut self, number: u16) -> Result<()> {
         if let Err(error) = self.lab.restart(number) {
-            // A failed boot is no failure of the product.
+            // A failed boot is not Quorate's fault.
             println!("host {number} did not boot, retrying: {error:#}");
             self.lab.restart(number)?;
         }

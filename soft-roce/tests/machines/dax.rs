@@ -1,10 +1,10 @@
-//! The log's own tests, on emulated persistent memory.
+//! Runs the log's own test suite on emulated persistent memory.
 
 use crate::STEP_TIMEOUT;
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Builder, Lab, Pmem};
 
-/// Runs them in a machine of their own, since they fill its device and leave bad blocks on it.
+/// The suite gets its own virtual machine, because it fills the device and leaves bad blocks on it.
 pub(crate) fn suite(_: &Lab) -> Result<()> {
     let tests = std::env::var("QUORATE_LOG_TESTS").context("run this test with .ci/soft-roce")?;
     let machine = Builder::new(crate::AGENT).memory_mebibytes(1024).disk_mebibytes(1024);

@@ -1,5 +1,5 @@
-//! Linearizability under faults: clients record a history while hosts and network fail, and a
-//! checker verifies it.
+//! Tests linearizability under faults. Clients record a history while hosts and the network fail,
+//! and a checker then verifies it.
 
 use crate::cluster::Cluster;
 use crate::{REPLICAS, client_port};
@@ -23,7 +23,7 @@ pub(crate) fn over_tcp(lab: &Lab) -> Result<()> {
 pub(crate) fn over_rdma(lab: &Lab) -> Result<()> {
     Cluster::with(lab, "rdma", "file", |cluster| {
         linearizable(cluster, operations(6_000))?;
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         Ok(())
     })
 }
@@ -50,7 +50,7 @@ pub(crate) fn clients_over_rdma(lab: &Lab) -> Result<()> {
             cluster.kill_replica(leader);
             clients.advance(300);
             cluster.start_replica(leader)?;
-            cluster.wait_for_carriers((6, 0));
+            cluster.wait_for_transports((6, 0));
         }
         let history = History::merge(clients.stop());
         cluster.converged();
@@ -61,10 +61,10 @@ pub(crate) fn clients_over_rdma(lab: &Lab) -> Result<()> {
 /// The long test, on three hosts. [`crate::passive::linearizable`] is the short one, on one host.
 pub(crate) fn over_passive(lab: &Lab) -> Result<()> {
     Cluster::in_memory(lab, "passive", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         crate::passive::wait_for_votes_by_completion(cluster);
         linearizable(cluster, operations(10_000))?;
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         crate::passive::wait_for_votes_by_completion(cluster);
         Ok(())
     })
@@ -173,8 +173,9 @@ fn inject_faults(cluster: &mut Cluster<'_>, clients: &Clients, operations: u64) 
                     clients.advance(200);
                     renew_device(cluster, leader)?;
                 } else {
-                    // The next test uses the same machines. On Linux 6.12 the queue pair of the
-                    // connection manager can stay in its error state after this, unused as it was.
+                    // Recreate the device, because the next test uses the same machines. On Linux
+                    // 6.12, the connection manager's queue pair can be stuck in the error state
+                    // after this fault, even though it was unused.
                     lab.host(leader).device(false)?;
                     lab.host(leader).device(true)?;
                 }
@@ -213,8 +214,9 @@ fn inject_faults(cluster: &mut Cluster<'_>, clients: &Clients, operations: u64) 
     Ok(faults)
 }
 
-/// The remedy of `docs/rdma.md`. Soft-RoCE of Linux 6.1 receives nothing for the connection manager
-/// once a connection was closed while the interface was down. `ib_write_bw -R` shows the same.
+/// Applies the workaround from `docs/operating/rdma.md`. On Linux 6.1, if a connection is closed
+/// while the interface is down, Soft-RoCE stops receiving connection manager packets.
+/// `ib_write_bw -R` has the same problem.
 fn renew_device(cluster: &mut Cluster<'_>, number: u16) -> Result<()> {
     cluster.kill_replica(number);
     cluster.host(number).device(false)?;
@@ -224,12 +226,12 @@ fn renew_device(cluster: &mut Cluster<'_>, number: u16) -> Result<()> {
     if cluster.durability == "memory" {
         cluster.readmit(number)?;
     }
-    cluster.wait_for_carriers((6, 0));
+    cluster.wait_for_transports((6, 0));
     Ok(())
 }
 
-/// Makes the leader's queue pairs fail with the next acknowledgement. Returns the number that
-/// failed: a channel over TCP has no queue pair.
+/// Makes the leader's queue pairs fail on their next acknowledgement. Returns how many failed,
+/// which can be fewer than expected because a channel on TCP has no queue pair.
 fn fail_pairs(cluster: &Cluster<'_>, clients: &Clients, leader: u16) -> u32 {
     let network = cluster.lab.network();
     let others = || (1..=REPLICAS).filter(move |other| *other != leader);

@@ -1,10 +1,11 @@
-//! All tests in virtual machines, in one program, so that few machines have to boot.
+//! All tests that need virtual machines. They are in one binary so that they can share machines
+//! instead of booting their own.
 //!
-//! They take many minutes, and `cargo test` leaves them out. `.ci/soft-roce` builds the programs
-//! that they use and runs them.
+//! They take many minutes, so `cargo test` skips them. Run them with `.ci/soft-roce`, which also
+//! builds the binaries that they need.
 //!
-//! The tests run sequentially and share a lab, which is discarded after a failure. The last lines
-//! of the output list the failed tests with their reasons, in case the rest of the log is cut off.
+//! The tests run one after another and share a lab, which is discarded after a failure. The output
+//! ends with a list of the failed tests and their errors, in case the rest of the log is truncated.
 
 #![forbid(unsafe_code)]
 
@@ -38,9 +39,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The program that also runs in the guests.
+/// The binary that also runs in the guests.
 const AGENT: &str = env!("CARGO_BIN_EXE_quorate-soft-roce");
-/// Time limit of single steps. It is generous because the machine may be busy.
+/// The timeout for a single step. It is generous because the machine may be busy.
 const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 /// Replicas of a cluster, on one host or on three.
 const REPLICAS: u16 = 3;
@@ -57,7 +58,7 @@ type Test = (&'static str, Hosts, fn(&Lab) -> Result<()>);
 enum Hosts {
     One,
     Three,
-    /// Three for one test, which installs a service on them.
+    /// Three hosts reserved for one test, which installs a service on them.
     Installed,
 }
 
@@ -67,7 +68,7 @@ const TESTS: [Test; 46] = [
         Hosts::One,
         one_host::output_and_exit_code,
     ),
-    ("program: the time limit kills all its processes", Hosts::One, one_host::time_limit),
+    ("program: the timeout kills all its processes", Hosts::One, one_host::time_limit),
     ("forwarded ports: many simultaneous connections", Hosts::One, one_host::forwarded),
     ("verbs: two processes on one device", Hosts::One, one_host::ping_pong),
     ("pmem: MAP_SYNC works, and fails elsewhere", Hosts::One, one_host::map_sync),
@@ -88,7 +89,7 @@ const TESTS: [Test; 46] = [
     ),
     ("cluster: TCP and RDMA compared on one host", Hosts::One, side_by_side::run),
     ("passive followers: compared with active ones", Hosts::One, side_by_side::passive),
-    ("quorate bench: two hosts, beside perftest", Hosts::Three, measured::beside_perftest),
+    ("quorate bench: two hosts, against perftest", Hosts::Three, measured::compared_with_perftest),
     ("cluster: mixed MTUs", Hosts::Three, measured::mixed_mtu),
     ("cluster and quorate bench: no IPv4 address", Hosts::Three, measured::without_ipv4),
     ("quorate bench: two devices, one port down", Hosts::Three, measured::second_device),
@@ -126,19 +127,21 @@ const TESTS: [Test; 46] = [
     ("tutorial: RDMA under systemd, with its drill", Hosts::Installed, tutorial::rdma),
 ];
 
-/// A benchmark, which runs only if the variable `QUORATE_TURNS` sets its length.
+/// A benchmark, which runs only if the variable `QUORATE_ROUNDS` sets its length.
 const BENCHMARK: &str = "compared";
 
-/// This test runs only if the variable [`valkey::DIRECTORY`] names its programs.
+/// This test only runs if the variable [`valkey::DIRECTORY`] points to Valkey's binaries.
 const VALKEY: &str = "cluster: valkey-cli and valkey-benchmark over rdma";
 
 /// This test takes minutes. It runs only if the variable `QUORATE_OPERATIONS` sets its length.
 const LONG: &str = "passive followers: linearizable under faults on three hosts";
 
-/// This test runs only if the variable `QUORATE_SIW` names the kernel module: `.ci/siw` builds it.
+/// This test only runs if the variable `QUORATE_SIW` points to the kernel module, which `.ci/siw`
+/// builds.
 const IWARP: &str = "transport and cluster: over Soft-iWARP";
 
-/// What a failed test shows of each host, to tell a fault of its kernel from one of the product.
+/// The commands whose output we print for each host after a failure, to help tell kernel problems
+/// from Quorate bugs.
 const STATE_OF_HOST: &str = "rdma link; rdma resource show qp; rdma statistic; ip neighbour";
 
 /// The current lab, if any, and the results of the tests.
@@ -230,7 +233,7 @@ fn shortened(message: &str) -> String {
     format!("{} … {}", head.iter().collect::<String>(), tail.iter().collect::<String>())
 }
 
-/// Boots a lab. Retries once, because a failed boot is no failure of the product.
+/// Boots a lab. Retries once, because a failed boot is not Quorate's fault.
 fn start_with_retry(hosts: Hosts) -> Result<Lab> {
     start(hosts).or_else(|error| {
         println!("the machines did not boot, retrying: {error:#}");
@@ -242,9 +245,9 @@ fn start(hosts: Hosts) -> Result<Lab> {
     let builder = (1..=REPLICAS)
         .fold(Builder::new(AGENT), |builder, replica| builder.forward(client_port(replica)));
     match hosts {
-        // Two processors, to expose races.
+        // Use two CPUs to expose races.
         Hosts::One => builder
-            .processors(2)
+            .cpus(2)
             .memory_mebibytes(1024)
             .disk_mebibytes(1024)
             .pmem(Pmem::Volatile { mebibytes: 64 })
@@ -263,7 +266,8 @@ fn start(hosts: Hosts) -> Result<Lab> {
     }
 }
 
-/// Path of a program of the product, in the directory `QUORATE_BUILT` or next to the agent.
+/// Returns the path to one of Quorate's binaries, which is either in the `QUORATE_BUILT` directory
+/// or next to the agent.
 fn built(name: &str) -> Result<PathBuf> {
     let here = || PathBuf::from(AGENT).with_file_name("");
     let root = std::env::var_os("QUORATE_BUILT").map_or_else(here, PathBuf::from);
@@ -283,8 +287,8 @@ fn main() -> ExitCode {
     let found = requirements::check().expect("the requirements can be checked");
     let can_run = found.complete() && found.missing_for_tests.is_empty();
     if !can_run && !arguments.list {
-        eprintln!("virtual machines cannot run here; {}", found.summary());
-        eprintln!("the tests also need: {}", found.missing_for_tests.join(" "));
+        eprintln!("cannot run the virtual machine tests: {}", found.summary());
+        eprintln!("additional packages that the tests need: {}", found.missing_for_tests.join(" "));
         return ExitCode::FAILURE;
     }
 
@@ -296,7 +300,7 @@ fn main() -> ExitCode {
         let is_skipped = name == LONG && std::env::var_os("QUORATE_OPERATIONS").is_none()
             || name == VALKEY && std::env::var_os(valkey::DIRECTORY).is_none()
             || name == IWARP && std::env::var_os("QUORATE_SIW").is_none()
-            || name.contains(BENCHMARK) && std::env::var_os("QUORATE_TURNS").is_none();
+            || name.contains(BENCHMARK) && std::env::var_os("QUORATE_ROUNDS").is_none();
         trials.push(Trial::test(name, run).with_ignored_flag(is_skipped));
     }
     for (name, test) in program::TESTS {

@@ -1,4 +1,5 @@
-//! `quorate bench` between two machines, beside perftest, and with other network settings.
+//! Tests `quorate bench` between two machines, comparing it with perftest and trying different
+//! network settings.
 
 use crate::cluster::Cluster;
 use crate::one_host::listening;
@@ -21,15 +22,15 @@ fn check_link(lab: &Lab, [first, second]: [&str; 2]) -> Result<String> {
     Ok(text)
 }
 
-/// Lines about the connection.
+/// Prints the report's lines about the connection.
 fn print(title: &str, text: &str) {
     println!("{title}:");
     let lines = text.lines().skip_while(|line| !line.starts_with("## Check: RDMA"));
     lines.skip(1).for_each(|line| println!("  {line}"));
 }
 
-/// Time for one more request of a perftest program. Its own figures need the processor's clock,
-/// which emulated machines do not have.
+/// Measures how long a perftest tool takes per additional request. We can't use its own figures,
+/// because they rely on the CPU's clock, which emulated machines lack.
 fn perftest(lab: &Lab, program: &str, bytes: u32) -> Result<Duration> {
     const FEW: u32 = 100;
     const MANY: u32 = 1_100;
@@ -55,7 +56,7 @@ fn perftest(lab: &Lab, program: &str, bytes: u32) -> Result<Duration> {
         .context("the machine is too busy")
 }
 
-pub(crate) fn beside_perftest(lab: &Lab) -> Result<()> {
+pub(crate) fn compared_with_perftest(lab: &Lab) -> Result<()> {
     print("quorate bench, interface MTU 4200", &with_mtu(lab, 4_200, "path MTU 4096")?);
     // A round trip has two writes.
     let latency = perftest(lab, "ib_write_lat", 8)? / 2;
@@ -112,7 +113,7 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
 
     let status = format!("'{quorate}' status --config /quorate/share/ipv6-1.toml --json");
     let links = REPLICAS * (REPLICAS - 1);
-    let over_rdma = format!("$({status} | grep -c '\"carrier\": \"rdma\"')");
+    let over_rdma = format!("$({status} | grep -c '\"transport\": \"rdma\"')");
     let script = format!(
         "until [ \"{over_rdma}\" = {links} ]; do sleep 0.2; done\n\
          '{quorate}' init --config /quorate/share/ipv6-1.toml >/dev/null\n\
@@ -123,7 +124,8 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Only some hosts have jumbo frames. Replica 2 dials a larger MTU, and accepts a larger one.
+/// Tests a cluster in which only some hosts have jumbo frames. Replica 2 both dials and accepts a
+/// peer with a larger MTU.
 pub(crate) fn mixed_mtu(lab: &Lab) -> Result<()> {
     lab.host(2).shell(&format!("ip link set {INTERFACE} mtu 1500"), STEP_TIMEOUT)?;
     Cluster::in_memory(lab, "active", |cluster| {
@@ -131,7 +133,7 @@ pub(crate) fn mixed_mtu(lab: &Lab) -> Result<()> {
             let reports = (1..=REPLICAS).filter_map(|number| cluster.report(number));
             reports.flat_map(|report| report.peers).map(|peer| peer.link)
         };
-        let over_rdma = || links().filter(|link| link.control_carrier == "rdma").count();
+        let over_rdma = || links().filter(|link| link.control_transport == "rdma").count();
         cluster.wait("RDMA on all links", || (over_rdma() == 6).then_some(()));
         let fallbacks = || links().map(|link| link.fallbacks).sum::<u64>();
         let before = fallbacks();
@@ -159,7 +161,7 @@ fn set_mtu(lab: &Lab, mtu: u32) -> Result<()> {
     (1..=2).try_for_each(|host| lab.host(host).shell(&set, STEP_TIMEOUT).map(drop))
 }
 
-/// A second device whose port is down, and whose name is first.
+/// Tests with a second device whose port is down and whose name sorts first.
 pub(crate) fn second_device(lab: &Lab) -> Result<()> {
     let add = "ip link add down0 type dummy && rdma link add a_down type rxe netdev down0";
     lab.host(1).shell(add, STEP_TIMEOUT)?;
@@ -180,7 +182,7 @@ pub(crate) fn address_changes(lab: &Lab) -> Result<()> {
         lab.host(1).shell(&line, STEP_TIMEOUT)
     };
     Cluster::with(lab, "rdma", "file", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         let reconnects = || {
             let reports = (1..=REPLICAS).filter_map(|number| cluster.report(number));
             reports.flat_map(|report| report.peers).map(|peer| peer.link.reconnects).sum::<u64>()
@@ -193,7 +195,7 @@ pub(crate) fn address_changes(lab: &Lab) -> Result<()> {
         let mut client = Client::new(&cluster.address(cluster.leader()));
         ensure!(client.insist("SET after change").is_ok(), "write failed");
         cluster.wait("new connections", || (reconnects() > before).then_some(()));
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         ensure!(client.insist("SET after reconnect").is_ok(), "write failed");
         Ok(())
     })?;

@@ -16,7 +16,7 @@ const WRITES: u64 = 200;
 /// log over RDMA and votes: after the failure of another replica, nothing can be chosen without it.
 pub(crate) fn replaced(lab: &Lab) -> Result<()> {
     Cluster::with(lab, "rdma", "file", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
 
         let dead = cluster.follower();
         cluster.kill_replica(dead);
@@ -33,7 +33,7 @@ pub(crate) fn replaced(lab: &Lab) -> Result<()> {
         let nodes: Vec<u16> = configuration.voters.iter().map(|member| member.node.0).collect();
         assert_eq!(nodes, voters);
 
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
 
         let (leader, rdma, tcp) = under_one_leader(cluster, |leader| {
             // If the new member leads, measure the traffic that it sends.

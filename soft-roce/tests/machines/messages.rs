@@ -1,4 +1,4 @@
-//! Messages between replicas over RDMA, as counted by the switch.
+//! Tests that messages between replicas use RDMA, going by the switch's counters.
 
 use crate::REPLICAS;
 use crate::cluster::Cluster;
@@ -17,15 +17,15 @@ const LOAD_BYTES: u64 = WRITES * VALUE_BYTES;
 /// More than twice the time after which a silent TCP connection would be closed.
 const PARTITION: Duration = Duration::from_secs(6);
 
-/// Bytes between all hosts during `act`, over RDMA and over TCP.
-fn traffic(lab: &Lab, act: impl FnOnce() -> Result<()>) -> Result<(u64, u64)> {
+/// Returns how many bytes all hosts exchanged during `action`, over RDMA and over TCP.
+fn traffic(lab: &Lab, action: impl FnOnce() -> Result<()>) -> Result<(u64, u64)> {
     let sum = |of: fn(Count) -> u64| -> u64 {
         let directions = (1..=REPLICAS).flat_map(|from| (1..=REPLICAS).map(move |to| (from, to)));
         directions.map(|(from, to)| of(lab.network().count(from, to))).sum()
     };
     let bytes = || (sum(|count| count.rdma_bytes), sum(|count| count.tcp_bytes));
     let before = bytes();
-    act()?;
+    action()?;
     let after = bytes();
     Ok((after.0 - before.0, after.1 - before.1))
 }
@@ -41,7 +41,7 @@ fn write_at(cluster: &Cluster<'_>, number: u16) -> Result<()> {
 
 /// Waits until all links use RDMA, and both of their channels are up.
 fn wait_for_links(cluster: &Cluster<'_>) {
-    cluster.wait_for_carriers((6, 0));
+    cluster.wait_for_transports((6, 0));
     for number in 1..=REPLICAS {
         cluster.wait("control channels", || {
             let peers = cluster.report(number)?.peers;
@@ -93,7 +93,7 @@ pub(crate) fn tcp_lost(lab: &Lab) -> Result<()> {
         }
         admin::transfer(&cluster.address(cluster.leader()), Some(follower))?;
         assert_eq!(client.insist("GET without"), Reply::text("tcp"));
-        ensure!(cluster.carriers() == Some((6, 0)), "a channel has ended");
+        ensure!(cluster.transports() == Some((6, 0)), "a channel was closed");
 
         lab.network().heal();
         write_at(cluster, cluster.follower())?;

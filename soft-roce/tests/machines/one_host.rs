@@ -1,4 +1,4 @@
-//! One virtual machine: programs, verbs and persistent memory.
+//! Tests on a single virtual machine: running programs, verbs and persistent memory.
 
 use crate::STEP_TIMEOUT;
 use anyhow::{Context, Result, bail, ensure};
@@ -76,8 +76,8 @@ pub(crate) fn ping_pong(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let before = sent_packets(lab)?;
 
-    // `-e`: use events. With one processor, two programs that poll would wait for each other's time
-    // slice.
+    // `-e` waits for events instead of polling. With one CPU, two polling processes would wait for
+    // each other's time slice.
     let options = ["-e", "-d", "rxe0", "-g", "1", "-n", "200"];
     let server = host.spawn(&Program::new("ibv_rc_pingpong").args(options))?;
     host.shell(&listening(18_515), STEP_TIMEOUT)?;

@@ -1,15 +1,15 @@
-//! `quorate bench`, run on the first machine, over SSH.
+//! Tests `quorate bench`, which runs on the first machine and reaches the others over SSH.
 
 use crate::STEP_TIMEOUT;
 use anyhow::{Result, ensure};
 use quorate_soft_roce::{Lab, Program, Running, Signal};
 
-/// Names a directory to which the test copies its report, for `docs/reports/emulated`.
+/// The variable that selects a directory to copy the report to, for `docs/reports/emulated`.
 const PUBLISH: &str = "QUORATE_REPORT";
 const FILES: [&str; 5] =
     ["index.md", "latency.svg", "throughput.svg", "failover.svg", "samples.json"];
 
-/// One key serves as that of the hosts and of the user.
+/// The same key serves as both the host key and the user's key.
 const SERVER: &str = "mkdir -p /run/sshd /tmp/bench && install -m 600 /quorate/share/key /run/key && \
     exec /usr/sbin/sshd -D -f /dev/null -h /run/key -o StrictModes=no -o PasswordAuthentication=no \
     -o AuthorizedKeysFile=/quorate/share/key.pub -o SetEnv=HOME=/tmp";
@@ -55,7 +55,7 @@ pub(crate) fn report(lab: &Lab) -> Result<()> {
     for mode in ["| TCP ", "| RDMA ", "| RDMA, passive "] {
         ensure!(page.matches(mode).count() == 7, "three sizes twice, and a failover: {page}");
     }
-    for check in ["| Soft-RoCE |", "contract pass", "memory changed after 0"] {
+    for check in ["| Soft-RoCE |", "transport conformance suite passed", "memory changed after 0"] {
         ensure!(page.matches(check).count() == 3, "{check}: {page}");
     }
     for file in FILES {

@@ -35,7 +35,7 @@ pub(crate) fn doctor(lab: &Lab) -> Result<()> {
 /// history.
 pub(crate) fn linearizable(lab: &Lab) -> Result<()> {
     Cluster::in_memory(lab, "passive", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         check_fence_proofs(cluster)?;
         wait_for_votes_by_completion(cluster);
 
@@ -69,7 +69,7 @@ pub(crate) fn linearizable(lab: &Lab) -> Result<()> {
 
         let history = History::merge(clients.stop());
         cluster.converged();
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         wait_for_votes_by_completion(cluster);
 
         let mut after = Client::new(&cluster.address(cluster.leader()));

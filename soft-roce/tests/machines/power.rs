@@ -25,7 +25,7 @@ pub(crate) fn cut_on_dax_over_rdma(lab: &Lab) -> Result<()> {
         host.shell("rm -rf /quorate/pmem/*-dax-*", STEP_TIMEOUT)?;
     }
     Cluster::with(lab, "rdma", "dax", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         cut_all(cluster)
     })
 }

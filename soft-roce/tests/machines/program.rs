@@ -1,4 +1,4 @@
-//! Tests of the program `quorate-soft-roce`.
+//! Tests the `quorate-soft-roce` binary.
 
 use crate::{AGENT, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -50,7 +50,7 @@ fn two_hosts() -> Result<()> {
     Ok(())
 }
 
-/// Host 1 ends only if it is cut off, and host 3 only if it is killed.
+/// The command on host 1 only exits if it is cut off, and the one on host 3 only if it is killed.
 fn faults() -> Result<()> {
     let script = "case $QUORATE_HOST in \
                   1) while busybox ping -c 1 -W 5 10.77.0.2 >/dev/null; do sleep 0.1; done; \
@@ -70,7 +70,7 @@ fn faults() -> Result<()> {
         output = run()?;
     }
 
-    // The highest exit code: that of the host without power.
+    // We get the highest exit code, which comes from the host that lost power.
     assert_eq!(output.status.code(), Some(128 + 9), "{output:?}");
 
     let mut lines: Vec<_> = std::str::from_utf8(&output.stdout)?.lines().collect();
@@ -138,7 +138,7 @@ fn emulator_of(parent: u32) -> Option<u32> {
     })
 }
 
-/// Runs this test program again, without an emulator.
+/// Runs this test binary again, without an emulator.
 fn missing_emulator() -> Result<()> {
     let output = Command::new(std::env::current_exe()?).env("PATH", "/nonexistent").output()?;
     ensure!(!output.status.success(), "{output:?}");

@@ -1,4 +1,5 @@
-//! The transport on a real device: several processes of one machine share a Soft-RoCE device.
+//! Tests the transport on a kernel RDMA device, with several processes on one machine sharing
+//! Soft-RoCE.
 
 use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;
@@ -40,15 +41,15 @@ pub(crate) fn iwarp(lab: &Lab) -> Result<()> {
     let program = crate::built("examples/conformance")?;
     let program = Program::new(program.display().to_string()).arg(name);
     let said = host.run(&program, STEP_TIMEOUT)?.success()?;
-    // Grants for one epoch serve passive followers, which are refused.
+    // Grants for one epoch are only used for passive followers, which iWARP doesn't support.
     let skipped: Vec<_> = said.lines().filter(|line| line.starts_with("skipped")).collect();
     ensure!(skipped.len() >= 7 && skipped.iter().all(|line| line.contains("for epoch")), "{said}");
 
     Cluster::with(lab, "rdma", "file", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         let leader = cluster.leader();
         ensure!(Client::new(&cluster.address(leader)).insist("SET a 1").is_ok(), "write failed");
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         cluster.kill_replica(leader);
         let mut client = Client::new(&cluster.address(cluster.leader()));
         ensure!(client.insist("SET b 2").is_ok(), "write failed after the failover");
@@ -88,7 +89,7 @@ pub(crate) fn deposed_leader(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Time limit of the control experiments. They depend on a race, which most runs win within
+/// The timeout for the control runs. They depend on hitting a race, which usually happens within
 /// seconds.
 const CONTROL_SECONDS: &str = "180";
 

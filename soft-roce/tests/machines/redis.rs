@@ -1,4 +1,5 @@
-//! Redis' client programs against a cluster, and the network path of its records.
+//! Runs the Redis command-line clients against a cluster, and checks which network path the records
+//! take.
 
 use crate::cluster::Cluster;
 use crate::{REPLICAS, STEP_TIMEOUT};
@@ -7,7 +8,8 @@ use quorate_soft_roce::{Count, Host, Lab, Traffic};
 use quorate_support::server::client::{Client, Reply};
 use std::process::Command;
 
-/// Attempts before elections during a load count as a failure. A busy machine causes some.
+/// How often we retry a load that was disturbed by an election before the test fails. A busy
+/// machine causes occasional elections.
 const ATTEMPTS_MAX: u32 = 3;
 /// Number of writes of 1000 bytes to the leader.
 const WRITES: u64 = 1_000;
@@ -22,15 +24,15 @@ fn redis(program: &str, address: &str, arguments: &[&str]) -> Result<String> {
     Ok(text)
 }
 
-/// Runs `act`, and repeats it if the leader or a channel changed meanwhile.
+/// Runs `action`, and retries it if the leader or a channel changed in the meantime.
 pub(crate) fn under_one_leader<T>(
     cluster: &Cluster<'_>,
-    act: impl Fn(u16) -> Result<T>,
+    action: impl Fn(u16) -> Result<T>,
 ) -> Result<T> {
     for attempt in 1.. {
         let leader = cluster.leader();
         let before = cluster.changes()?;
-        let result = act(leader);
+        let result = action(leader);
         // `redis-benchmark` stops at the first error, which an election may cause.
         if cluster.changes()? == before || attempt == ATTEMPTS_MAX {
             return result.context(format!("leader {leader}"));
@@ -76,7 +78,7 @@ fn sent_packets(host: &Host) -> Result<u64> {
 /// leader is killed.
 pub(crate) fn one_host_rdma(lab: &Lab) -> Result<()> {
     Cluster::with(lab, "rdma", "file", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
 
         let batches = || {
             let reports = (1..=REPLICAS).filter_map(|number| cluster.report(number));
@@ -109,7 +111,7 @@ pub(crate) fn one_host_rdma(lab: &Lab) -> Result<()> {
         }
 
         cluster.start_replica(leader)?;
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         cluster.converged();
         Ok(())
     })
@@ -132,7 +134,7 @@ fn write_load(cluster: &Cluster<'_>) -> Result<()> {
 /// Records use RDMA and not TCP, as counted by the switch.
 pub(crate) fn redis_rdma(lab: &Lab) -> Result<()> {
     Cluster::with(lab, "rdma", "file", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         run_redis_clients(cluster)?;
 
         let (rdma, tcp) = under_one_leader(cluster, |leader| {
@@ -153,11 +155,11 @@ pub(crate) fn redis_rdma(lab: &Lab) -> Result<()> {
     })
 }
 
-/// A failed queue pair of the leader ends its data channel. The channel returns over RDMA, and no
-/// write is lost.
+/// When one of the leader's queue pairs fails, its data channel closes. The channel must reconnect
+/// over RDMA without losing any write.
 pub(crate) fn pair_fails(lab: &Lab) -> Result<()> {
     Cluster::with(lab, "rdma", "file", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         let leader = cluster.leader();
         let follower = cluster.follower();
         let naks = || lab.network().count(follower, leader).naks;
@@ -173,7 +175,7 @@ pub(crate) fn pair_fails(lab: &Lab) -> Result<()> {
             (cluster.changes().ok()? != changes_before).then_some(())
         });
 
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         let mut client = Client::new(&cluster.address(cluster.leader()));
         assert_eq!(client.insist("GET after"), Reply::text("failure"));
         cluster.converged();
@@ -184,12 +186,12 @@ pub(crate) fn pair_fails(lab: &Lab) -> Result<()> {
 /// RDMA fails while TCP works: the channels fall back to TCP, and return to RDMA afterwards.
 pub(crate) fn rdma_lost(lab: &Lab) -> Result<()> {
     Cluster::with(lab, "rdma", "file", |cluster| {
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
 
         for host in 1..=3 {
             lab.network().isolate(host, Traffic::Rdma);
         }
-        cluster.wait_for_carriers((0, 6));
+        cluster.wait_for_transports((0, 6));
 
         let leader = cluster.leader();
         let before = sent(lab, leader);
@@ -198,7 +200,7 @@ pub(crate) fn rdma_lost(lab: &Lab) -> Result<()> {
         ensure!(tcp >= 2 * WRITES * 1000, "only {tcp} bytes over TCP");
 
         lab.network().heal();
-        cluster.wait_for_carriers((6, 0));
+        cluster.wait_for_transports((6, 0));
         let leader = cluster.leader();
         let before = sent(lab, leader);
         write_load(cluster)?;

@@ -1,16 +1,16 @@
-//! Comparison of TCP with RDMA, and of active with passive followers, in the same virtual machines.
-//! Only the ratios are meaningful.
+//! Compares TCP with RDMA, and active with passive followers, in the same virtual machines. Only
+//! the ratios are meaningful.
 
 use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;
 use anyhow::{Context, Result};
 use quorate_soft_roce::{Host, Lab, Program};
 
-/// Number of clients and of writes per turn. Each client waits for the acknowledgement of its
-/// write.
+/// The number of clients and of writes per round. Each client waits for its write to be
+/// acknowledged.
 const LOADS: [(u32, u32); 2] = [(20, 2_000), (1, 200)];
 
-/// Maximum number of invalid turns.
+/// Maximum number of invalid rounds.
 const INVALID_TURNS_MAX: u32 = 3;
 
 /// Result of a load: writes per second, and latencies in milliseconds.
@@ -24,15 +24,15 @@ struct Figures {
     frames: f64,
 }
 
-/// Turns per side. The variable `QUORATE_TURNS` overrides it.
+/// Rounds per side. The variable `QUORATE_ROUNDS` overrides it.
 fn turns() -> usize {
-    std::env::var("QUORATE_TURNS").ok().and_then(|text| text.parse().ok()).unwrap_or(1)
+    std::env::var("QUORATE_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
 pub(crate) fn run(lab: &Lab) -> Result<()> {
     compare(lab, ["tcp", "rdma"], |lab, transport, test| {
         Cluster::with(lab, transport, "file", |cluster| {
-            cluster.wait_for_carriers(if transport == "tcp" { (0, 6) } else { (6, 0) });
+            cluster.wait_for_transports(if transport == "tcp" { (0, 6) } else { (6, 0) });
             test(cluster)
         })
     })
@@ -42,7 +42,7 @@ pub(crate) fn run(lab: &Lab) -> Result<()> {
 pub(crate) fn passive(lab: &Lab) -> Result<()> {
     compare(lab, ["active", "passive"], |lab, followers, test| {
         Cluster::in_memory(lab, followers, |cluster| {
-            cluster.wait_for_carriers((6, 0));
+            cluster.wait_for_transports((6, 0));
             if followers == "passive" {
                 crate::passive::wait_for_votes_by_completion(cluster);
             }

@@ -1,4 +1,4 @@
-//! Three virtual machines: faults of hosts and of the network between them.
+//! Tests host and network faults with three virtual machines.
 
 use crate::STEP_TIMEOUT;
 use crate::one_host::listening;

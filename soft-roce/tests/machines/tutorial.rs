@@ -1,23 +1,25 @@
-//! The RDMA tutorial on three hosts, whose replicas run under systemd with the shipped unit.
+//! Follows the RDMA tutorial on three hosts, with the replicas running under systemd from the unit
+//! file that we ship.
 //!
-//! The configuration and the commands are taken from the pages. Only the network differs.
+//! The configuration and commands are extracted from the documentation. Only the network is
+//! different.
 
 use crate::{STEP_TIMEOUT, wait_for};
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Host, Lab, Program};
 
-const SERVER_PAGE: &str = include_str!("../../../docs/tutorials/server.md");
-const RDMA_PAGE: &str = include_str!("../../../docs/tutorials/rdma.md");
+const SERVER_PAGE: &str = include_str!("../../../docs/start/server.md");
+const RDMA_PAGE: &str = include_str!("../../../docs/start/rdma.md");
 const UNIT: &str = include_str!("../../../deploy/quorate.service");
 
 const STATUS: &str = "quorate status --config /etc/quorate/replica.toml";
-const FALLBACK: &str = "uses tcp instead of rdma";
+const FALLBACK: &str = "fell back from rdma to tcp";
 
-/// What the package does, and what a boot would have done. The guests have no init system, so
-/// systemd runs in namespaces of its own, with no units but the one under test. The drop-in removes
-/// the dependencies on a whole boot, and none of the restrictions. The generators are hidden, since
-/// they would add units for the host's file systems. The state lies on the guest's disk, since a
-/// replica rejects a directory in memory.
+/// Does what installing the package and booting would do. The guests have no init system, so we run
+/// systemd in its own namespaces, with only the unit under test. The drop-in removes the unit's
+/// dependencies on a full boot, but keeps all of its restrictions. We hide the generators, since
+/// they would add units for the host's file systems. The state directory is on the guest's disk,
+/// because a replica refuses a directory in memory.
 const INSTALL: &str = r#"set -e
 id quorate 2>/dev/null || useradd --system quorate
 mkdir -p /etc/quorate /etc/units/quorate.service.d /var/lib/quorate /quorate/disk/state
@@ -65,15 +67,15 @@ fn until_all_write(lab: &Lab) {
 
 /// Waits until the cluster is healthy, and both channels of all six links use RDMA.
 fn until_all_use_rdma(host: &Host) {
-    let carriers = r#"grep -cE '"(control_)?carrier": "rdma"'"#;
-    until(host, &format!("{STATUS}\n[ $({STATUS} --json | {carriers}) = 12 ]"));
+    let transports = r#"grep -cE '"(control_)?transport": "rdma"'"#;
+    until(host, &format!("{STATUS}\n[ $({STATUS} --json | {transports}) = 12 ]"));
 }
 
 pub(crate) fn rdma(lab: &Lab) -> Result<()> {
     std::fs::write(lab.share().join("quorate.service"), UNIT)?;
     let program = crate::built("quorate")?;
     let config = block(SERVER_PAGE, "# /etc/quorate/replica.toml")?;
-    // Each systemd ends when its handle is dropped.
+    // Each systemd is killed when its handle is dropped.
     let mut systemds = Vec::new();
     for host in lab.hosts() {
         let config = config.replacen("node = 1", &format!("node = {}", host.number()), 1);

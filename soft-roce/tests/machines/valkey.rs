@@ -1,4 +1,4 @@
-//! Valkey's unchanged client programs against a cluster, over RDMA.
+//! Runs Valkey's unmodified command-line clients against a cluster over RDMA.
 
 use crate::cluster::Cluster;
 use crate::redis::under_one_leader;
@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::Lab;
 use quorate_support::server::client::{Client, Reply};
 
-/// Names the directory of `valkey-cli` and `valkey-benchmark`. `.ci/valkey` builds them.
+/// The variable that points to the directory with `valkey-cli` and `valkey-benchmark`, which
+/// `.ci/valkey` builds.
 pub(crate) const DIRECTORY: &str = "QUORATE_VALKEY";
 
 /// The command line of a program that connects to a replica over RDMA.
@@ -17,7 +18,7 @@ fn line(cluster: &Cluster<'_>, program: &str, replica: u16) -> Result<String> {
     Ok(format!("'{directory}/{program}' --rdma -h {host} -p {}", client_port(replica)))
 }
 
-/// Runs a program on another host than that of the replica.
+/// Runs a program on a different host from the replica's.
 fn run(cluster: &Cluster<'_>, program: &str, replica: u16, arguments: &str) -> Result<String> {
     let line = format!("{} {arguments}", line(cluster, program, replica)?);
     cluster.host(replica % REPLICAS + 1).shell(&line, STEP_TIMEOUT)
@@ -31,7 +32,7 @@ pub(crate) fn clients(lab: &Lab) -> Result<()> {
                 ensure!(run(cluster, "valkey-cli", replica, "GET word")?.trim() == "here");
             }
 
-            // In sum, the values exceed the buffers of both ends.
+            // Together, the values are larger than the buffers at both ends.
             let value = "-t set,get -n 8 -c 1 -d 300000 --csv";
             let load = "-t set,get -n 2000 -c 10 -d 100 --csv";
             for arguments in [value, load, &format!("{load} -P 16")] {

@@ -1,9 +1,9 @@
-//! Command line of the crash explorer.
+//! The crash explorer's command line.
 #![forbid(unsafe_code)]
 
 use clap::Parser;
 use quorate_crash::log::{
-    Flips, LogSubject, corrupt_pairs, damage_every_file, flip_every_byte, try_mutants, workload,
+    Flips, LogSubject, corrupt_every_file, corrupt_pairs, flip_every_byte, try_mutants, workload,
 };
 use quorate_crash::store::{self, StoreSubject};
 use quorate_crash::{Budget, Statistics, Verdict, explore};
@@ -11,28 +11,29 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 #[derive(Parser, Debug)]
-#[command(version, about = "Recover the log from every image that a crash can leave")]
+#[command(version, about = "Test log recovery on every disk image that a crash can leave behind")]
 struct Arguments {
-    /// Run this many operations.
+    /// Number of operations in the workload.
     #[arg(long, default_value_t = 10_000)]
     operations: u64,
-    /// Seed of the workload and of all samples.
+    /// Seed for the workload and for sampling.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Sample this many images per crash point with more than 1024.
+    /// Number of disk images to sample at crash points that have more than 1024 possible images.
     #[arg(long, default_value_t = 64)]
     samples: u32,
     /// Number of threads.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Use only this medium: pmem, file, or (with --flips) paged.
+    /// Test only this storage backend: pmem, file, or (with --flips) paged.
     #[arg(long)]
     medium: Option<String>,
-    /// Also check that the explorer finds each mutant: a suppressed persist, or a wrong order.
+    /// Also check that the explorer catches each mutant (a skipped persist or reordered
+    /// operations).
     #[arg(long)]
     mutants: bool,
-    /// Instead of crashing, flip one bit of each byte of a log with this many records, damage
-    /// each of its files as a whole, and corrupt pairs of locations.
+    /// Test corruption instead of crashes, on a log with this many records: flip one bit in each
+    /// byte, corrupt each file as a whole, and corrupt pairs of locations.
     #[arg(long)]
     flips: Option<u64>,
 }
@@ -83,7 +84,8 @@ fn run_store(arguments: &Arguments, name: &str, subject: &StoreSubject) -> Resul
     print_verdicts(name, &verdicts, begin.elapsed().as_secs_f64())
 }
 
-/// Prints the result of each mutant. Fails if one that matters was missed, or a harmless one found.
+/// Prints each mutant's result. Fails if a harmful mutant was missed or a supposedly harmless one
+/// was caught.
 fn print_verdicts(name: &str, verdicts: &[Verdict], seconds: f64) -> Result<(), ()> {
     let mut found = 0;
     let mut wrong = 0;
@@ -116,7 +118,7 @@ fn flip_bits(records: u64, only: Option<&str>, jobs: usize) -> ExitCode {
         }
 
         let begin = Instant::now();
-        let flipped = damage_every_file(&subject, records).and_then(|cases| {
+        let flipped = corrupt_every_file(&subject, records).and_then(|cases| {
             println!("{name}: {cases} files short, missing, exchanged or older");
             // More records, so that every medium has several segments.
             println!("{name}: {} pairs of corruptions", corrupt_pairs(&subject, 4 * records)?);
@@ -125,10 +127,10 @@ fn flip_bits(records: u64, only: Option<&str>, jobs: usize) -> ExitCode {
         let seconds = begin.elapsed().as_secs_f64();
 
         match flipped {
-            Ok(Flips { bytes, damage, survived, unused }) => println!(
-                "{name}: flipped one bit in each of {bytes} bytes ({records} records): {damage} \
-                 reported as damage, {survived} repaired from the other superblock copy, {unused} \
-                 without effect; {seconds:.1} s"
+            Ok(Flips { bytes, corruption, survived, unused }) => println!(
+                "{name}: flipped one bit in each of {bytes} bytes ({records} records): \
+                 {corruption} reported as corruption, {survived} repaired from the other \
+                 superblock copy, {unused} without effect; {seconds:.1} s"
             ),
             Err(fault) => {
                 println!("{name}: VIOLATION: {fault}");

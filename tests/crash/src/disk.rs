@@ -1,11 +1,11 @@
-//! Simulated device: which bytes are durable, which are visible, and which of the rest a crash
-//! keeps.
+//! A simulated storage device. It tracks which bytes are durable and which are merely visible, and
+//! works out what can survive a crash.
 
 use crate::recorder::Event;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Guarantees of a medium at a crash.
+/// What a storage backend guarantees in a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CrashModel {
     /// Size in bytes of the aligned units that survive completely or not at all: 8 for persistent
@@ -25,7 +25,7 @@ pub struct Image {
     pub(crate) unreadable: Vec<(u32, std::ops::Range<usize>)>,
 }
 
-/// A change of names that is not durable yet. Only mutants leave one.
+/// A create, rename or remove that is not durable yet. Only mutants leave these behind.
 #[derive(Clone, Debug)]
 enum NameChange {
     Add(String, u32),
@@ -94,7 +94,7 @@ fn put(bytes: &mut Arc<Vec<u8>>, at: usize, value: &[u8]) {
 pub(crate) struct VolatileUnit {
     area: u32,
     index: u32,
-    /// Number of possible values besides the durable one.
+    /// Number of possible values in addition to the durable one.
     pub(crate) values: u32,
 }
 
@@ -215,14 +215,15 @@ impl Disk {
 
     /// The units of an area that hold a copy of the watermark.
     ///
-    /// They are rarely synced. As volatile units they would multiply the images of every crash
-    /// point by all their versions, so each alternates between its oldest and its newest.
+    /// These units are rarely synced. Treating them like other volatile units would multiply every
+    /// crash point's images by all their versions, so each just alternates between its oldest and
+    /// newest version.
     fn watermark_units(&self, area: u32) -> Vec<u32> {
         let offsets = if self.name_of(area) == "superblock" { &WATERMARKS[..] } else { &[] };
         offsets.iter().map(|offset| (offset / self.model.unit) as u32).collect()
     }
 
-    /// All units with several possible values after a crash, except those of the watermark.
+    /// All units that can have several values after a crash, except the watermark's units.
     pub(crate) fn volatile(&self) -> Vec<VolatileUnit> {
         let mut volatile = Vec::new();
         for (area, contents) in &self.areas {

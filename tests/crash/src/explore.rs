@@ -1,5 +1,5 @@
-//! Exploration of a recorded run: every crash point, every possible image, and a recovery from
-//! each.
+//! Explores a recorded run: at every crash point, it enumerates the possible disk images and runs
+//! recovery on each.
 
 use crate::disk::{CrashModel, Disk, Image, VolatileUnit};
 use crate::random::Random;
@@ -31,7 +31,8 @@ pub trait Subject: Sync {
     fn acknowledges(&self, mark: &Self::Mark) -> bool;
 
     /// Recovers from the medium and compares the result with the expected state. With `continues`,
-    /// also writes more and reopens. All of this is recorded, so that it can be explored in turn.
+    /// also writes more and reopens. All of this is recorded, so that crashes during it can be
+    /// explored too.
     ///
     /// # Errors
     /// Describes the difference.
@@ -42,9 +43,8 @@ pub trait Subject: Sync {
         continues: bool,
     ) -> Result<(), String>;
 
-    /// Name of the call in the code that issued an operation, derived from the affected area and
-    /// the phase of the run. `None` means that the subject does not know the call, which is a
-    /// fault.
+    /// Identifies the call site that issued an operation, based on the affected area and the phase
+    /// of the run. `None` means that the subject does not recognize the call, which is an error.
     fn site(&self, model: &Self::Model, durable: &Durable<'_>) -> Option<String>;
 }
 
@@ -84,10 +84,10 @@ pub enum Durable<'a> {
     },
 }
 
-/// Extent of an exploration.
+/// How thorough an exploration is.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
-    /// Maximum number of images of a crash point up to which all are tried.
+    /// If a crash point has at most this many images, all of them are tried.
     pub exhaustive: u64,
     /// Number of images to sample at other crash points.
     pub samples: u32,
@@ -134,7 +134,7 @@ pub struct Statistics {
     pub nested_images: BTreeMap<u32, u64>,
     /// Recoveries whose crashes were explored.
     pub nested_runs: u64,
-    /// Those of `nested_runs` that followed a process crash.
+    /// How many of `nested_runs` followed a process crash.
     pub process_crashes: u64,
     /// Number of operations per site, in the run and in recoveries.
     pub sites: BTreeMap<String, u64>,
@@ -212,8 +212,8 @@ const UNITS_SHOWN: usize = 16;
 const RUN_LENGTH: usize = 64;
 
 impl<'a, S: Subject> Explorer<'a, S> {
-    /// Creates an explorer. With `suppressed`, operations of that site make nothing durable: a
-    /// mutant, which the exploration must find.
+    /// Creates an explorer. If `suppressed` is set, that site's operations make nothing durable.
+    /// This is a mutant that the exploration must catch.
     #[must_use]
     pub fn new(
         subject: &'a S,
@@ -403,7 +403,7 @@ impl<'a, S: Subject> Explorer<'a, S> {
                     volatile.iter().zip(&kept).filter(|(_, kept)| **kept > 0).collect();
                 let some = &kept[..kept.len().min(UNITS_SHOWN)];
                 format!(
-                    "{changes} changes of names, {} of {} volatile units kept: {some:?}",
+                    "{changes} directory changes, {} of {} volatile units kept: {some:?}",
                     kept.len(),
                     volatile.len()
                 )
@@ -470,7 +470,7 @@ impl<'a, S: Subject> Explorer<'a, S> {
         })
     }
 
-    /// Samples which volatile values survive. The first samples are those that reveal most faults.
+    /// Samples which volatile values survive. The patterns that reveal the most bugs come first.
     fn sample(&mut self, number: u64, volatile: &[VolatileUnit], kept: &mut [u32]) {
         let count = volatile.len() as u64;
         match number {

@@ -1,27 +1,31 @@
-//! Crash explorer: runs the real recovery on every image that a crash can leave.
+//! The crash explorer runs the real recovery code on every disk image that a crash can leave
+//! behind.
 //!
-//! A run of the real log is recorded by a [`Recorder`], a [`Medium`](quorate_pmem_log::Medium) that
-//! logs every write, persist and change of names. [`explore`] stops the run after each operation,
-//! enumerates the images that the medium's contract allows at this point, and recovers from each.
-//! The recovered log must be the one before or after the operation in progress, contain everything
-//! acknowledged (the rule of PoWER, OSDI 2025), and accept further writes. Recoveries are recorded
-//! and crashed in turn, up to a configured depth.
+//! First, a [`Recorder`] records a run of the real log. It is a
+//! [`Medium`](quorate_pmem_log::Medium) that notes every write, persist and directory operation.
+//! Then [`explore`] stops the run after each operation, enumerates the images that the storage
+//! contract allows at that point, and recovers from each one. The recovered log must match the
+//! state either before or after the interrupted operation, contain everything that was acknowledged
+//! (the rule from PoWER, OSDI 2025), and accept further writes. Recoveries are recorded and crashed
+//! too, up to a configurable depth.
 //!
 //! # Crash model
-//! An aligned unit (8 bytes of persistent memory, a 512-byte sector of a disk) that was written but
-//! not persisted holds its durable value or any value written since. A change of names is durable
-//! when it returns; a file whose creation was interrupted may be short. If only the process
-//! crashed, the next one sees all writes, but a later power loss can still drop them.
+//! Storage consists of aligned units: 8 bytes for persistent memory, or a 512-byte sector for a
+//! disk. After a crash, a unit that was written but not persisted may hold its durable value or any
+//! value written since. Creating, renaming or removing a file is durable once the call returns, but
+//! a file whose creation was interrupted may be short. If only the process crashed, the next
+//! process sees all writes, although a later power loss can still drop them.
 //!
 //! # Finding a missing flush
-//! Each operation that makes something durable has a *site*. Suppressing a site makes its
-//! operations persist nothing, and the explorer must then find an image that recovers to a wrong
-//! log. The tests suppress every site in turn, and compare the list of sites with the calls in the
+//! Every operation that makes something durable is attributed to its call site. If we suppress a
+//! site so that it persists nothing, the explorer must find an image that recovers to a wrong log.
+//! The tests suppress each site in turn, and check the list of sites against the calls in the
 //! source.
 //!
 //! # Not covered
-//! Whether a medium keeps its contract (covered by its own tests and by tests on real devices), and
-//! bytes that change after they were stored (covered by `pmem-log/tests` and `tests/fuzz`).
+//! The explorer assumes that a storage backend keeps its contract, which is checked by the
+//! backend's own tests and by tests on real devices. Bytes that change after they were stored are
+//! covered by `pmem-log/tests` and `tests/fuzz`.
 #![forbid(unsafe_code)]
 
 mod disk;

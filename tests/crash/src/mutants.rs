@@ -1,4 +1,4 @@
-//! Mutants: runs with one deliberate error, which the explorer must find.
+//! A mutant is a run with one deliberate bug, which the explorer must catch.
 
 use crate::disk::{CrashModel, Disk, Image};
 use crate::explore::{Budget, Durable, Statistics, Subject, Violation, explore};
@@ -12,7 +12,7 @@ pub struct Reorder {
     pub name: &'static str,
     /// The operations that happen too late.
     pub(crate) moved: &'static [&'static str],
-    /// They move behind the next of these operations.
+    /// The moved operations are placed after the next of these operations.
     pub(crate) behind: &'static [&'static str],
     /// Move them only if no other operation is between.
     pub(crate) adjacent: bool,
@@ -37,7 +37,7 @@ impl Reorder {
             }
 
             let is_behind = self.behind.contains(&label.as_str());
-            // A write without a site is never synced, as that of the watermark.
+            // A write without a site, such as a watermark write, is never synced.
             let is_unordered = matches!(event, Event::Write { .. }) && label.is_empty();
             if !is_behind && self.adjacent && !is_unordered && !matches!(event, Event::Mark(_)) {
                 reordered.extend(held.drain(..));

@@ -1,4 +1,4 @@
-//! Random numbers that repeat by their seed.
+//! A seeded, reproducible random number generator.
 
 use quorate_consensus::prng::Prng;
 

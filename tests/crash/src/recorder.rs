@@ -1,4 +1,4 @@
-//! A medium over an [`Image`] that records every operation.
+//! A storage backend that is backed by an [`Image`] and records every operation.
 
 use crate::disk::Image;
 use parking_lot::{Mutex, MutexGuard};

@@ -1,4 +1,4 @@
-//! The checkpoint store as a subject.
+//! Plugs the checkpoint store into the crash explorer.
 //!
 //! The workload writes checkpoints, receives them block by block, installs and prunes them. A
 //! recovery must return every installed checkpoint, and may return the one that was being
@@ -150,8 +150,8 @@ impl Model {
     }
 
     fn check(&self, subject: &StoreSubject, store: &CheckpointStore) -> Result<(), String> {
-        if !store.damaged().is_empty() {
-            return Err(format!("the crash damaged checkpoints: {:?}", store.damaged()));
+        if !store.corrupted().is_empty() {
+            return Err(format!("the crash corrupted checkpoints: {:?}", store.corrupted()));
         }
 
         // Every checkpoint has its complete image.
@@ -161,7 +161,7 @@ impl Model {
             found.insert(checkpoint.id.slot, checkpoint.log_from);
         }
 
-        // The needed ones exist, and no other than the one being installed was added.
+        // All required checkpoints exist, and the only new one is the one being installed.
         let installing = self.current.map(|(slot, _)| slot).zip(self.installing);
         if let Some(lost) = self.needed().iter().find(|slot| !found.contains_key(slot)) {
             return Err(format!("the checkpoint at {lost} is missing: {found:?}"));
@@ -242,7 +242,7 @@ impl<'a> Run<'a> {
         model.observe(&Mark::Phase(Phase::Opening));
 
         let store = CheckpointStore::open(medium(recorder), KEEP)
-            .map_err(|error| format!("the store does not open: {error}"))?;
+            .map_err(|error| format!("cannot open the store: {error}"))?;
         before.check(subject, &store)?;
 
         let mut run = Self { subject, recorder, model, store };
@@ -391,7 +391,8 @@ impl Model {
             Mark::Recovered(found, partial) => {
                 self.installed = found.iter().copied().collect();
                 self.installing = None;
-                // Blocks that are visible need not be durable: rely only on those accepted before.
+                // Visible blocks may not be durable, so rely only on those that were accepted
+                // before.
                 let is_same = partial.map(|(slot, _)| slot) == self.current.map(|(slot, _)| slot);
                 self.taken = if is_same { self.taken } else { 0 };
                 let blocks = |slot| self.current.filter(|it| it.0 == slot).map_or(0, |it| it.1);
@@ -556,6 +557,6 @@ pub fn try_mutants(
     verdicts
 }
 
-/// Harmless sites that a deep search may still find: only three crashes in a row, two of them
-/// during a recovery, show the difference. Both results are accepted.
+/// Harmless sites that a deep search may still flag. It takes three crashes in a row, two of them
+/// during recovery, to show a difference, so we accept either result.
 const RARELY_FOUND: [&str; 1] = ["remove a part, pruning"];

@@ -1,5 +1,5 @@
-//! Every call of the log that makes something durable is a site, and the explorer finds a wrong log
-//! when any of them is suppressed.
+//! Checks that the explorer knows every call with which the log makes something durable, and that
+//! it detects a wrong log when any of these calls is suppressed.
 use quorate_crash::log::{LogSubject, try_mutants, workload};
 use quorate_crash::{Budget, explore};
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ const CALLS: [(&str, &str, usize, &[&str]); 14] = [
         2,
         &["rename a spare to segment", "rename a segment to spare"],
     ),
-    // Two of them free the space of a spare after an error: the next opening removes it otherwise.
+    // Two of these free a spare's space after an error. Otherwise the next open would remove it.
     ("segments.rs", "medium.remove(", 4, &["remove a segment, trimming"]),
     (
         "superblock.rs",

@@ -1,5 +1,5 @@
-//! Every call of the checkpoint store that makes something durable is a site, and the explorer
-//! finds a wrong store when any of them is suppressed.
+//! Checks that the explorer knows every call with which the checkpoint store makes something
+//! durable, and that it detects a wrong result when any of these calls is suppressed.
 use quorate_crash::store::{HARMLESS, StoreSubject, try_mutants, workload};
 use quorate_crash::{Budget, explore};
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Runs the target that `QUORATE_TARGET` names under libFuzzer.
+//! Runs the fuzz target given in `QUORATE_TARGET` under libFuzzer.
 #![no_main]
 
 use quorate_fuzz::{TARGETS, Target};
@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 static TARGET: LazyLock<Target> = LazyLock::new(|| {
     let name = std::env::var("QUORATE_TARGET").unwrap_or_default();
     let found = TARGETS.into_iter().find(|target| target.name == name);
-    found.expect("set QUORATE_TARGET to a target of tests/fuzz/README.md")
+    found.expect("set QUORATE_TARGET to one of the targets in tests/fuzz/README.md")
 });
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| (TARGET.run)(data));

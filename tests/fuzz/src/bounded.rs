@@ -1,4 +1,4 @@
-//! Runs the fuzz targets for a limited time on stable Rust. CI does so for every change.
+//! Runs the fuzz targets for a limited time on stable Rust. CI runs this for every change.
 //!
 //! ```text
 //! bounded --seconds 40                  run all targets, 40 seconds in total
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Time limit of one execution. Exceeding it is a finding.
+/// Timeout for one execution. Exceeding it is a finding.
 const EXECUTION_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -176,7 +176,7 @@ fn report(name: &str, input: &[u8]) {
     );
 }
 
-/// Reports an execution that exceeds the time limit.
+/// Reports an execution that times out.
 struct Watchdog {
     /// Start of the current execution: milliseconds since `start` plus 1, or 0 if none runs.
     since: Arc<AtomicU64>,

@@ -1,4 +1,4 @@
-//! Checkpoints on a medium with damaged or forged contents.
+//! Fuzzes the checkpoint store with corrupt or forged files.
 
 use crate::Input;
 use crate::input::{overwrite, put_piece};
@@ -19,7 +19,7 @@ const BLOCK_FIELDS: [(usize, usize); 9] =
 const CERTIFICATE_FIELDS: [(usize, usize); 9] =
     [(8, 4), (16, 8), (24, 8), (32, 8), (40, 8), (48, 8), (56, 8), (12, 4), (64, 8)];
 
-/// Writes a checkpoint, then damages or forges blocks and certificates. Reads must return a prefix
+/// Writes a checkpoint, then corrupts or forges blocks and certificates. Reads must return a prefix
 /// of the image, and all of it unless an error is reported. Every call must terminate, and a peer
 /// must receive the image or an error.
 pub fn checkpoint(data: &[u8]) {
@@ -55,7 +55,7 @@ pub fn checkpoint(data: &[u8]) {
 
         assert_eq!(store.verify(&found).is_ok(), ended);
         send(&store, &found, (!forged).then_some(&image));
-        store.mark_damaged(found.id.slot);
+        store.mark_corrupt(found.id.slot);
     }
     let _ = store.prune(&[]);
 
@@ -78,7 +78,7 @@ fn change(areas: &mut Image, input: &mut Input<'_>) -> bool {
     let block = if is_certificate { 0 } else { input.below((area.len() / BLOCK_BYTES).max(1)) };
 
     match input.u8() % 4 {
-        // Damage a byte without updating the checksum.
+        // Corrupt a byte without updating the checksum.
         0 => {
             let at = input.below(area.len().max(1));
             let change = input.u8();
@@ -142,7 +142,7 @@ fn send(store: &CheckpointStore, checkpoint: &Checkpoint, image: Option<&Vec<u8>
     let whole = peer.reader(&installed).is_ok_and(|mut from| from.read_to_end(&mut read).is_ok());
     assert!(whole, "the installed checkpoint cannot be read");
     if let Some(image) = image {
-        assert_eq!(&read, image, "the peer has another image");
+        assert_eq!(&read, image, "the peer received a different image");
     }
 }
 

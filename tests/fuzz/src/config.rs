@@ -1,4 +1,4 @@
-//! The configuration file.
+//! Fuzzes the configuration file parser.
 
 use quorate_cli::config::Config;
 
@@ -23,7 +23,7 @@ pub fn config(data: &[u8]) {
 
 /// The documented example, a minimal file, and an invalid one.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let page = include_str!("../../../docs/configuration.md");
+    let page = include_str!("../../../docs/reference/configuration.md");
     let example = page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next());
     let minimal = "[replica]\nnode = 1\ndirectory = \"d\"\n\n[[member]]\nnode = 1\n\
                    peer = \"a:1\"\nclient = \"a:2\"\n";

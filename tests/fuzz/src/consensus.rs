@@ -1,4 +1,4 @@
-//! Formats of the core: command batches, session commands, the bootstrap record.
+//! Fuzzes the consensus core's formats: command batches, session commands and the bootstrap record.
 
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{

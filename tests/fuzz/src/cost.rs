@@ -1,15 +1,15 @@
-//! Searches for commands whose time the store does not count.
+//! Searches for commands that take much longer than the store estimates.
 //!
 //! ```text
 //! cost --seconds 60 --limit-ms 50
 //! ```
 //!
-//! One store receives random commands of up to 8 MiB, the limit of the server. A large command may
-//! take long, but the store must notice that: its count of work ends the log entry.
-//! So the search looks at the time beyond [`ERROR_FACTOR`] times that count, and
-//! varies the commands that have most of it. The time is processor time of this thread: what other
-//! threads free does not count. A command above the limit is repeated, and reported if it stays
-//! above.
+//! We feed one store with random commands of up to 8 MiB, which is the server's limit. A large
+//! command is allowed to be slow, but the store must notice, because it uses its work counter to
+//! decide where a log entry ends. The search therefore looks at how far a command's time exceeds
+//! [`ERROR_FACTOR`] times the counted work, and mutates the worst commands. We measure this
+//! thread's CPU time, so memory freed on other threads does not count. A command that exceeds the
+//! limit is run again, and reported if it stays above the limit.
 #![forbid(unsafe_code)]
 
 use bytes::BytesMut;
@@ -19,11 +19,11 @@ use rustix::time::{ClockId, clock_gettime};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// That of the server.
+/// The same allocator as the server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// By this factor the count of work may be too low.
+/// The work counter may underestimate by up to this factor.
 const ERROR_FACTOR: u32 = 8;
 /// Longest encoded command.
 const COMMAND_BYTES_MAX: usize = 8 << 20;
@@ -33,9 +33,9 @@ const MEMORY_MAX: u64 = 3 << 30;
 const SMALL_KEYS: u32 = 500_000;
 const LARGE_VALUES: u32 = 150;
 const LONG_KEYS: u32 = 100;
-/// Long keys that one command can name.
+/// Maximum number of long keys in one command.
 const LONG_KEYS_MAX: u32 = 7;
-/// Recipes that are kept to vary them.
+/// Number of recipes kept for mutation.
 const KEPT: usize = 24;
 /// Further executions of an expensive command. The fastest one counts.
 const REPETITIONS: usize = 3;
@@ -43,10 +43,10 @@ const REPETITIONS: usize = 3;
 /// How to build a command. Every value is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Recipe {
-    /// The command; for a transaction the one that it repeats.
+    /// The command, or for a transaction, the command that it repeats.
     kind: u8,
     in_transaction: bool,
-    /// Which keys it names.
+    /// Which keys the command uses.
     keys: u8,
     count: u32,
     /// Length of a value or a pattern.
@@ -58,7 +58,7 @@ struct Recipe {
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     recipe: Recipe,
-    /// The time that the count of work does not cover.
+    /// The time that the work counter does not account for.
     time: Duration,
     request_bytes: usize,
     reply_bytes: usize,
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
 
     let [seconds, limit_ms, seed] = options;
     let mut search = Search::new(seed.max(1), Duration::from_millis(limit_ms));
-    // Only now: filling the store can take longer than a short search.
+    // Start the clock only now, because filling the store can take longer than a short search.
     let until = Instant::now() + Duration::from_secs(seconds);
     let mut executions = 0u64;
     let mut findings = 0;
@@ -97,7 +97,7 @@ fn main() -> ExitCode {
         findings += u32::from(!search.step());
     }
 
-    println!("{executions} commands, those with the most time that was not counted:");
+    println!("ran {executions} commands; these had the most uncounted time:");
     for Measured { recipe, time, request_bytes, reply_bytes } in search.kept.iter().take(10) {
         println!("{time:>10.1?} {request_bytes:>9} B -> {reply_bytes:>9} B  {recipe:?}");
     }
@@ -346,7 +346,7 @@ impl Recipe {
     }
 }
 
-/// Processor time of this thread.
+/// This thread's CPU time.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)

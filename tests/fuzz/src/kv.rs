@@ -1,4 +1,4 @@
-//! The key-value store: encoded commands, their execution, and images.
+//! Fuzzes the key-value store: decoding commands, executing them, and restoring checkpoint images.
 
 use crate::{Input, put_piece};
 use bytes::BytesMut;
@@ -159,7 +159,8 @@ fn commands() -> Vec<Vec<u8>> {
     commands
 }
 
-/// Every command of the table, most on the key of their kind, behind commands that fill these.
+/// Every command in the table, mostly on a key of the right type, preceded by commands that
+/// populate those keys.
 fn operations() -> Vec<Vec<u8>> {
     let fills = [
         "set a 5",

@@ -1,12 +1,13 @@
 //! Fuzz targets for every parser of untrusted bytes in Quorate.
 //!
-//! A target is a function of bytes that must not panic, whatever they are. Most targets also check
-//! the result: a decoded message encodes to the same bytes, a ring returns only shipped records,
-//! and a damaged log still returns its intact entries. Data behind a checksum is fuzzed twice:
-//! unchanged, and with the checksum recomputed, so that the code behind it is reached.
+//! A target is a function that takes arbitrary bytes and must never panic. Most targets also check
+//! the result. For example, a decoded message must encode to the same bytes, a ring must return
+//! only records that were sent, and a corrupt log must still return its intact entries. Checksummed
+//! data is fuzzed both as it is and with the checksum recomputed, so that the fuzzer gets past the
+//! check.
 //!
-//! Two drivers run the targets: `bounded`, for a limited time on stable Rust, and `guided`, under
-//! libFuzzer with coverage guidance. See `tests/fuzz/README.md`.
+//! There are two drivers. `bounded` runs the targets for a limited time on stable Rust, and
+//! `guided` runs them under libFuzzer with coverage guidance. See `tests/fuzz/README.md`.
 #![forbid(unsafe_code)]
 
 mod checkpoint;

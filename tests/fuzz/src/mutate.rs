@@ -1,4 +1,4 @@
-//! Random mutations of inputs for the bounded driver, repeatable by seed.
+//! Mutates inputs for the bounded driver. The mutations are random but reproducible from a seed.
 
 use quorate_transport::integrity::Randomness;
 

@@ -1,4 +1,4 @@
-//! Control messages and immediate data of the peer of an RDMA stream.
+//! Fuzzes the control messages and immediate data that an RDMA stream receives from its peer.
 
 use crate::Input;
 use quorate_transport_rdma::stream::protocol::{Buffer, CREDITS, MESSAGE_BYTES, Protocol};
@@ -52,7 +52,7 @@ pub fn rdma_stream(data: &[u8]) {
             _ => {
                 let messages: Vec<_> =
                     std::iter::from_fn(|| protocol.next_message()).take(4).collect();
-                assert!(messages.len() < 4, "the peer causes messages without end");
+                assert!(messages.len() < 4, "the peer can trigger an endless stream of messages");
                 if messages.iter().any(|message| message[..2] == REGISTER_MEMORY) {
                     assert!(unread.is_empty(), "unread bytes may be overwritten");
                     unread = 0..0;

@@ -1,4 +1,4 @@
-//! Readers of the ring and the row, over memory that a faulty peer can overwrite.
+//! Fuzzes the ring and row readers, whose memory a faulty peer can overwrite.
 
 use crate::Input;
 use crate::input::overwrite;
@@ -23,7 +23,8 @@ const READER: NodeId = NodeId(2);
 const RING_BYTES: usize = 2048;
 const HEADER_BYTES: usize = 64;
 const TABLE_ENTRY_BYTES: usize = 16;
-/// A wall clock. The halves of another value could look like the row of an earlier release.
+/// A wall clock reading. With an arbitrary value, its two halves could look like a row from an
+/// earlier release.
 const CLOCK_MS: u64 = 1_700_000_000_000;
 /// Maximum length of a value that fits in the short ring.
 const VALUE_BYTES_MAX: usize = 600;

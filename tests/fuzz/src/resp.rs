@@ -1,4 +1,4 @@
-//! The Redis protocol: the request parser and complete client connections.
+//! Fuzzes the Redis protocol, both in the request parser alone and over whole client connections.
 
 use crate::Input;
 use bytes::{Bytes, BytesMut};
@@ -101,7 +101,7 @@ impl Backend for Single {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.run((count, &commands), |store, command, out| {
             let now = store.time_ms() + 1;
-            // As a leader without an interpreter does: a script that is not resolved is sent again.
+            // Behave like a leader without an interpreter: an unresolved script is sent again.
             let resolved = store.resolve(now, &[command], 8 << 20, &mut ());
             let command = resolved.first().and_then(Option::as_deref).unwrap_or(command);
             self.publisher.observe(store, |store| store.apply(now, command, out));

@@ -1,4 +1,4 @@
-//! Bytes received on a TCP connection from a peer.
+//! Fuzzes the bytes that a replica receives from a peer over TCP.
 
 use crate::Input;
 use crate::input::overwrite;

@@ -1,4 +1,4 @@
-//! Messages of the control channel.
+//! Fuzzes the decoder for control channel messages.
 
 use crate::input::overwrite;
 use bytes::{Bytes, BytesMut};

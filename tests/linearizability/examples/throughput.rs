@@ -1,5 +1,5 @@
-//! Throughput of the checker, on one thread and without the time to generate histories:
-//! `cargo run --release -p quorate-linearizability --example throughput`.
+//! Measures the checker's single-threaded throughput, excluding the time to generate histories. Run
+//! it with `cargo run --release -p quorate-linearizability --example throughput`.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! 128-bit fingerprints with a fixed seed, so that a search is the same in every run.
+//! 128-bit fingerprints. They use a fixed seed, so searches are reproducible.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 

@@ -145,15 +145,17 @@ fn parse<I: FromStr, O: FromStr>(line: &str) -> Result<Operation<I, O>, &'static
     let mut words = request.splitn(4, ' ');
 
     let client = words.next().and_then(|word| word.parse().ok()).ok_or("bad client number")?;
-    let call = words.next().and_then(|word| word.parse().ok()).ok_or("bad time of call")?;
-    let at = words.next().ok_or("no time of return")?;
+    let call = words.next().and_then(|word| word.parse().ok()).ok_or("invalid call time")?;
+    let at = words.next().ok_or("missing return time")?;
     let input = words.next().and_then(|word| word.parse().ok()).ok_or("bad input")?;
 
     let ret = match (at, output) {
         ("?", "?") => None,
-        ("?", _) | (_, "?") => return Err("an unknown outcome has neither time nor output"),
+        ("?", _) | (_, "?") => {
+            return Err("an unknown outcome must have `?` as both its time and its output");
+        }
         (at, output) => Some(Return {
-            at: at.parse().map_err(|_| "bad time of return")?,
+            at: at.parse().map_err(|_| "invalid return time")?,
             output: output.parse().map_err(|_| "bad output")?,
         }),
     };

@@ -5,9 +5,9 @@
 //! order that respects real time (an operation that returned before another was called comes first)
 //! and that the sequential [`Model`] accepts.
 //!
-//! The result is a [`Verdict`]: linearizable, a violation with a small counterexample that prints
-//! as a timeline, or undecided when a limit ran out. Undecided is never a pass: use more keys or
-//! fewer concurrent clients, or offer the order of the log to [`is_linearization`].
+//! The [`Verdict`] is either linearizable, a violation (with a small counterexample that prints as
+//! a timeline), or undecided because the search hit a limit. Never treat undecided as a pass. Use
+//! more keys or fewer concurrent clients, or pass the log's order to [`is_linearization`].
 //!
 //! ```
 //! use quorate_linearizability::{
@@ -33,7 +33,7 @@
 //! Linearizability is local (Herlihy and Wing, 1990, theorem 1), so each key is checked separately;
 //! operations on several keys are not supported. The search of one key is depth first (Wing and
 //! Gong, 1993), with a cache of visited configurations and just-in-time linearization (Lowe,
-//! "Testing for linearizability", 2017). The module `search` lists the pruned branches and why
+//! "Testing for linearizability", 2017). The `search` module lists the pruned branches and why
 //! pruning them is sound.
 //!
 //! An operation without a response may take effect at any time after its call, or never.
@@ -53,8 +53,8 @@
 //!
 //! On one shared core, this search checks 2.5 to 3.6 million operations per second with 10 clients
 //! and 10 keys, and about 50,000 with 20 clients on one key. It finds and minimizes a wrong read
-//! among 100,000 operations in 0.04 s. To repeat this, run
-//! `cargo run --release -p quorate-linearizability --example throughput`.
+//! among 100,000 operations in 0.04 s. To reproduce these numbers, run `cargo run --release -p
+//! quorate-linearizability --example throughput`.
 //!
 //! A test compares the search with the definition, by trying all orders of up to seven operations.
 

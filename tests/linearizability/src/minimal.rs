@@ -1,4 +1,4 @@
-//! Reduction of a violation to a readable counterexample.
+//! Shrinks a violation to a counterexample that is small enough to read.
 
 use std::fmt;
 
@@ -150,7 +150,7 @@ impl<M: Model> Reducer<'_, M> {
             else {
                 continue;
             };
-            // If another state was possible, the cut could report a violation that is none.
+            // If another state was possible, cutting here could report a false violation.
             let other = self.search(initial, before, Some(&state));
             let rest = self.search(state.clone(), after, None);
 

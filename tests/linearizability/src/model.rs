@@ -1,4 +1,4 @@
-//! Interface of a sequential specification.
+//! The trait for sequential specifications, which histories are checked against.
 
 use std::fmt;
 use std::hash::Hash;

@@ -5,11 +5,11 @@
 //! called before it may come next. The partition is linearizable when all returned operations are
 //! linearized. A configuration without a successor is abandoned, and the last step is undone.
 //!
-//! Pruned branches, and why pruning them is sound:
+//! The search prunes four kinds of branches:
 //!
-//! - *Visited configurations.* If a configuration with the same answered operations and the same
-//!   state was reached with the same unknown operations or a subset of them, any completion of this
-//!   one also completes that one.
+//! - *Visited configurations.* We skip a configuration if we have already reached the same answered
+//!   operations and state using the same unknown operations or a subset of them. Any way to
+//!   complete the new configuration would also have completed the earlier one.
 //! - *A read that matches the state* is linearized at once, without alternatives: an order that
 //!   places it later stays valid when it moves here. This does not hold for a write of the current
 //!   value, which may change the state when placed later.
@@ -258,8 +258,8 @@ impl<'a, M: Model> Search<'a, M> {
     /// Linearizes an operation, unless the result was visited before.
     fn linearize(&mut self, choice: Choice, after: M::State, resume: Option<Cursor>) -> bool {
         self.mark(choice, true);
-        // A sum instead of an exclusive or: a set whose fingerprint equals that of the state must
-        // not cancel it.
+        // Add instead of XOR, so that equal fingerprints of the set and the state do not cancel
+        // out.
 
         let key = self.linearized.wrapping_add(fingerprint::of(&after));
         if !self.visited.insert(key, &self.unknown.used) {

@@ -1,4 +1,4 @@
-//! Entry point of the checker and its result.
+//! The checker's entry point and result type.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Tests of the checker against a slower one, and with histories that contain violations.
+//! Tests the checker against a brute-force oracle, and on histories with known violations.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

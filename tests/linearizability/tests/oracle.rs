@@ -1,4 +1,4 @@
-//! The checker compared with a brute-force search over all orders of at most seven operations.
+//! Compares the checker with a brute-force search over all orders of up to seven operations.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -170,8 +170,8 @@ fn mutate(operations: &mut [KvOperation], random: &mut Random) {
 }
 
 fn config() -> ProptestConfig {
-    // The gate runs 20,000 cases; see `.ci/run`.
-    // A failure prints its input, so no file of seeds is needed.
+    // CI runs 20,000 cases (see `.ci/run`). A failure prints its input, so we don't need a seed
+    // file.
     ProptestConfig {
         failure_persistence: None,
         // The default is slow without optimization.

@@ -1,4 +1,5 @@
-//! Known violations of a replicated store, written by hand, and unusual histories that are legal.
+//! Hand-written histories with violations that are typical of a replicated store, plus some that
+//! look odd but are legal.
 
 use quorate_linearizability::generate::{Commands, Random, Workload, linearizable};
 use quorate_linearizability::{

@@ -1,4 +1,4 @@
-//! Cores for tests and benchmarks without a replica around them.
+//! Creates bare consensus cores, with no replica around them, for tests and benchmarks.
 
 use quorate_consensus::{
     Ballot, Configuration, Configurations, Incarnation, Member, Nanos, NodeId, Paxos, Restored,

@@ -1,4 +1,4 @@
-//! Cross-crate tests: protocol scenarios, random walks.
+//! Protocol tests that span several crates: scripted scenarios and random walks.
 #![forbid(unsafe_code)]
 
 mod cores;

@@ -1,6 +1,6 @@
-//! Passive followers in the core (rules B1 to B4): three replicas with logs in memory, and manual
-//! delivery of records, rows and messages. Write access to a ring lasts for one epoch of the
-//! channel.
+//! Scenarios for passive followers in the consensus core (rules B1 to B4). Three replicas keep
+//! their logs in memory, and the test delivers records, rows and messages by hand. Write access to
+//! a ring lasts for one connection epoch.
 
 use bytes::Bytes;
 use quorate_consensus::{
@@ -135,7 +135,7 @@ impl Three {
         self.core(node).promised()
     }
 
-    /// The next record from `from` to `to`, as it lies in the ring.
+    /// The next record from `from` to `to`, as it is stored in the ring.
     fn ship(&mut self, from: NodeId, to: NodeId) -> Accept {
         self.settle(from);
         let record = {
@@ -211,8 +211,8 @@ fn is_prepare(message: &Message) -> bool {
     matches!(message, Message::Prepare { .. })
 }
 
-/// Rules B1 and B2: a value that a completed write chose is reported to the next leader, although
-/// it was not read before.
+/// Rules B1 and B2: a value that was chosen by a completed write is reported to the next leader,
+/// even though the follower had not read it yet.
 pub fn completed_write_survives_a_leader_change() {
     let mut three = Three::led_by_a();
     let slot = three.propose(A, "unread");
@@ -241,8 +241,8 @@ pub fn fenced_leader_counts_writes_in_a_new_epoch_only() {
     three.talk(&[B, C]);
     three.fenced(B, A);
     three.talk(&[B, C]);
-    // A continues to write, and its writes fail. If they were reported as completed, it would count
-    // them: preventing this is the part of the transport.
+    // A keeps writing, and its writes fail. If they were reported as completed, A would count them.
+    // Preventing that is the transport's job.
     three.propose(A, "late");
     let late = three.ship(A, B);
     three.read(B, A, &late);
@@ -302,7 +302,7 @@ pub fn next_ballot_of_the_same_leader_needs_a_fence() {
     three.now = Nanos(three.now.0 + Nanos::from_millis(1_000).0);
 }
 
-/// Rule B2: in the ring, a record of the owner's next ballot follows those of its older ballot.
+/// Rule B2: in the ring, a record of the owner's next ballot follows its older ballot's records.
 pub fn record_of_the_next_ballot_needs_no_fence() {
     let mut three = Three::led_by_a();
     three.row(C, A);

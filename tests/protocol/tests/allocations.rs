@@ -1,7 +1,7 @@
-//! The replica's thread allocates nothing per command in the steady state.
+//! Checks that in steady state, the replica's thread does not allocate per command.
 //!
-//! Three replicas run on this thread, so that the counter sees only them. Requests are queued
-//! before the measurement, since clients do this on their own threads.
+//! All three replicas run on the test's thread, so the allocation counter sees only them. We queue
+//! the requests before measuring, because real clients do that on their own threads.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;

@@ -1,5 +1,5 @@
-//! The contracts of the core: tests reach all of them, and they hold for random states and
-//! messages.
+//! Checks that the tests reach every contract in the core, and that the contracts hold for random
+//! states and messages.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -228,7 +228,7 @@ impl Driven {
                 let mut record = Accept { ballot, first, commit_slot, values };
                 let due = self.core.commit_slot();
                 let gap = self.core.on_accept(self.now, NodeId(node), &mut record);
-                // Rule A3: only records behind a gap are rejected.
+                // Rule A3: only records after a gap are rejected.
                 assert!(gap.is_ok() || first > due.next(), "{gap:?} at {due:?}");
             }
             Event::LeaderRow { round, node, commit } => {

@@ -1,4 +1,4 @@
-//! Tests of the protocol with the core, replicas and transports.
+//! Protocol tests that combine the consensus core, replicas and transports.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

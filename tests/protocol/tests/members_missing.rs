@@ -1,4 +1,4 @@
-//! A replica that may have lost a membership change together with its newest checkpoint.
+//! Tests a replica that lost its newest checkpoint, and may have lost a membership change with it.
 
 use quorate_consensus::{
     Ballot, Configuration, Configurations, Incarnation, Member, Message, Nanos, NodeId, Paxos,
@@ -9,7 +9,7 @@ fn member(node: u16) -> Member {
     Member { node: NodeId(node), incarnation: Incarnation(node.into()) }
 }
 
-/// Has committed slot 20, and has the configurations of slot 5.
+/// A core that has committed slot 20 but only knows the configurations as of slot 5.
 fn core() -> Paxos {
     let bootstrap = Configuration::of_voters(1, (1..=3).map(member).collect());
     let restored = Restored {
@@ -61,12 +61,12 @@ fn incomplete_membership_history_prevents_campaigns() {
 
 // Rule N10.
 #[test]
-fn incomplete_membership_history_admits_strangers() {
+fn incomplete_membership_history_admits_unknown_peers() {
     let now = Nanos::from_millis(1);
-    assert!(!core().on_stranger(now, NodeId(9)));
+    assert!(!core().on_unknown_peer(now, NodeId(9)));
     let mut core = core();
     core.on_membership_history_lost(Slot(15));
-    assert!(core.on_stranger(now, NodeId(9)), "it may be a member that the gap has added");
+    assert!(core.on_unknown_peer(now, NodeId(9)), "it may be a member that the gap has added");
 }
 
 // Rule C11.

@@ -1,4 +1,4 @@
-//! Scenarios of passive followers, from `quorate_tests::passive`.
+//! Runs the passive follower scenarios from `quorate_tests::passive`.
 
 use quorate_tests::passive;
 

@@ -1,7 +1,8 @@
-//! Random walks in the cluster of the protocol scripts.
+//! Runs random walks on the cluster that the protocol scripts use.
 //!
-//! `WALK_SEEDS=20000 cargo test --profile checked -p quorate-tests --test random_walk` runs more.
-//! `WALK_FIRST=n` sets the first seed. `WALK_SEED=n` runs one seed and writes its trace.
+//! To run more seeds, use `WALK_SEEDS=20000 cargo test --profile checked -p quorate-tests --test
+//! random_walk`. `WALK_FIRST=n` sets the first seed. `WALK_SEED=n` runs a single seed and prints
+//! its trace.
 
 use quorate_consensus::trace::Trace;
 use quorate_tests::script::storm::storm;

@@ -1,13 +1,14 @@
-//! The cost of one committed batch over RDMA, in the steady state of three replicas. The fake
-//! device counts exactly, so that one more request or copy is detected.
+//! Counts the RDMA operations that three replicas need to commit one batch in steady state. The
+//! fake device counts exactly, so the tests notice even a single extra request or copy.
 //!
-//! The replicas run on this thread. A transport between them counts the operations.
+//! The replicas run on the test's thread, and a wrapper around each transport counts its
+//! operations.
 
 use crate::fake_device;
 use bytes::{Bytes, BytesMut};
-use quorate_cards::fake::Fabric;
 use quorate_consensus::batch::put_item;
 use quorate_consensus::{Nanos, NodeId};
+use quorate_nics::fake::Fabric;
 use quorate_replica::NodeOptions;
 use quorate_rig::machines::{CommandLog, Counter};
 use quorate_rig::{Driven, Turns};
@@ -86,7 +87,7 @@ impl Transport for Counting {
     }
 
     fn copy_out(&self, region: RegionId, offset: usize, into: &mut [u8]) {
-        // Reads of headers are no copies.
+        // Reading a header does not count as a copy.
         if region.0 < RegionId::row(NodeId(0)).0 && into.len() > 64 {
             *self.copied_out.borrow_mut() += into.len() as u64;
         }
@@ -182,8 +183,8 @@ impl Cluster {
         applied.min().unwrap_or(0)
     }
 
-    /// Commits one command per turn, as under load: the next record carries the commit slot. Time
-    /// hardly advances, so that no heartbeat is due, and no notice reports the last command.
+    /// Commits one command per turn, as under load, so the next record carries the commit slot.
+    /// Time barely advances, so no heartbeat is due and no notice reports the last command.
     fn commit(&mut self, leader: usize, command: &Bytes, batches: u64) {
         let handle = self.driven.node(leader).handle();
         let goal = self.driven.core(leader).last_slot().0 + batches - 1;
@@ -196,8 +197,8 @@ impl Cluster {
         self.within(100, "all but the last are applied", |cluster| cluster.applied() >= goal);
     }
 
-    /// Completes what needs sockets or timers, and so depends on the load of this machine: the
-    /// grants of the rings, a catch-up, and the row that reports passive votes (rule B8).
+    /// Finishes everything that needs sockets or timers and so depends on this machine's load: ring
+    /// grants, catch-up, and the row that reports passive votes (rule B8).
     fn settle(&mut self, leader: usize, command: &Bytes) {
         self.driven.step = Nanos(50_000);
         for _ in 0..2 {

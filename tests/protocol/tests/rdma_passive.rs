@@ -1,9 +1,9 @@
-//! Passive followers over the fake verbs device: a write commits while both followers are stopped,
-//! and survives the election of another leader.
+//! Tests passive followers on the fake verbs device. A write must commit while both followers are
+//! stopped, and must survive the election of a new leader.
 
 use crate::fake_device;
-use quorate_cards::fake::Fabric;
 use quorate_consensus::Nanos;
+use quorate_nics::fake::Fabric;
 use quorate_replica::NodeOptions;
 use quorate_rig::machines::CommandLog;
 use quorate_rig::{Driven, Turns};

@@ -1,5 +1,5 @@
-//! Every combination of one fault per replica, in small clusters: service must return whenever
-//! `docs/guarantees.md` says that the remaining data suffice.
+//! Tries every combination of one fault per replica in small clusters. The cluster must become
+//! available again whenever `docs/reference/guarantees.md` says that enough data is left.
 
 use quorate_consensus::{Change, Nanos, NodeId, Slot};
 use quorate_tests::script::cluster::{Cluster, Options};
@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 enum Fault {
     None,
     Restart,
-    /// The entry of this slot is damaged.
+    /// The entry of this slot is corrupt.
     Entry(u64),
     /// The log is lost from slot [`LATE`] on.
     End,
@@ -23,7 +23,7 @@ const LATE: u64 = 5;
 const FAULTS: [Fault; 6] =
     [Fault::None, Fault::Restart, Fault::Entry(EARLY), Fault::Entry(LATE), Fault::End, Fault::Disk];
 
-/// "Each slot has an intact copy somewhere, and the end of the log is intact at a majority."
+/// Whether each slot has an intact copy somewhere, and the end of the log is intact on a majority.
 fn do_data_suffice(faults: &[Fault]) -> bool {
     let with_end = || faults.iter().filter(|fault| !matches!(fault, Fault::End | Fault::Disk));
     let has_copy = |slot| with_end().any(|fault| *fault != Fault::Entry(slot));
@@ -59,8 +59,8 @@ fn recovers(faults: &[Fault], writes_meanwhile: bool) -> bool {
     for (node, fault) in hit() {
         let replica = cluster.replica_mut(node).unwrap();
         match *fault {
-            Fault::Entry(slot) => replica.damage(Slot(slot), true),
-            Fault::End => replica.damage(Slot(LATE), false),
+            Fault::Entry(slot) => replica.corruption(Slot(slot), true),
+            Fault::End => replica.corruption(Slot(LATE), false),
             Fault::Disk => replica.wipe(),
             Fault::None | Fault::Restart => {}
         }

@@ -1,7 +1,7 @@
-//! The protocol scenarios in `tests/protocol/scripts/*.script`.
+//! Runs the protocol scenarios in `tests/protocol/scripts/*.script`.
 //!
-//! `UPDATE_SCRIPTS=1 cargo test -p quorate-tests --test scripts` replaces the expected output by
-//! the actual one. `SCRIPT=name` runs only files whose name contains it.
+//! `UPDATE_SCRIPTS=1 cargo test -p quorate-tests --test scripts` overwrites the expected output
+//! with the actual output. `SCRIPT=name` runs only the files whose names contain `name`.
 
 #[test]
 fn scripts_match_their_expected_output() {

@@ -1,4 +1,4 @@
-//! Replicas that one thread steps manually.
+//! Lets a test step replicas by hand on its own thread, in simulated time.
 
 use crate::TIMEOUT;
 use quorate_consensus::{Nanos, Paxos};
@@ -29,7 +29,7 @@ pub trait Turns {
             }
             self.turn();
         }
-        assert!(holds(self), "not after {count} turns: {what}");
+        assert!(holds(self), "still waiting after {count} turns for: {what}");
     }
 
     /// Runs turns until a condition holds. For conditions that also need real time, for example for
@@ -56,7 +56,7 @@ pub struct Driven {
     pub now: Nanos,
     /// Simulated time per turn.
     pub step: Nanos,
-    /// How far the wall clock of each replica is ahead, in milliseconds; 0 if missing.
+    /// How far each replica's wall clock is ahead, in milliseconds. Missing entries mean 0.
     pub leads_ms: Vec<u64>,
     paused: Vec<usize>,
 }
@@ -109,7 +109,7 @@ impl Driven {
         core.is_some_and(|core| core.is_leader())
     }
 
-    /// What a wall clock without a lead shows.
+    /// The time on a wall clock that is not skewed.
     #[must_use]
     pub fn right_ms(&self) -> u64 {
         1_000 + self.now.0 / 1_000_000

@@ -1,7 +1,7 @@
-//! Support for tests of replicas: construction ([`Start`]), simple state machines ([`machines`]),
-//! and replicas that the test steps on its own thread ([`Driven`]).
+//! Helpers for tests that need whole replicas. [`Start`] builds a replica, [`machines`] has simple
+//! state machines, and [`Driven`] lets a test step replicas on its own thread.
 //!
-//! For tests only: errors panic.
+//! This crate is only for tests, so it panics on errors.
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-/// Time limit for conditions that depend on threads, connections or devices.
+/// Timeout for conditions that depend on threads, connections or devices.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until a condition holds, while other threads run.
@@ -32,10 +32,11 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Loopback addresses for `count` replicas, which no other socket takes before they listen.
+/// Returns loopback addresses for `count` replicas that no other socket will take before the
+/// replicas bind them.
 ///
-/// Their host in 127.0.0.0/8 belongs to this call. A port that the system chose for a listener and
-/// that was closed again may meanwhile belong to an outgoing connection.
+/// Each call gets its own host address in 127.0.0.0/8. Binding to port 0 and closing the socket
+/// would not be safe, because an outgoing connection could take that port in the meantime.
 ///
 /// # Panics
 /// If one process asks more than 255 times.
@@ -48,11 +49,11 @@ pub fn loopback_addresses(count: u16) -> Vec<String> {
     (1..=count).map(|node| format!("127.{high}.{low}.{call}:{}", 7000 + node)).collect()
 }
 
-/// Waits until the system probes the idle connection of `client` at the end of `server`, on this
-/// machine. Only then does a client that vanished lose its connection.
+/// Waits until the server's side of the idle local connection between `client` and `server` has TCP
+/// keepalive armed. Without keepalive, the connection of a vanished client would never be closed.
 ///
 /// # Panics
-/// Without the table of connections in `/proc`, and if there are no probes within [`TIMEOUT`].
+/// If the connection table in `/proc` is missing, or keepalive is not armed within [`TIMEOUT`].
 pub fn until_probed(client: SocketAddr, server: SocketAddr) {
     const KEEPALIVE_TIMER: &str = "02:";
     let end = |address: SocketAddr| format!(":{:04X}", address.port());

@@ -50,7 +50,7 @@ pub struct Counter(u64);
 
 impl StateMachine for Counter {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        assert_ne!(command, b"bang", "a state machine with a defect");
+        assert_ne!(command, b"bang", "a state machine with a bug");
         self.0 += 1;
         self.query(context, b"", reply);
     }

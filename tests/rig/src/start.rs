@@ -1,4 +1,4 @@
-//! Construction of replicas for tests.
+//! Builds replicas for tests.
 
 use quorate_consensus::{Incarnation, NodeId};
 use quorate_pmem_log::{Log, LogOptions, MappedMedium, Medium};
@@ -30,7 +30,7 @@ pub fn random() -> u64 {
 
 /// Asks a replica to create its cluster as soon as all members run, and does not wait for that.
 pub fn init(handle: &Handle) {
-    // To drop a request would end it.
+    // Keep the requests, because dropping one would cancel it.
     static REQUESTS: Mutex<Vec<Pending<Initialized>>> = Mutex::new(Vec::new());
     REQUESTS.lock().unwrap().push(handle.init_with(Duration::ZERO, Duration::MAX));
 }

@@ -1,5 +1,6 @@
-//! A Redis client with the habits of the stock ones: it stays on its connection until that ends or
-//! is silent for too long, whatever errors it gets, and only then looks for a master again.
+//! A Redis client that behaves like the common client libraries. It keeps using its connection
+//! whatever errors it gets, and looks for a master again only when the connection closes or times
+//! out.
 
 use crate::server::NAME;
 use crate::world::World;
@@ -112,7 +113,7 @@ pub(crate) enum Outcome {
     Rejected,
     /// `-UNKNOWN`.
     Unknown,
-    /// The connection has ended, or the client has left it.
+    /// The connection was closed, or the client abandoned it.
     Lost,
 }
 
@@ -127,11 +128,12 @@ pub(crate) struct Client {
     patience: Duration,
     /// The replica that it asks first.
     first: usize,
-    /// Whether it asks Sentinels for the leader. Otherwise any replica with the role of a master
-    /// will do, as behind a load balancer.
+    /// Whether it asks Sentinels for the leader. Otherwise it accepts any replica that reports the
+    /// master role, as it would behind a load balancer.
     uses_sentinel: bool,
     served_at: Duration,
-    /// The replica of its last request, and the [`World::results`] of that replica before it.
+    /// The replica that got its last request, and that replica's [`World::results`] before the
+    /// request.
     pub(crate) asked: (usize, u64),
 }
 
@@ -150,13 +152,13 @@ impl Client {
         }
     }
 
-    /// Makes it prefer this replica itself, without asking Sentinels.
+    /// Makes the client prefer this replica, without asking Sentinels.
     pub(crate) fn begin_at(&mut self, node: usize) {
         self.first = node;
         self.uses_sentinel = false;
     }
 
-    /// Ends its connection, and begins its next search at another replica.
+    /// Closes the connection. The next search for a master starts at another replica.
     pub(crate) fn move_on(&mut self) {
         self.first = self.link.take().map_or(self.first, |link| link.node + 1);
     }
@@ -205,10 +207,10 @@ impl Client {
         };
         match timeout(self.patience, exchange).await {
             Ok(Some(())) => self.link = Some(link),
-            Ok(None) => self.world.on_failure(node, "it has closed a connection"),
+            Ok(None) => self.world.on_failure(node, "it closed a connection"),
             Err(_) => {
                 self.world.count("clients that gave up a request");
-                self.world.on_failure(node, "it has not replied in time");
+                self.world.on_failure(node, "it did not reply in time");
             }
         }
 
@@ -225,7 +227,7 @@ impl Client {
         self.pipeline(line).await.remove(0)
     }
 
-    /// Repeats a command until it has a reply.
+    /// Retries a command until it gets a reply.
     pub(crate) async fn insist(&mut self, line: &str) -> Reply {
         loop {
             if let Outcome::Reply(reply) = self.ask(line).await {
@@ -243,16 +245,17 @@ impl Client {
             return Outcome::Unknown;
         }
         if !text.contains("nothing was executed") {
-            self.world.fail(format!("an unexpected error: {text}"));
+            self.world.fail(format!("unexpected error: {text}"));
         }
         self.world.count("rejections");
         Outcome::Rejected
     }
 
-    /// Fails the run if this client, which asks all the time, has had no service for too long.
+    /// Fails the run if this client, which sends requests constantly, has not been served for too
+    /// long.
     pub(crate) fn check_served(&self) {
         if self.world.is_overdue(self.served_at) {
-            self.world.fail(format!("{} has not found the majority", self.name));
+            self.world.fail(format!("{} did not reach the available majority in time", self.name));
         }
     }
 }

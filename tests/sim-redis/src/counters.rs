@@ -1,4 +1,5 @@
-//! Counters, which must be linearizable, and sequences, in which no write may be overtaken.
+//! Two workloads: counters, which must be linearizable, and sequences, whose writes must not be
+//! reordered.
 
 use crate::client::{Client, Outcome, Reply};
 use crate::world::World;
@@ -9,11 +10,12 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The socket timeout that `docs/queues.md` gives for ioredis. It is longer than the time in which
-/// service must return, so only the server can make such a client move.
+/// The socket timeout that `docs/server/queues.md` recommends for ioredis. It is longer than the
+/// time within which service must resume, so such a client only moves if the server makes it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(15);
 
-/// The effects of two of these do not fit one log entry, so the connection sends the second again.
+/// The effects of two of these scripts do not fit in one log entry, so the connection has to resend
+/// the second.
 const LARGE_SCRIPT: &str = "redis.call('set', KEYS[2], string.rep('x', 40000)) \
                             return redis.call('incr', KEYS[1])";
 
@@ -67,7 +69,7 @@ impl Counters {
             Outcome::Reply(Reply::Text(value)) if is_read => Some(KvOutput::value(value)),
             Outcome::Reply(reply) => match reply.number() {
                 Some(number) if !is_read => Some(KvOutput::Integer(number)),
-                _ => return world.fail(format!("{reply:?} is no reply to {request:?}")),
+                _ => return world.fail(format!("{reply:?} is not a valid reply to {request:?}")),
             },
         };
         if request.contains("large") && output.is_some() {
@@ -91,11 +93,11 @@ impl Counters {
     }
 }
 
-/// Appends rising numbers to a list of its own, and changes its replica after each failure.
+/// Appends increasing numbers to its own list, and switches replicas after each failure.
 ///
-/// The list must contain each acknowledged number and no rejected one. One that has ended as
-/// `-UNKNOWN` may be missing, but must not follow a later one (rule S15). Nothing is promised for
-/// a number without any reply.
+/// The list must contain every acknowledged number and no rejected number. A number that got
+/// `-UNKNOWN` may be missing, but must not appear after a later number (rule S15). Nothing is
+/// promised for a number that got no reply at all.
 pub(crate) async fn write_sequence(world: &Rc<World>, index: usize) {
     let mut client = Client::new(world, format!("sequence {index}"), PATIENCE);
     let mut outcomes = Vec::new();
@@ -118,11 +120,13 @@ pub(crate) async fn write_sequence(world: &Rc<World>, index: usize) {
             Outcome::Unknown | Outcome::Lost => copies <= 1,
         };
         if !is_right {
-            world.fail(format!("write {number} has taken effect {copies} times: {outcome:?}"));
+            world.fail(format!(
+                "write {number} took effect {copies} times, but its outcome was {outcome:?}"
+            ));
         }
     }
     list.retain(|number| outcomes[*number as usize] != Outcome::Lost);
     if let Some(pair) = list.windows(2).find(|pair| pair[0] > pair[1]) {
-        world.fail(format!("S15: write {} has taken effect after write {}", pair[1], pair[0]));
+        world.fail(format!("S15: write {} took effect after write {}", pair[1], pair[0]));
     }
 }

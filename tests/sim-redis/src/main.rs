@@ -1,20 +1,20 @@
-//! `quorate-sim-redis`: the server in a simulation, from the sockets of its clients on.
+//! `quorate-sim-redis` simulates the whole server, starting at its clients' sockets.
 //!
-//! Everything between a socket and a disk is the code of production: the connection, the backend,
-//! publish/subscribe, Sentinel, the store, the interpreter of scripts, and the replicas. The
-//! replicas run in the world of `quorate-sim`. The rest is asynchronous, and runs on one thread of
-//! a runtime whose clock stands still until every task waits. Both advance in turns, so a seed
-//! repeats its run.
+//! Everything between the socket and the disk is production code: connection handling, the backend,
+//! pub/sub, Sentinel, the store, the script interpreter and the replicas. The replicas run in
+//! `quorate-sim`'s simulated world. The rest is async code on a single-threaded runtime whose clock
+//! only advances when every task is waiting. The two advance alternately, so a seed always
+//! reproduces the same run.
 //!
 //! | module | content |
 //! | --- | --- |
-//! | `run` | the outages of a run, and the turns of the two worlds |
-//! | `server` | one process of the server |
-//! | `client` | a client that finds its master as the stock ones do |
-//! | `counters`, `queues`, `messages` | what clients do, each with its check |
+//! | `run` | injects outages, and steps the replicas and the runtime |
+//! | `server` | one server process |
+//! | `client` | a client that finds its master as common client libraries do |
+//! | `counters`, `queues`, `messages` | the workloads and their checks |
 //!
-//! The faults here are few and long, and clients reach every replica that runs. `quorate-sim` has
-//! the many short ones.
+//! This simulator injects a few long outages, and clients can reach every running replica.
+//! `quorate-sim` covers the opposite case of many short faults.
 #![forbid(unsafe_code)]
 
 mod client;
@@ -29,13 +29,13 @@ use clap::Parser;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-/// The only argument with which a simulated leader starts this program to run scripts.
+/// The argument that a simulated leader passes when it starts this binary to run scripts.
 const SCRIPT_WORKER: &str = "script-worker";
 
-/// Simulate the server with its Redis clients during lasting outages
+/// Simulate the server and its Redis clients through long outages
 #[derive(Parser)]
 struct Arguments {
-    /// Run the seeds from A to B, exclusive (`A..B`), or N new seeds (`fresh:N`)
+    /// Run seeds A up to but excluding B (`A..B`), or N new seeds (`fresh:N`)
     #[arg(long, value_parser = quorate_sim::parse_seeds)]
     seeds: std::ops::Range<u64>,
     /// Print each request, reply and outage
@@ -57,8 +57,8 @@ fn main() -> ExitCode {
     let mut hash = 0;
     let mut counts = BTreeMap::<_, u64>::new();
     for seed in arguments.seeds.clone() {
-        // If this run panics or never ends, nothing else names its seed, which may be from the
-        // clock.
+        // Print the seed first. It may come from the clock, and would be lost if the run panics or
+        // hangs.
         println!("running seed {seed}");
         let outcome = run::run(seed, arguments.trace);
         hash ^= outcome.hash;

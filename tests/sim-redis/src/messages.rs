@@ -1,5 +1,6 @@
-//! Publish/subscribe. While its connection is open, a subscriber misses nothing, and gets nothing
-//! from before its request. If it would, the connection ends.
+//! The pub/sub workload. As long as its connection stays open, a subscriber must not miss a message
+//! or receive one that was published before it subscribed. If the server cannot ensure that, it
+//! must close the connection.
 
 use crate::client::{Client, Link, Outcome, Reply};
 use crate::counters::PATIENCE;
@@ -36,25 +37,26 @@ impl News {
             let mut link = client.connect().await;
             if self.listen(world, &mut link).await.is_none() {
                 world.count("subscribers that were disconnected");
-                world.on_failure(link.node, "it has disconnected a subscriber");
+                world.on_failure(link.node, "it disconnected a subscriber");
             }
         }
     }
 
-    /// One subscription, up to its confirmed end. `None` if the connection ends before.
+    /// Runs one subscription until its unsubscribe is confirmed. Returns `None` if the connection
+    /// closes first.
     async fn listen(&self, world: &World, link: &mut Link) -> Option<()> {
         let old = self.published.borrow().keys().next_back().copied();
         let confirmation = link.ask("SUBSCRIBE news").await?;
         if !confirmation.begins_with("subscribe") {
-            world.fail(format!("the reply to SUBSCRIBE is {confirmation:?}"));
+            world.fail(format!("unexpected reply to SUBSCRIBE: {confirmation:?}"));
         }
 
-        // The first number that it is owed, and when that was acknowledged.
+        // The first number that this subscriber must receive, and when it was acknowledged.
         let mut due = self.next.get();
         let owed = |due| self.published.borrow().range(due..).next().map(|(it, at)| (*it, *at));
         let until = world.now() + Duration::from_millis(world.pick(&[300, 3_000, 30_000]));
-        // Some leave during the next outage. A replica that returns then has their last messages
-        // and the confirmation at once.
+        // Some subscribers leave during the next outage. When the replica recovers, it has their
+        // last messages and the confirmation ready at the same time.
         let outages = (world.below(2) == 0).then(|| world.outages.borrow().len());
         let is_in_outage = || {
             let began = outages.and_then(|count| Some(world.outages.borrow().get(count)?.from));
@@ -69,7 +71,9 @@ impl News {
                 link.send("UNSUBSCRIBE news").await?;
             }
             if owed(due).is_some_and(|(_, at)| world.is_overdue(at)) {
-                world.fail("a subscriber gets no messages, and stays connected".into());
+                world.fail(
+                    "a subscriber stopped receiving messages but was not disconnected".into(),
+                );
             }
             let Ok(reply) = timeout(Duration::from_millis(200), link.receive()).await else {
                 continue;
@@ -79,7 +83,9 @@ impl News {
             let is_message = reply.begins_with("message");
             let end = if is_message { reply.number()? } else { last.unwrap_or(i64::MAX - 1) + 1 };
             if let Some((missed, _)) = owed(due).filter(|(number, _)| *number < end) {
-                world.fail(format!("a subscriber has missed message {missed}, before {reply:?}"));
+                world.fail(format!(
+                    "a subscriber missed message {missed} before receiving {reply:?}"
+                ));
             }
             if !is_message {
                 return Some(());
@@ -88,7 +94,10 @@ impl News {
             if self.published.borrow().contains_key(&end) {
                 world.count("messages");
                 if Some(end) <= old {
-                    world.fail(format!("message {end} is older than its subscription"));
+                    world.fail(format!(
+                        "a subscriber received message {end}, which was published before it \
+                         subscribed"
+                    ));
                 }
             }
             due = due.max(end + 1);
@@ -120,7 +129,7 @@ pub(crate) async fn await_results(world: &Rc<World>) {
                 Ok(Some(reply)) if reply.begins_with("message") => break world.count("results"),
                 Ok(None) => break,
                 Err(_) if world.is_overdue(since) => {
-                    return world.fail(format!("the message about result {task} is lost"));
+                    return world.fail(format!("the message announcing result {task} was lost"));
                 }
                 Ok(Some(_)) | Err(_) => {}
             }
@@ -128,8 +137,8 @@ pub(crate) async fn await_results(world: &Rc<World>) {
     }
 }
 
-/// A slow reader unsubscribes behind a backlog, which the server sends in several parts. The
-/// confirmation is ready long before the last of them, and must still follow it.
+/// A slow reader unsubscribes while it has a backlog, which the server sends in several parts. The
+/// confirmation is ready long before the last part, but must still come after it.
 pub(crate) async fn leave_behind_a_backlog(world: &Rc<World>) -> Option<()> {
     const MESSAGES: usize = 80;
     let mut publisher = Client::new(world, "publisher of a backlog".into(), PATIENCE);

@@ -1,6 +1,7 @@
-//! Job queues. A pop that takes effect without a reply loses its job. `docs/queues.md` allows that
-//! only for one that was sent before its replica noticed a fault. So a worker may lose one job at a
-//! replica, and another only after that replica has answered somebody: it may just be slow.
+//! The job queue workload. If a pop takes effect but its reply never arrives, the job is lost.
+//! `docs/server/queues.md` allows this only for a pop that was sent before its replica noticed a
+//! fault. We therefore let a worker lose one job at a replica. It may lose another only after that
+//! replica has answered some client again, since the replica may merely have been slow.
 
 use crate::client::{Client, Outcome, Reply};
 use crate::counters::PATIENCE;
@@ -22,8 +23,8 @@ pub(crate) struct Queue {
     received: RefCell<BTreeSet<i64>>,
     /// When a worker last received one.
     received_at: Cell<Duration>,
-    /// The workers that may have lost a job, each with the outage, its [`Client::asked`], and the
-    /// [`World::results`] of that replica when the worker gave up.
+    /// The workers that may have lost a job. Each entry has the outage, the worker's
+    /// [`Client::asked`], and that replica's [`World::results`] when the worker gave up.
     excuses: RefCell<BTreeSet<Excuse>>,
 }
 
@@ -59,8 +60,9 @@ impl Queue {
     }
 
     fn excuse(&self, world: &World, worker: usize, client: &Client) {
-        // A replica that answers others while it holds a pop back passes that pop on. It may do so
-        // just before the worker gives up, so that is a new occasion to lose a job.
+        // If a replica answers other clients while holding back a pop, it goes on to forward that
+        // pop. This can happen just before the worker gives up, so it is another chance to lose a
+        // job.
         let results = world.results[client.asked.0].get();
         let outage = world.outages.borrow().len();
         self.excuses.borrow_mut().insert((worker, outage, client.asked, results));
@@ -75,7 +77,7 @@ impl Queue {
         }
     }
 
-    /// Pops all the time. It gives up a pop after two seconds, as redis-py does, and tries again.
+    /// Pops continuously. Like redis-py, it gives up on a pop after two seconds and retries.
     pub(crate) async fn work_busily(&self, world: &Rc<World>, index: usize) {
         let mut client = Client::new(world, format!("busy worker {index}"), Duration::from_secs(2));
         while world.think(200).await {
@@ -88,8 +90,8 @@ impl Queue {
         }
     }
 
-    /// Pushes jobs only during outages, after they have begun and just before they end. The worker
-    /// of this queue has nothing in flight when one begins.
+    /// Pushes jobs only during outages, shortly after they begin and just before they end. This
+    /// queue's worker therefore has nothing in flight when an outage begins.
     pub(crate) async fn fill_during_outages(&self, world: &Rc<World>) {
         let mut done = BTreeSet::new();
         while world.think(20).await {
@@ -107,7 +109,10 @@ impl Queue {
             let waits = !self.pushed.borrow().is_subset(&self.received.borrow());
             let is_quiet = self.received_at.get() < outage.from;
             if waits && is_quiet && world.is_overdue(outage.from + Duration::from_secs(1)) {
-                world.fail(format!("the worker of {} has not found the majority", self.key));
+                world.fail(format!(
+                    "the worker for {} did not reach the available majority in time",
+                    self.key
+                ));
             }
         }
     }
@@ -118,8 +123,8 @@ impl Queue {
             Client::new(world, format!("worker of {}", self.key), Duration::from_secs(3_600));
         loop {
             let outcome = client.ask(&format!("BRPOP {} 0", self.key)).await;
-            // A replica whose disk hangs works for a while longer, and hands out jobs. Its fault
-            // begins for the worker only when that ends.
+            // A replica whose disk hangs keeps handing out jobs for a while. From the worker's
+            // point of view, the fault begins only when that stops.
             let (node, _) = client.asked;
             let has_worked = |outage: &Period| world.results[node] > outage.results[node];
             if matches!(outcome, Outcome::Unknown | Outcome::Lost)
@@ -137,7 +142,7 @@ impl Queue {
         }
     }
 
-    /// Accounts for every job, after all workers have ended.
+    /// Accounts for every job once all workers have finished.
     pub(crate) async fn check(&self, world: &Rc<World>) {
         let mut client = Client::new(world, "checker".into(), PATIENCE);
         let left = client.insist(&format!("LRANGE {} 0 -1", self.key)).await;
@@ -147,14 +152,16 @@ impl Queue {
 
         let received = self.received.take();
         if let Some(job) = self.rejected.take().intersection(&received).next() {
-            world.fail(format!("job {job} of {} was rejected, and exists", self.key));
+            world.fail(format!("job {job} of {} exists although its push was rejected", self.key));
         }
         let lost = self.pushed.take().difference(&received).count();
         let allowed = self.excuses.take().len();
         (0..lost).for_each(|_| world.count("jobs lost by pops in flight"));
         if lost > allowed {
-            world
-                .fail(format!("{lost} jobs of {} are lost, by {allowed} pops in flight", self.key));
+            world.fail(format!(
+                "{lost} jobs of {} were lost, but pops in flight explain only {allowed}",
+                self.key
+            ));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A run: a calm start, two outages with a calm time after each, and the checks.
+//! Drives one run: a quiet start, two outages that are each followed by a quiet period, and the
+//! final checks.
 
 use crate::counters::{Counters, write_sequence};
 use crate::messages::{News, await_results, leave_behind_a_backlog};
@@ -14,13 +15,13 @@ use std::time::Duration;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
 
-/// The replicas and the asynchronous tasks advance by this much in turn.
+/// The replicas and the async tasks alternately advance by this much.
 const TICK: Duration = Duration::from_millis(4);
 /// Time for the bootstrap, before the first client.
 const START: Duration = Duration::from_secs(3);
 /// Time before the first outage, and after each.
 const CALM: Duration = Duration::from_secs(6);
-/// A run that takes longer has a client that waits for ever.
+/// If a run takes longer than this, some client is waiting forever.
 const DURATION_MAX: Duration = Duration::from_secs(120);
 /// A few bytes more than the front end keeps for itself: see `LARGE_SCRIPT`.
 const COMMAND_BYTES_MAX: usize = 68 << 10;
@@ -35,7 +36,7 @@ pub(crate) struct Outcome {
 pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    let runtime = runtime.expect("a runtime without I/O needs nothing of the system");
+    let runtime = runtime.expect("a runtime without I/O always starts");
     LocalSet::new().block_on(&runtime, async {
         let world = Rc::new(World::new(seed, is_traced));
         let new_parts = Rc::<RefCell<[Option<Parts>; Cluster::REPLICAS]>>::default();
@@ -57,7 +58,7 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     })
 }
 
-/// Runs the replicas, and starts and ends the servers with them, until there is a violation.
+/// Runs the replicas until there is a violation, starting and stopping the servers along with them.
 async fn drive(
     world: &World,
     cluster: &RefCell<Cluster>,
@@ -70,12 +71,12 @@ async fn drive(
             world.fail(violation);
         }
         if world.now() > DURATION_MAX {
-            world.fail("the run does not end".into());
+            world.fail("the run did not finish in time, so a client is probably stuck".into());
         }
 
         for (node, server) in world.servers.borrow_mut().iter_mut().enumerate() {
             if server.as_mut().is_some_and(Server::has_panicked) {
-                world.fail(format!("a task of replica {} has panicked", node + 1));
+                world.fail(format!("a task of replica {} panicked", node + 1));
             }
             let process = cluster.process(node);
             if server.as_ref().map(|it| it.process) != process.map(|(number, _)| number) {
@@ -146,7 +147,8 @@ fn spawn<T: 'static>(
 fn begin_outage(world: &World, cluster: &mut Cluster) -> Duration {
     use Outage::{Crash, CutOff, Deaf, HungDisk, Mute};
     let outage = world.pick(&[Crash, CutOff, CutOff, Mute, Deaf, HungDisk, HungDisk]);
-    // Around the time after which a replica concludes that it cannot serve, and well beyond.
+    // Durations around the time that a replica takes to declare itself unavailable, and well beyond
+    // it.
     let duration = Duration::from_millis(world.pick(&[1_500, 2_800, 4_500, 7_000, 13_000, 13_000]));
     let leader = cluster.leader().unwrap_or(0);
     let offsets: &[usize] = world.pick(&[&[0][..], &[0], &[1], &[1, 2], &[0, 1]]);

@@ -1,4 +1,4 @@
-//! One process of the server, put together as `quorate serve` does, but without sockets.
+//! One server process, assembled the same way as in `quorate serve` but without sockets.
 
 use quorate::{BytesMut, Handle, NodeId};
 use quorate_cli::config::OnFollower;
@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 /// The name of the service for Sentinel.
 pub(crate) const NAME: &str = "mymaster";
 
-/// What a process has before its replica runs.
+/// The parts of a server that are created before its replica starts.
 pub(crate) struct Parts {
     keyspace: Arc<Keyspace>,
     broker: Arc<Broker>,
@@ -29,7 +29,7 @@ pub(crate) struct Parts {
     statistics: Arc<Statistics>,
 }
 
-/// The state machine of a new process, and the other ends of it.
+/// Creates a new process's state machine, and the parts that are connected to it.
 pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
     let (publisher, dispatcher) = pubsub::new(Default::default());
     let broker = publisher.broker();
@@ -37,8 +37,8 @@ pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
     let users = Users::open(file.as_ref(), quorate_resp::commands::exists).expect("valid rules");
     let settings = Arc::new(Settings { users: Arc::new(users), ..Settings::default() });
     let runner = Runner::new(&settings, Arc::clone(&broker), &[crate::SCRIPT_WORKER]);
-    // Every script is large, so that log entries and turns end all the time, and commands are sent
-    // again. Simulated time stands still while one runs.
+    // Make every script look slow, so that log entries and event loop iterations are constantly cut
+    // short and commands are resent. Simulated time itself does not advance while a script runs.
     let runner = runner.with_clock(|_| Duration::from_millis(15));
     let statistics = Arc::<Statistics>::default();
     let machine =
@@ -47,7 +47,7 @@ pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
     (Box::new(machine), parts)
 }
 
-/// A process that runs. Dropping it ends its tasks, as a crash would.
+/// A running process. Dropping it aborts its tasks, as a crash would.
 pub(crate) struct Server {
     /// The number of the process in the [`Cluster`].
     pub(crate) process: u64,

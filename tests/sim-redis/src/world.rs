@@ -1,4 +1,4 @@
-//! What the clients of a run share: the servers, the outages so far, and the verdict.
+//! The state that all clients in a run share: the servers, the outages so far, and the verdict.
 
 use crate::server::Server;
 use quorate_sim::Cluster;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::DuplexStream;
 use tokio::time::Instant;
 
-/// A client must get service again this soon, if a majority can give it.
+/// If a majority is available, a client must be served again within this time.
 pub(crate) const RESUMED_WITHIN: Duration = Duration::from_secs(10);
 
 /// An outage, in time since the start of the run.
@@ -41,7 +41,7 @@ pub(crate) struct World {
     pub(crate) is_active: Cell<bool>,
     random: RefCell<fastrand::Rng>,
     pub(crate) violation: RefCell<Option<String>>,
-    /// How often things have happened that a search should reach.
+    /// Counts the interesting situations that a search should reach.
     pub(crate) counts: RefCell<BTreeMap<&'static str, u64>>,
     pub(crate) hasher: RefCell<DefaultHasher>,
     is_traced: bool,
@@ -105,15 +105,16 @@ impl World {
         Some(self.servers.borrow_mut()[node].as_mut()?.accept(buffer_bytes))
     }
 
-    /// A request has failed at `node`, or a connection to it has ended. That is a violation unless
-    /// an outage has hit that replica or a majority: an election must cost the others nothing.
+    /// Records that a request failed at `node`, or that a connection to it closed. This is a
+    /// violation unless an outage has hit that replica or a majority, because an election must be
+    /// invisible to the other replicas' clients.
     pub(crate) fn on_failure(&self, node: usize, what: &str) {
         let excuses = |outage: &Period| {
             let is_hit = outage.victims.contains(&node) || !outage.spares_a_majority();
             is_hit && self.now() < outage.until + RESUMED_WITHIN
         };
         if !self.outages.borrow().iter().any(excuses) {
-            self.fail(format!("replica {} could serve, but: {what}", node + 1));
+            self.fail(format!("replica {} should have been available, but {what}", node + 1));
         }
     }
 

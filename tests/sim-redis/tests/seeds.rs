@@ -1,4 +1,4 @@
-//! A few seeds of the simulation. `.ci/run redis` searches new ones.
+//! Runs a few fixed seeds of the simulation. `.ci/run redis` searches new ones.
 
 use std::process::Command;
 
@@ -19,7 +19,8 @@ fn clients_get_through_outages_and_a_seed_repeats_its_run() {
     assert_eq!(printed, run());
 }
 
-/// A worker gave up an `RPOP` that its replica held back, and the pop took a job later.
+/// Regression: a worker gave up on an `RPOP` that its replica was holding back, and the pop later
+/// consumed a job.
 #[test]
 #[ignore = "slow"]
 fn a_pop_that_does_not_block_is_withdrawn_with_its_client() {
@@ -28,7 +29,8 @@ fn a_pop_that_does_not_block_is_withdrawn_with_its_client() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
 
-/// A follower whose disk hung applied a few slots, and took back a client that it had sent away.
+/// Regression: a follower whose disk hung applied a few slots, and then accepted a client that it
+/// had just turned away.
 #[test]
 fn a_replica_whose_disk_hangs_does_not_take_its_clients_back() {
     let program = env!("CARGO_BIN_EXE_quorate-sim-redis");

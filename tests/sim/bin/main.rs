@@ -1,4 +1,5 @@
-//! `quorate-sim`: runs seeds, and reports failures with the command that reproduces them.
+//! The `quorate-sim` command. It runs seeds, and prints each failure with a command that reproduces
+//! it.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "outside of the runs")]
 
 use anyhow::{Result, anyhow, bail};
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Simulate whole clusters on simulated time, network and disks
+/// Run whole clusters with simulated time, network and disks
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
@@ -26,10 +27,10 @@ struct Arguments {
     /// Print one line per event
     #[arg(long)]
     trace: bool,
-    /// Print the steps of all cores, for `tests/proof/conform.py`
+    /// Print the steps of all consensus cores, as input for `tests/proof/conform.py`
     #[arg(long, requires = "seed", conflicts_with = "trace")]
     steps: bool,
-    /// Run the seeds from A to B, exclusive (`A..B`), or N new seeds (`fresh:N`)
+    /// Run seeds A up to but excluding B (`A..B`), or N new seeds (`fresh:N`)
     #[arg(long)]
     seeds: Option<String>,
     /// Run new seeds for this many minutes
@@ -38,16 +39,18 @@ struct Arguments {
     /// Number of threads
     #[arg(long, default_value_t = 1)]
     jobs: usize,
-    /// Run the seeds of this file first, one per line; text after the seed is ignored
+    /// First run the seeds in this file (one per line; text after the seed is ignored)
     #[arg(long)]
     regressions: Option<std::path::PathBuf>,
-    /// Destroy a quorum of disks in each run; the operator may have to recover or restore
+    /// Destroy a quorum of disks in each run, which may force the simulated operator to recover the
+    /// cluster or restore a backup
     #[arg(long)]
     disasters: bool,
-    /// Use passive followers in each run: a completed write is a vote
+    /// Use passive followers in each run, so that a completed one-sided write counts as a vote
     #[arg(long, conflicts_with = "disasters")]
     passive: bool,
-    /// Limit the rates of disks, links and state machines in each run, and exceed them in a burst
+    /// Limit the throughput of disks, links and state machines in each run, and overload them with
+    /// a burst of commands
     #[arg(long, conflicts_with_all = ["disasters", "passive"])]
     overload: bool,
     /// Run three hosts with many shards each
@@ -56,14 +59,14 @@ struct Arguments {
         conflicts_with_all = ["disasters", "passive", "overload", "focus", "steps"]
     )]
     shards: bool,
-    /// Fail if a simulated fault was not injected or not observed, or if a fault injection point of
-    /// the product was never hit
+    /// Fail if any simulated fault was never injected or never observed, or if a fault injection
+    /// point in Quorate's code was never hit
     #[arg(long)]
     covered: bool,
     /// Print the fault catalogue, with the coverage of each row
     #[arg(long)]
     catalogue: bool,
-    /// Exercise these subjects in each run, separated by commas
+    /// Comma-separated subjects that every run must exercise
     #[arg(
         long,
         value_name = "SUBJECTS",
@@ -81,7 +84,7 @@ const LINES: usize = 60;
 const SHOWN: usize = 5;
 
 fn main() -> ExitCode {
-    // A panic of the product is reported with its seed.
+    // Silence the panic hook, because a panic in the code under test is reported with its seed.
     std::panic::set_hook(Box::new(|_| {}));
     match try_main(&Arguments::parse()) {
         Ok(true) => ExitCode::SUCCESS,
@@ -121,7 +124,8 @@ fn try_main(arguments: &Arguments) -> Result<bool> {
         let first = |line: &str| line.split_whitespace().next().map(str::to_owned);
         for word in text.lines().filter_map(first).filter(|word| !word.starts_with('#')) {
             seeds.push(
-                word.parse().map_err(|_| anyhow!("'{word}' is not a seed, expected a number"))?,
+                word.parse()
+                    .map_err(|_| anyhow!("'{word}' is not a valid seed; expected a number"))?,
             );
         }
     }
@@ -163,7 +167,7 @@ fn catalogue() {
     }
 }
 
-/// Prints what the runs have not covered. Returns whether there is nothing.
+/// Prints what the runs did not cover. Returns true if they covered everything.
 fn is_covered(sum: &Sum) -> bool {
     let rows = sum.coverage.missed();
     for row in &rows {
@@ -189,7 +193,7 @@ fn is_covered(sum: &Sum) -> bool {
 fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool> {
     let steps = Trace::new(Arc::new(|line| println!("{line}")));
     if !steps.is_on() {
-        bail!("this build records no steps: omit `--release`");
+        bail!("this build cannot record steps; build without `--release`");
     }
     run_recorded(run_kind, seed, steps).violation.map_or(Ok(true), |violation| bail!(violation))
 }
@@ -226,7 +230,7 @@ fn explain(seed: u64, run_kind: RunKind, what: &str, trace: &[String]) {
     println!("commit {}", commit());
     let (items, all) = shrink(seed, run_kind, what);
     if all > 0 {
-        println!("{} of {all} faults suffice:", items.len());
+        println!("{} of the {all} faults are enough to reproduce it:", items.len());
     }
     for item in &items {
         println!("  {item}");
@@ -380,7 +384,7 @@ fn report(sum: &Sum, elapsed: Duration, cpu: f64) {
         injected_all += injected;
         println!("{:<70} {injected:>10} {observed:>10}", format!("{row:?} {}", row.what()));
     }
-    println!("\n{:<70} {:>10}", "injected fault of the product", "times");
+    println!("\n{:<70} {:>10}", "fault injection point", "times");
     for (point, hits) in Point::ALL.iter().zip(sum.buggify) {
         println!("{:<70} {hits:>10}", format!("{point:?}"));
     }
@@ -391,21 +395,18 @@ fn report(sum: &Sum, elapsed: Duration, cpu: f64) {
 
     println!("\nseeds               {} in {seconds:.0} s", sum.runs);
     println!(
-        "processor time      {cpu:.1} s: {:.1} seeds per second and core",
+        "CPU time            {cpu:.1} s: {:.1} seeds per second per core",
         sum.runs as f64 / cpu
     );
     println!(
-        "events              {}: {:.0} per seed, {:.0} per second and core",
+        "events              {}: {:.0} per seed, {:.0} per second per core",
         sum.events,
         sum.events as f64 / sum.runs.max(1) as f64,
         sum.events as f64 / cpu
     );
 
     let simulated = sum.nanos as f64 / 1e9;
-    println!(
-        "simulated time      {simulated:.0} s: {:.0} times the processor time",
-        simulated / cpu
-    );
+    println!("simulated time      {simulated:.0} s: {:.0} times the CPU time", simulated / cpu);
     println!("faults injected     {injected_all}");
     println!("faults planned      {}", sum.faults);
     println!("slots committed     {}", sum.commits);

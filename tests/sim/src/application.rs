@@ -1,10 +1,10 @@
-//! An application's state machine under test. It runs beside the simulator's own, in the same
+//! Tests an application's state machine by running it alongside the simulator's own, in the same
 //! replicas and checkpoints.
 //!
-//! Each reply and each state is compared with those of the replica that applied the command first.
-//! Each answer to a query must be that of the same state restored from a checkpoint, and include
-//! every command that was acknowledged before the query. Since all commands have one order, the
-//! history is then linearizable.
+//! Every reply and resulting state is compared with what the first replica to apply the command
+//! produced. A query must return the same answer on a copy of the state that was restored from a
+//! checkpoint, and must reflect every command that was acknowledged before the query. Since all
+//! commands are totally ordered, these checks imply that the history is linearizable.
 
 use crate::machine::Ledger;
 use bytes::{Bytes, BytesMut};
@@ -71,8 +71,8 @@ impl Instance {
         self.image = self.machine.checkpoint().map(serialize);
     }
 
-    /// Applies a command and compares its effect with the ledger. `at` is its slot, and its index
-    /// there.
+    /// Applies a command and compares its effect with the ledger. `at` is the command's slot and
+    /// its index within the slot.
     pub(crate) fn apply(
         &mut self,
         context: &Context,
@@ -103,13 +103,13 @@ impl Instance {
             let here = reply.escape_ascii();
             let there = first.reply.escape_ascii();
             let text = format!(
-                "{}: not deterministic: one replica replies \"{there}\", another one \"{here}\"",
+                "{}: not deterministic: one replica replied \"{there}\", another \"{here}\"",
                 name()
             );
             ledger.fail(text);
         } else if first.state != state {
             ledger.fail(format!(
-                "{}: not deterministic: the states of two replicas differ after it",
+                "{}: not deterministic: the states of two replicas differ after this step",
                 name()
             ));
         }
@@ -214,16 +214,16 @@ impl Instance {
             Err(panic) => format!("panic: {panic}"),
             Ok(Err(error)) => error.to_string(),
             Ok(Ok(())) if self.image.as_deref() == Some(saved) => return,
-            Ok(Ok(())) => "the restored state serializes to other bytes".into(),
+            Ok(Ok(())) => "the restored state serializes to different bytes".into(),
         };
         ledger.lock().fail(format!("checkpoint at slot {slot}: {problem}"));
     }
 }
 
-/// The bytes of a checkpoint.
+/// Serializes a checkpoint into memory.
 ///
 /// # Panics
-/// If the view fails, although its writer does not.
+/// If the view returns an error. Writing to memory never fails, so that is a bug in the view.
 #[must_use]
 pub fn serialize(view: CheckpointView) -> Vec<u8> {
     let mut image = Vec::new();
@@ -242,7 +242,7 @@ pub fn attempt<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     })
 }
 
-/// The first bytes of a generated command, which contains no secret, and its length.
+/// Formats the first bytes and the length of a command. Generated commands contain no secrets.
 pub fn show_bytes(command: &[u8]) -> String {
     format!("\"{}\" ({} bytes)", command[..command.len().min(40)].escape_ascii(), command.len())
 }

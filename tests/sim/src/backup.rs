@@ -1,4 +1,5 @@
-//! The operator takes backups during the faults, with the requests that `Handle::backup` sends.
+//! The simulated operator takes backups while faults are active, using the same requests as
+//! `Handle::backup`.
 
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
@@ -9,7 +10,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-/// Time between two looks at a backup in progress, and mean time between two backups.
+/// How often a backup in progress is polled, and the mean time between backups.
 const POLL_NANOS: u64 = 2 * MS;
 const INTERVAL_NANOS: u64 = 500 * MS;
 
@@ -111,7 +112,8 @@ impl World {
         self.log(|| format!("the operator has a backup of slot {slot} from replica {}", node + 1));
         if slot.0 < acknowledged {
             self.fail(format!(
-                "backup: of slot {slot}, but {acknowledged} was acknowledged before"
+                "backup: the backup ends at slot {slot}, but slot {acknowledged} was acknowledged \
+                 before it began"
             ));
         }
         self.backup = Some(backup);

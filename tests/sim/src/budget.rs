@@ -1,22 +1,23 @@
-//! The fault budget: the limits of `docs/guarantees.md`, and no others.
+//! The fault budget keeps runs within the limits in `docs/reference/guarantees.md`, and imposes no
+//! others.
 //!
-//! Crashes, partitions, pauses, slow and full disks, failed calls and wrong clocks have no budget.
-//! They happen at any replica and at any time. Only faults that destroy durable data have one, and
-//! each function here is one sentence of that page:
+//! Crashes, partitions, pauses, slow or full disks, failed calls and wrong clocks are unlimited,
+//! and can hit any replica at any time. Only faults that destroy durable data are budgeted. Each
+//! function here implements one statement from the guarantees:
 //!
-//! | the page | here |
+//! | guarantee | function |
 //! | --- | --- |
-//! | loss, damage or replacement of a minority of the disks | [`World::may_lose`] |
-//! | a disk counts until it is repaired or its replacement votes | [`World::is_intact`] |
-//! | so does a passive follower after a reset of its card | [`World::is_in_doubt`] |
-//! | during a membership change, of the old voters and of the new ones | [`World::deciders`] |
-//! | damage to all logs, as long as each slot has an intact copy | [`World::do_logs_suffice`] |
-//! | not covered: a loss that looks like an unfinished write, an old copy | [`is_detectable`] |
+//! | a minority of disks may be lost, corrupted or replaced | [`World::may_lose`] |
+//! | a disk counts as failed until it is repaired or its replacement votes | [`World::is_intact`] |
+//! | a passive follower counts as failed after a NIC reset | [`World::is_in_doubt`] |
+//! | a membership change needs majorities of old and new voters | [`World::deciders`] |
+//! | all logs may be corrupt if each slot has an intact copy | [`World::do_logs_suffice`] |
+//! | not covered: old copies, and losses that look like a torn write | [`is_detectable`] |
 //!
-//! Nothing here may depend on what the code survives. A run that exceeds the budget is not excused
-//! either: it ends in the remedies of `disaster.rs`.
+//! The budget must never be adjusted to what the code happens to survive. A run that exceeds the
+//! budget still has to pass: it ends with the recovery procedures in `disaster.rs`.
 
-use crate::medium::{FileDamage, SimMedium, Survival};
+use crate::medium::{FileCorruption, SimMedium, Survival};
 use crate::process::Replica;
 use crate::random::Random;
 use crate::storage_faults::Stop;
@@ -36,22 +37,24 @@ pub(crate) fn node_id(replica: usize) -> NodeId {
     NodeId(replica as u16 + 1)
 }
 
-/// Whether `has` selects a majority of the voters. Counted here, independently of the product.
+/// Whether `has` selects a majority of the voters. We count here, independently of the code under
+/// test.
 pub(crate) fn is_majority(configuration: &Configuration, has: impl Fn(Member) -> bool) -> bool {
     2 * configuration.voters.iter().filter(|voter| has(**voter)).count()
         > configuration.voters.len()
 }
 
-/// Whether a replica can notice `kind` after `stop`. A power failure takes the watermark back, so
-/// that an older file then looks like an unfinished write. So does any file that is lost while an
-/// older superblock has not been noticed yet: together they are an old copy of the directory. The
-/// same holds in the other order, until the repair. `docs/guarantees.md` states these limits.
-pub(crate) fn is_detectable(kind: FileDamage, stop: Stop, replica: &Replica) -> bool {
+/// Whether a replica can detect `kind` after `stop`. A power failure rolls the watermark back, so
+/// an older file then looks like an unfinished write. So does any file that is lost while an older
+/// superblock has gone unnoticed, because together they amount to an old copy of the directory. The
+/// same applies if the two faults happen in the other order, until the replica is repaired.
+/// `docs/reference/guarantees.md` states these limits.
+pub(crate) fn is_detectable(kind: FileCorruption, stop: Stop, replica: &Replica) -> bool {
     if replica.process.is_none() {
-        return kind != FileDamage::Older && !replica.lost_data;
+        return kind != FileCorruption::Older && !replica.lost_data;
     }
     let has_lost_end = || replica.medium.read_log().is_some_and(|log| log.recovered().end_lost);
-    kind != FileDamage::Older || stop != Stop::PowerFailure && !has_lost_end()
+    kind != FileCorruption::Older || stop != Stop::PowerFailure && !has_lost_end()
 }
 
 impl World {
@@ -63,7 +66,7 @@ impl World {
             return Vec::new();
         };
         let mut all = vec![settled.clone()];
-        all.extend(self.checks.members.chosen_behind(slot).cloned());
+        all.extend(self.checks.members.chosen_after(slot).cloned());
         for replica in &self.replicas {
             let live = replica.subject().map(|subject| subject.core.configurations());
             let live = live.into_iter().flat_map(|known| known.iter());
@@ -94,7 +97,7 @@ impl World {
         !deciders.is_empty() && deciders.iter().all(|known| is_majority(known, &has))
     }
 
-    /// Whether the failed disks are still a minority if that of `node` fails, too.
+    /// Whether the failed disks would still be a minority if `node`'s disk failed too.
     #[must_use]
     pub(crate) fn may_lose(&self, node: usize) -> bool {
         if self.checks.members.newest().is_none() {
@@ -113,8 +116,9 @@ impl World {
         self.replicas.iter().map(inspect).collect()
     }
 
-    /// What `replica` holds if its disk is `medium`. `None` if it has lost more than some entries:
-    /// its superblock, the end of its log, or the state that its log continues.
+    /// What `replica` holds if its disk is `medium`. Returns `None` if it has lost more than
+    /// individual entries, meaning its superblock, the tail of its log, or the state that its log
+    /// builds on.
     pub(crate) fn inspect(&self, replica: &Replica, medium: &SimMedium) -> Option<Disk> {
         let log = medium.read_log().filter(|_| !replica.is_gone)?;
         let store = log.checkpoints().ok()?;
@@ -128,19 +132,19 @@ impl World {
         (has_state && !recovered.end_lost).then_some(Disk { log, covered })
     }
 
-    /// Whether each damaged slot has an intact copy somewhere, and the end of the log is intact at
+    /// Whether each corrupt slot has an intact copy somewhere, and the end of the log is intact at
     /// a majority.
     pub(crate) fn do_logs_suffice(&self, disks: &[Option<Disk>]) -> bool {
         let all = || disks.iter().flatten();
         let is_repairable = |disk: &Disk| {
-            disk.damaged_slots().all(|slot| all().any(|other| other.has_copy(slot, disk)))
+            disk.corrupt_slots().all(|slot| all().any(|other| other.has_copy(slot, disk)))
         };
         self.is_majority_of_all(|member| all().any(|disk| disk.member() == member))
             && all().all(is_repairable)
     }
 }
 
-/// A disk whose log has its end, and continues a state.
+/// A disk that still has the tail of its log, and the state that the log builds on.
 pub(crate) struct Disk {
     log: LogReader,
     /// The slot of its newest valid checkpoint.
@@ -153,14 +157,15 @@ impl Disk {
         Member { node: identity.node, incarnation: identity.incarnation }
     }
 
-    pub(crate) fn damaged_slots(&self) -> impl Iterator<Item = Slot> + '_ {
-        let first = self.log.first_damaged_above(self.covered);
-        std::iter::successors(first, |slot| self.log.first_damaged_above(*slot))
+    pub(crate) fn corrupt_slots(&self) -> impl Iterator<Item = Slot> + '_ {
+        let first = self.log.first_corrupt_above(self.covered);
+        std::iter::successors(first, |slot| self.log.first_corrupt_above(*slot))
     }
 
-    /// Whether this disk has a copy of what `damaged` has lost in `slot`. An entry that is not
-    /// known to be committed is one only if it has the newest ballot, and changes no members.
-    fn has_copy(&self, slot: Slot, damaged: &Self) -> bool {
+    /// Whether this disk has a copy of what `corrupted` has lost in `slot`. An entry that is not
+    /// known to be committed counts as a copy only if it has the newest ballot and is not a
+    /// membership change.
+    fn has_copy(&self, slot: Slot, corrupted: &Self) -> bool {
         if slot <= self.covered {
             return true;
         }
@@ -168,7 +173,7 @@ impl Disk {
         let is_readable = self.log.read(slot, 0, &mut entries).is_ok();
         let Some(entry) = entries.first().filter(|_| is_readable) else { return false };
         slot <= self.log.recovered().commit_slot
-            || entry.ballot == damaged.log.recovered().promised
+            || entry.ballot == corrupted.log.recovered().promised
                 && entry.value.kind != ValueKind::Configuration
     }
 }

@@ -1,11 +1,18 @@
-//! Invariants, checked against the state of the replicas and the contents of their disks.
+//! Checks invariants against the replicas' state and the contents of their disks.
 //!
-//! The numbers are those of the reliability catalogue. I1: one value per slot. I2: a chosen value
-//! never changes. I3: promises only grow. I5: each committed slot has a quorum of durable votes.
-//! I6: applied slots are committed, and both only grow. I7: equal slots have equal digests. I9: a
-//! disk keeps every vote and promise that was sent. I15: queues are bounded. The acceptor asserts
-//! I4; a violation shows as I1 or I9. I12 and I13 are checked in [`crate::machine`] and at the end
-//! of a run.
+//! The invariants are numbered as in the reliability catalogue:
+//!
+//! - I1: each slot has one value.
+//! - I2: a chosen value never changes.
+//! - I3: promises only grow.
+//! - I5: each committed slot has a quorum of durable votes.
+//! - I6: applied slots are committed, and both positions only grow.
+//! - I7: replicas at the same slot have the same digest.
+//! - I9: a disk keeps every vote and promise that was sent.
+//! - I15: queues are bounded.
+//!
+//! The acceptor asserts I4 itself, and a violation would show up here as I1 or I9. I12 and I13 are
+//! checked in [`crate::machine`] and at the end of a run.
 
 use crate::medium::{SimMedium, Survival};
 use crate::members::Members;
@@ -84,7 +91,7 @@ pub(crate) struct Subject<'a> {
 }
 
 impl Checks {
-    /// The facts that hold in a new cluster that continues this one after the slot `kept`.
+    /// The facts that carry over to a new cluster that continues this one after slot `kept`.
     pub(crate) fn inherited_through(&self, kept: Slot) -> Self {
         Self {
             members: self.members.inherited_through(kept),
@@ -153,7 +160,7 @@ impl Checks {
             let applied = applied.max(subject.stored_slot);
             let digest = *self.digests.entry(applied.0).or_insert(subject.digest);
             if digest != subject.digest {
-                return Err(format!("I7: the digest at slot {applied} differs"));
+                return Err(format!("I7: replicas have different digests at slot {applied}"));
             }
         }
 
@@ -189,7 +196,7 @@ impl Checks {
         shape: &Shape,
         medium: &SimMedium,
         spy: &Spy,
-        was_damaged: bool,
+        was_corrupt: bool,
     ) -> Result<(), String> {
         self.probes += 1;
         let copy = medium.after_crash(Survival::Nothing, &mut Random::new(0));
@@ -197,25 +204,26 @@ impl Checks {
         let (log, recovered) =
             opened.map_err(|error| format!("I9: a disk is unreadable: {error}"))?;
         let sent = Sent { promised: spy.promised, vote: spy.vote };
-        let checked = self.recovered(copy, &log, &recovered, sent, was_damaged);
+        let checked = self.recovered(copy, &log, &recovered, sent, was_corrupt);
         // Drop the copy without sealing it.
         drop(log);
         checked
     }
 
     /// Compares a recovered log with the promise and vote that its replica sent. A disk that
-    /// `was_damaged` and is repaired may still report the damage, but must lack nothing.
+    /// `was_corrupt` and has been repaired may still report the corruption, but must not be missing
+    /// anything.
     pub(crate) fn recovered(
         &mut self,
         copy: Arc<SimMedium>,
         log: &Log,
         recovered: &Recovered,
         sent: Sent,
-        was_damaged: bool,
+        was_corrupt: bool,
     ) -> Result<(), String> {
         let Sent { promised: sent, vote } = sent;
-        if let Some(damage) = recovered.damaged.first().filter(|_| !was_damaged) {
-            return Err(format!("I9: an intact disk is reported as damaged: {damage:?}"));
+        if let Some(corruption) = recovered.corrupted.first().filter(|_| !was_corrupt) {
+            return Err(format!("I9: an intact disk is reported as corrupt: {corruption:?}"));
         }
 
         if sent > Ballot::ZERO && recovered.identity.bootstrap_record.is_none() {
@@ -228,12 +236,12 @@ impl Checks {
             ));
         }
 
-        // The log need not hold the slots that a checkpoint covers, and its entries there need not
-        // be the chosen values (rule K4).
+        // The log does not have to hold the slots that a checkpoint covers, and any entries that it
+        // has there may differ from the chosen values (rule K4).
         let store = CheckpointStore::open(copy, 2)
             .map_err(|error| format!("I9: the checkpoints are unreadable: {error}"))?;
-        if let Some(bad) = store.damaged().first().filter(|_| !was_damaged) {
-            return Err(format!("I9: the intact checkpoint at {bad} is reported as damaged"));
+        if let Some(bad) = store.corrupted().first().filter(|_| !was_corrupt) {
+            return Err(format!("I9: the intact checkpoint at {bad} is reported as corrupt"));
         }
 
         // In a restored cluster, the slots of the backup are in no log.
@@ -242,11 +250,12 @@ impl Checks {
         let origin = record.map_or(Slot::ZERO, |record| record.beginning().0);
         let mut covered = origin;
         for checkpoint in store.installed() {
-            // Its certificate proves that the slots are chosen, also while its contents are damaged
-            // and not yet replaced. No vote for them is needed any more.
+            // The certificate proves that the slots are chosen, even while the checkpoint's
+            // contents are corrupt and not yet replaced. Votes for these slots are no longer
+            // needed.
             covered = checkpoint.id.slot;
             match store.verify(checkpoint) {
-                Err(_) if was_damaged => continue,
+                Err(_) if was_corrupt => continue,
                 verified => verified.map_err(|error| format!("I9: {error}"))?,
             };
             if checkpoint.id.digest == 0 {
@@ -255,7 +264,7 @@ impl Checks {
             }
             let digest = *self.digests.entry(covered.0).or_insert(checkpoint.id.digest);
             if digest != checkpoint.id.digest {
-                return Err(format!("I14: the checkpoint at {covered} has another digest"));
+                return Err(format!("I14: the checkpoint at {covered} has the wrong digest"));
             }
         }
 
@@ -269,10 +278,10 @@ impl Checks {
         let mut entries = Vec::new();
         let mut next = recovered.first_slot.max(origin.next());
         // Rules K4, K9: the entries below a checkpoint that are still used count as chosen.
-        if recovered.intact_through < covered || was_damaged && covered > Slot::ZERO {
+        if recovered.intact_through < covered || was_corrupt && covered > Slot::ZERO {
             next = covered.next();
         } else if covered > Slot::ZERO {
-            // A slot that was written again can outlast the trimming of the slots after it.
+            // A slot that was rewritten can survive the trimming of later slots.
             next = next.max(log.first_slot_through(covered));
             next = next.max(store.log_from()).max(recovered.valid_from).min(covered.next());
         }
@@ -294,7 +303,10 @@ impl Checks {
         for entry in certain {
             let sum = *self.chosen.entry(entry.slot.0).or_insert(entry.value.checksum);
             if sum != entry.value.checksum {
-                return Err(format!("I2: this disk has another value in slot {}", entry.slot));
+                return Err(format!(
+                    "I2: the value in slot {} on this disk differs from the chosen value",
+                    entry.slot
+                ));
             }
         }
         Ok(())

@@ -1,10 +1,11 @@
-//! Clients with one request in flight each. They record the start and end of each request, and
-//! treat an outcome as unknown unless the error excludes that it took effect.
+//! Simulated clients, each with one request in flight. They record when each request starts and
+//! finishes. A failed request has an unknown outcome unless its error guarantees that it had no
+//! effect.
 
 use crate::application::{Application, Requests};
 use crate::front_end::{Proposal, item};
 use crate::machine::{
-    APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, answer_from, decode_answer, key_name,
+    APPLICATION_KEY, Action, Command, LOCK_KEY, Ledger, answer_from, decode_answer, key_name,
 };
 use crate::random::{Random, mix};
 use crate::service::Epochs;
@@ -25,7 +26,7 @@ use std::task::{Context, Poll, Waker};
 const UNKNOWN_MAX: u32 = 5;
 /// Key used in the liveness phase.
 const FRESH_KEY: u8 = 250;
-/// The same in a cluster that has replaced another one. Its history begins without a value.
+/// The liveness key in a cluster that has replaced another. Its history starts without a value.
 const SUCCESSOR_KEY: u8 = 254;
 
 /// Share of the application's queries among the requests of its clients, per million.
@@ -86,7 +87,7 @@ enum Request {
     Invalid,
 }
 
-/// Where the log orders an operation of the history.
+/// Where an operation of the history falls in the log's order.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Place {
     /// At the command with this number, if that was applied.
@@ -104,13 +105,13 @@ pub(crate) struct Clients {
     pub(crate) application: Option<Arc<dyn Application>>,
     /// Draws the requests of the application.
     pub(crate) application_requests: Option<Box<dyn Requests>>,
-    /// Times at which the newest slot that the application's clients know has risen, and that slot.
+    /// Each time that the newest slot known to the application's clients advanced, with that slot.
     known_slots: Vec<(u64, u64)>,
     pub(crate) all: Vec<Client>,
     names: u32,
     /// See [`Shape::reply_budget`].
     pub(crate) reply_budget: Option<usize>,
-    /// Whether the history is that of a cluster that has replaced another one.
+    /// Whether the history belongs to a cluster that has replaced another.
     is_successor: bool,
     /// Number of the last command.
     numbers: u32,
@@ -123,7 +124,7 @@ pub(crate) struct Clients {
     pub(crate) rejected: Vec<u32>,
     /// Numbers of commands with an unknown outcome.
     pub(crate) unknown: BTreeSet<u32>,
-    /// Those that have timed out, each with the replicated time of its sender at that moment.
+    /// Commands that timed out, each with its sender's replicated time at that moment.
     pub(crate) expired: Vec<(u32, u64)>,
     /// Number of writes with an unknown outcome, by key.
     unknown_of_key: BTreeMap<u8, u32>,
@@ -135,7 +136,8 @@ pub(crate) struct Clients {
     pub(crate) leased_reads: (u64, u64),
     pub(crate) epochs: Epochs,
     pub(crate) limits: crate::limits::LimitChanges,
-    /// The last random request, if it is for the front end of its replica and not for the handle.
+    /// The last random request, if it should go through its replica's front end instead of the
+    /// handle.
     pub(crate) local_proposal: Option<Proposal>,
     /// Number of requests so far.
     pub(crate) requests: u32,
@@ -178,7 +180,8 @@ impl Clients {
         clients
     }
 
-    /// Begins the history of a new cluster. What the old one has rejected must still not happen.
+    /// Starts a new cluster's history. Commands that the old cluster rejected must still never take
+    /// effect.
     pub(crate) fn begin_history(&mut self) {
         self.is_successor = true;
         self.history.clear();
@@ -283,7 +286,7 @@ impl Clients {
             let count = if random.chance(150_000) { random.between(2, 4) } else { 1 };
             let mut commands: Vec<_> =
                 (0..count).map(|_| self.draw(shape, random, count)).collect();
-            if let [Command { act: Act::Set(value), .. }] = &mut commands[..]
+            if let [Command { action: Action::Set(value), .. }] = &mut commands[..]
                 && shape.is_unequal
                 && random.chance(300_000)
             {
@@ -369,16 +372,16 @@ impl Clients {
     /// Writes a unique value to the key of the liveness phase and returns the command number.
     pub(crate) fn write_fresh(&mut self, client: usize, handle: &Handle) -> u32 {
         let number = self.next_number();
-        let act = Act::Set(format!("fresh {number}").into_bytes());
-        self.write(client, handle, vec![Command { number, key: self.fresh_key(), act }]);
+        let action = Action::Set(format!("fresh {number}").into_bytes());
+        self.write(client, handle, vec![Command { number, key: self.fresh_key(), action }]);
         number
     }
 
     /// Takes the lock for some milliseconds and returns the command number.
     pub(crate) fn take_lock(&mut self, client: usize, handle: &Handle, milliseconds: u64) -> u32 {
         let number = self.next_number();
-        let act = Act::Lock(milliseconds);
-        self.write(client, handle, vec![Command { number, key: LOCK_KEY, act }]);
+        let action = Action::Lock(milliseconds);
+        self.write(client, handle, vec![Command { number, key: LOCK_KEY, action }]);
         number
     }
 
@@ -409,8 +412,8 @@ impl Clients {
         {
             let command = requests.command(random.word());
             if command.len() + 32 < shape.command_bytes_max / parts as usize {
-                let act = Act::Application(command);
-                return Command { number, key: APPLICATION_KEY, act };
+                let action = Action::Application(command);
+                return Command { number, key: APPLICATION_KEY, action };
             }
         }
 
@@ -422,18 +425,18 @@ impl Clients {
             value.extend(realistic(prng::mix(number.into()), pad, &self.own_records));
         }
         // Each key has one type of value, so that counters remain numbers.
-        let act = match (key % 3, random.below(10)) {
-            (0, 0..6) => Act::Set(value),
+        let action = match (key % 3, random.below(10)) {
+            (0, 0..6) => Action::Set(value),
             (0, 6..8) => {
                 let guess = format!("{}:", number.saturating_sub(random.between(1, 40) as u32));
-                Act::Cas(Some(guess.into_bytes()), value)
+                Action::Cas(Some(guess.into_bytes()), value)
             }
-            (0, 8) => Act::Cas(None, value),
-            (_, 9) => Act::Del,
-            (1, _) => Act::Incr(random.between(1, 9) as i64),
-            _ => Act::Append(format!("{number},").into_bytes()),
+            (0, 8) => Action::Cas(None, value),
+            (_, 9) => Action::Del,
+            (1, _) => Action::Incr(random.between(1, 9) as i64),
+            _ => Action::Append(format!("{number},").into_bytes()),
         };
-        Command { number, key, act }
+        Command { number, key, action }
     }
 
     /// Completes the requests of the clients of `node`, whose replicated time is `stamp_ms`.
@@ -451,7 +454,7 @@ impl Clients {
                 continue;
             };
             if let Some(in_flight) = client.in_flight.take() {
-                // The reply to a command of a `Leadership` is no item.
+                // Replies to commands proposed through a `Leadership` are not framed as items.
                 let is_fenced = matches!(&in_flight.what,
                     Request::Writes(commands) if self.epochs.fenced.contains_key(&commands[0].number));
                 let outcome = outcome.map(|reply| if is_fenced { item(&reply) } else { reply });
@@ -530,7 +533,8 @@ impl Clients {
                 }
             }
             (Ok(replies), Request::Writes(mut commands)) => {
-                // Rule S7: the commands behind a spent budget must never take effect.
+                // Rule S7: commands that come after the reply budget is used up must never take
+                // effect.
                 if self.reply_budget.is_some_and(|budget| replies.len() >= budget) {
                     let skipped = commands.split_off(count_items(&replies).min(commands.len()));
                     self.rejected.extend(skipped.iter().map(|command| command.number));
@@ -540,7 +544,7 @@ impl Clients {
             }
             (Ok(mut answer), Request::Query(_)) => {
                 if answer.len() < 8 {
-                    return self.fail("a query of the application has no answer".into());
+                    return self.fail("an application query got no answer".into());
                 }
                 self.note_slot(call, answer.get_u64_le());
             }
@@ -571,8 +575,8 @@ impl Clients {
                 None => self
                     .fail(format!("command {} was acknowledged but never applied", command.number)),
             }
-            if let (Some(requests), Act::Application(bytes), Some(reply)) =
-                (&mut self.application_requests, &command.act, reply)
+            if let (Some(requests), Action::Application(bytes), Some(reply)) =
+                (&mut self.application_requests, &command.action, reply)
             {
                 requests.on_reply(bytes, reply);
             }
@@ -583,8 +587,8 @@ impl Clients {
         }
     }
 
-    /// Checks that a request of the application, sent at `call`, reflects every slot of which its
-    /// clients had a reply then.
+    /// Checks that an application request sent at `call` reflects every slot for which the
+    /// application's clients had received a reply by then.
     fn note_slot(&mut self, call: u64, slot: u64) {
         let before = self.known_slots.partition_point(|(at, _)| *at < call);
         let known = self.known_slots[..before].last().map_or(0, |(_, slot)| *slot);
@@ -629,8 +633,9 @@ impl Clients {
         self.history.push((Operation { client, call, input, ret }, Place::After(slot)));
     }
 
-    /// Whether the order of the log proves that the history is linearizable. A search for an order
-    /// takes exponential time, and gives up if many clients have waited for one key.
+    /// Whether the log's order proves that the history is linearizable. We try this first, because
+    /// searching for an order takes exponential time and gives up if many clients have waited for
+    /// one key.
     pub(crate) fn is_explained_by(&self, ledger: &Ledger) -> bool {
         let commands = ledger.commands_in(0..u64::MAX).enumerate();
         let positions: BTreeMap<u32, (u64, usize)> =

@@ -1,7 +1,8 @@
-//! [`Cluster`]: three simulated replicas under a service that brings its own clients and faults.
+//! [`Cluster`] provides three simulated replicas to a service that brings its own clients and
+//! faults.
 //!
-//! `tests/sim-redis` runs the server on it. That is a crate of its own, because every user of
-//! `quorate-test` compiles this one.
+//! `tests/sim-redis` runs the server on top of it. That simulator is a separate crate because every
+//! user of `quorate-test` has to compile this crate.
 
 use crate::coverage::Row;
 use crate::focus::Focus;
@@ -16,23 +17,23 @@ use std::time::Duration;
 /// Creates the state machine of a process at the replica with this index.
 pub type Machines = Box<dyn FnMut(usize) -> Box<dyn StateMachine>>;
 
-/// What happens to a replica for some time.
+/// A temporary fault of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outage {
     /// Its machine loses power.
     Crash,
-    /// It neither reaches its peers, nor they it.
+    /// It cannot reach its peers, and they cannot reach it.
     CutOff,
     /// What it sends to its peers is lost.
     Mute,
     /// What its peers send to it is lost.
     Deaf,
-    /// Its disk completes no sync.
+    /// Syncs on its disk never complete.
     HungDisk,
 }
 
-/// Replicas with the default timers and right clocks, over TCP and on files. The invariants of the
-/// other runs are checked after each turn.
+/// Replicas with default timers and accurate clocks that use TCP and file storage. The simulator's
+/// usual invariants are checked after each turn.
 #[derive(Debug)]
 pub struct Cluster(World);
 
@@ -59,7 +60,7 @@ impl Cluster {
         shape.segment_bytes = 256 << 10;
         shape.checkpoint_slots = shape.checkpoint_slots.next_multiple_of(200);
 
-        // Everything that presumes the simulator's own state machine.
+        // Disable everything that depends on the simulator's own state machine.
         shape.clients = 0;
         shape.slow_tasks_ppm = 0;
         shape.is_service = false;

@@ -1,10 +1,10 @@
-//! The fault catalogue, with counts of the faults that a run injected and of the reactions that it
-//! observed.
+//! The fault catalogue, with counts of how often a run injected each fault and observed a reaction
+//! to it.
 //!
-//! Rows F01 to F125 are those of the project's reliability catalogue, rows FW are kinds of
-//! one-sided writes, rows FP are faults of passive followers, and rows FL are the paths for low
-//! latency. Each *simulated* row must be injected and observed in a run of many seeds
-//! (`--covered`). The other rows name the test that covers them, or the reason why none does.
+//! Rows F01 to F125 come from the project's reliability catalogue. FW rows cover kinds of one-sided
+//! writes, FP rows cover passive followers, and FL rows cover the low-latency paths. With
+//! `--covered`, a search over many seeds fails unless every simulated row was both injected and
+//! observed. Each of the other rows lists the test that covers it, or explains why there is none.
 
 use CoveredBy::{Elsewhere, Simulated};
 
@@ -58,7 +58,7 @@ rows! {
     F13 Simulated "a link is blocked, then delivers everything at once",
     F14 Simulated "links are blocked one by one and released in another order",
     F15 Simulated "a late heartbeat of a deposed leader",
-    F16 Simulated "a damaged or shortened message",
+    F16 Simulated "a corrupt or truncated message",
     F17 Simulated "half-open connection: one end has not noticed the failure",
     F18 Elsewhere(
         "tests of the TCP transport with slow readers"
@@ -81,7 +81,7 @@ rows! {
     F34 Simulated "one replica much slower",
     F35 Simulated "the wall clock jumps; clocks run at other rates",
     F36 Simulated "the wall clock jumps back",
-    F37 Simulated "a task of the state machine lasts across turns",
+    F37 Simulated "a state machine task spans several event loop iterations",
     F38 Elsewhere("tests of the log's sync thread") "a background thread panics",
     F39 Simulated "a crash between a decision and its sync",
     F40 Simulated "a crash loses all that was not synced",
@@ -92,26 +92,26 @@ rows! {
     F45 Simulated "a sync fails once",
     F46 Simulated "no space for a while",
     F47 Simulated "a bit flips below the durable point",
-    F48 Simulated "the same place is damaged at as many replicas as may fail",
-    F49 Elsewhere("disaster runs (`--disasters`)") "the same place is damaged at a quorum",
+    F48 Simulated "the same data is corrupted on as many replicas as may fail",
+    F49 Elsewhere("disaster runs (`--disasters`)") "the same data is corrupted on a quorum",
     F50 Simulated "a write below the durable point is lost",
     F51 Simulated "a misdirected write",
     F52 Simulated "a read fails",
-    F53 Simulated "one copy of the superblock is damaged",
-    F54 Simulated "a call of the storage fails once",
+    F53 Simulated "one copy of the superblock is corrupt",
+    F54 Simulated "a storage call fails once",
     F55 Simulated "a disk stalls",
-    F56 Elsewhere("tests of the file medium") "a file name is not durable",
+    F56 Elsewhere("tests of the file backend") "a file name is not durable",
     F57 Simulated "a crash while the log changes to another segment",
     F58 Simulated "a disk is replaced by an empty one",
     F59 Simulated "a crash keeps any subset of cache lines",
     F60 Simulated "writes torn at words of eight bytes",
     F61 Elsewhere("mutation `SkipFlush`") "the code lacks a flush",
     F62 Simulated "a crash during recovery, and during the next recovery",
-    F63 Elsewhere("media on persistent memory") "poisoned memory",
-    F64 Elsewhere("tests of the media") "a medium without the durability that it promises",
+    F63 Elsewhere("the persistent memory backends") "poisoned memory",
+    F64 Elsewhere("tests of the backends") "storage is less durable than it claims",
     F65 Elsewhere(
         "not applicable: no acknowledgement depends on durable one-sided writes"
-    ) "visible, and not durable",
+    ) "a write is visible but not durable",
     F66 Simulated "two checkpoints in a short time",
     F67 Elsewhere(
         "crash at each step: pmem-log/tests/checkpoint.rs"
@@ -122,7 +122,7 @@ rows! {
     F69 Simulated "a crash during a checkpoint",
     F70 Simulated "a follower falls behind the trimmed log repeatedly",
     F71 Simulated "entries arrive while a checkpoint is installed",
-    F72 Simulated "a damaged checkpoint",
+    F72 Simulated "a corrupt checkpoint",
     F73 Simulated "the source of a catch-up cannot provide anything",
     F74 Simulated "a membership change during a partition",
     F75 Simulated "two membership changes by two leaders",
@@ -131,15 +131,15 @@ rows! {
     F78 Simulated "a removed member continues to campaign",
     F79 Simulated "a new member is counted too early",
     F80 Simulated "the leader crashes between a membership change and its effect",
-    F81 Simulated "a node number that another machine uses",
-    F82 Simulated "commands sent again are applied once",
+    F81 Simulated "another host uses the same node ID",
+    F82 Simulated "retried commands are applied once",
     F83 Simulated "an outcome is unknown, and the command takes effect later",
     F84 Elsewhere("not applicable: no locks") "the holder of a lock is suspended",
     F85 Simulated "a read at a deposed leader",
     F86 Simulated "a read at a replica that is behind",
     F87 Simulated "a lease read with clocks at the bound",
     F88 Simulated "an old lease and a new leader",
-    F89 Simulated "a session is closed with commands under way",
+    F89 Simulated "a session is closed with commands in flight",
     F90 Simulated "requests that are malformed or too large",
     F91 Elsewhere("the deadline of the client API") "a client retries forever",
     F92 Simulated "a data channel fails with writes in flight: their outcome is unknown",
@@ -147,7 +147,7 @@ rows! {
     F94 Elsewhere("RDMA") "completions of a failed queue pair are out of order",
     F95 Simulated "a peer is fenced by mistake while it writes",
     F96 Simulated "a late write of a closed channel",
-    F97 Simulated "a write is visible in part",
+    F97 Simulated "a write is partly visible",
     F98 Elsewhere("RDMA") "relaxed ordering",
     F99 Elsewhere(
         "`transport-rdma/src/tests/epochs.rs::a_grant_request_for_a_revoked_region_is_denied`, \
@@ -156,11 +156,11 @@ rows! {
     F100 Elsewhere("RDMA") "two candidates fence each other",
     F101 Elsewhere("not applicable: no one-sided reads") "a torn one-sided read",
     F102 Elsewhere("not applicable: no one-sided atomics") "remote and local atomics",
-    F103 Simulated "a stopped process, its memory still written to",
+    F103 Simulated "peers keep writing to a stopped process's memory",
     F104 Simulated "a write for a crashed process reaches its successor",
     F105 Elsewhere("RDMA") "lost events of a device",
     F106 Simulated "the writer of a ring starts over at its beginning",
-    F107 Elsewhere("RDMA") "a lost or repeated handshake",
+    F107 Elsewhere("RDMA") "a lost or duplicated handshake",
     F108 Elsewhere(
         "`transport-rdma/src/tests/channels.rs::partition_of_rdma_only_falls_back_to_tcp_and_heals`"
     ) "one path fails, the other works",
@@ -174,13 +174,13 @@ rows! {
     F116 Elsewhere("tests of replicas and of the log") "the wrong cluster or directory",
     F117 Elsewhere("tests of the log") "a directory opened twice",
     F118 Elsewhere("server/tests/process_storage.rs") "a data directory is rolled back",
-    F119 Simulated "a file is cut short",
+    F119 Simulated "a file is truncated",
     F120 Simulated "a file is missing",
     F121 Simulated "a file is empty",
-    F122 Simulated "two files are exchanged",
+    F122 Simulated "two files are swapped",
     F123 Simulated "a file has older contents",
-    F124 Simulated "the logs of all replicas are damaged, in different slots",
-    F125 Simulated "a call of a durable state machine fails",
+    F124 Simulated "all logs are corrupt, in different slots",
+    F125 Simulated "a call to a durable state machine fails",
     FW1 Simulated "one-sided writes torn at any byte",
     FW8 Simulated "one-sided writes torn at words of eight bytes",
     FW64 Simulated "one-sided writes torn at cache lines",
@@ -218,7 +218,7 @@ rows! {
         `transport-rdma/src/tests/epochs.rs::a_revoked_grant_cannot_be_renewed_in_the_same_epoch`"
     ) "a ring is granted again in the epoch in which it was fenced",
     FP8 Elsewhere(
-        "`--passive` with F96; conformance: *nothing of another epoch comes in by it*; \
+        "`--passive` with F96; conformance: *a grant admits no writes from another epoch*; \
         `transport-rdma/src/tests/epochs.rs::the_key_of_an_old_epoch_is_invalid_in_the_next`"
     ) "a late write of an earlier epoch overwrites an unread record",
     FP9 Elsewhere(
@@ -255,10 +255,10 @@ rows! {
     ) "a channel changes to TCP, where grants do not end with an epoch",
     FP17 Elsewhere(
         "`--passive`; mutation `ResetIsAFence`; \
-        `server/tests/process_fabric.rs::long_a_reset_card_loses_no_acknowledged_write`"
-    ) "a reset of the card destroys an acknowledged write",
+        `server/tests/process_fabric.rs::long_a_reset_nic_loses_no_acknowledged_write`"
+    ) "a NIC reset destroys an acknowledged write",
     FL1 Simulated "a command is proposed on the replica's thread",
-    FL2 Simulated "a turn is skipped because a poll finds no work",
+    FL2 Simulated "an event loop iteration is skipped because a poll finds no work",
 }
 
 /// Number of injections and observations per row.
@@ -318,7 +318,7 @@ impl Coverage {
     }
 }
 
-/// Counts the checkpoint rows that a process has met.
+/// Counts the checkpoint rows that a process has hit.
 pub(crate) fn note_checkpoints(coverage: &mut Coverage, node: &quorate_replica::Node) {
     let checkpoints = node.status().checkpoints;
     if checkpoints.bad > 0 {

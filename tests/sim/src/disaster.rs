@@ -1,9 +1,10 @@
-//! The end of a run in which the intact disks are no majority.
+//! Finishes a run in which the intact disks no longer form a majority.
 //!
-//! All faults end except the loss of data. If the logs that remain suffice (`budget.rs`), service
-//! must return by itself. Otherwise it may; if it does not, the cluster must decide nothing, each
-//! voter without a vote must report a reason, and each client must get an answer within its
-//! timeout. The operator then creates a new cluster (`successor.rs`), which must serve.
+//! All faults are healed, but lost data stays lost. If the remaining logs hold enough data (see
+//! `budget.rs`), the cluster must recover automatically. Otherwise it is allowed to stay
+//! unavailable, but then it must not decide anything, every voter that cannot vote must report why,
+//! and every client must get an answer within its timeout. The operator then creates a new cluster
+//! (`successor.rs`), which must accept writes.
 
 use crate::budget::{index_of, is_majority};
 use crate::random::Random;
@@ -16,7 +17,7 @@ use quorate_consensus::Member;
 /// Time for a previous leader to finish after the faults end.
 const GRACE_NANOS: u64 = 2_000 * MS;
 
-/// Ends the faults of network and processes, and brings the service back.
+/// Heals the network and process faults, and makes the cluster available again.
 pub(crate) fn settle(world: &mut World, random: &mut Random) {
     let all = world.replicas_in_use();
     let is_owed = is_service_owed(world);
@@ -38,10 +39,10 @@ pub(crate) fn settle(world: &mut World, random: &mut Random) {
     }
 }
 
-/// Whether the cluster must serve again without a new cluster.
+/// Whether the existing cluster is required to recover, without being replaced.
 fn is_service_owed(world: &World) -> bool {
-    // Each fault of such a run was within the budget when it happened. What the disks hold now
-    // does not count, since a defect may have destroyed the rest.
+    // In such a run, every fault was within the budget when it happened. We ignore what the disks
+    // hold now, since a bug may have destroyed the rest.
     if !world.shape.disaster && world.shape.members.is_none() {
         return true;
     }
@@ -63,11 +64,12 @@ pub(crate) fn await_service(world: &mut World) {
             return None;
         }
         numbers.extend(writers.iter().filter_map(|writer| world.keep_writing(*writer)));
-        Some("no write is acknowledged, although the data suffice".into())
+        Some("no write is acknowledged, although enough data survived".into())
     });
 }
 
-/// Whether the cluster acknowledges no write. Checks what it promises for that case.
+/// Whether the cluster fails to acknowledge any write. If so, checks the guarantees that still
+/// apply.
 fn is_stalled(world: &mut World) -> bool {
     world.run_until(world.now + GRACE_NANOS + 10 * world.shape.election_max);
     let committed = world.checks.committed;
@@ -82,14 +84,14 @@ fn is_stalled(world: &mut World) -> bool {
 
     if let Some(asker) = askers.iter().find(|asker| world.clients.is_busy(**asker)) {
         let name = world.clients.all[*asker].node + 1;
-        world.fail(format!("disaster: a request at replica {name} has no answer"));
+        world.fail(format!("disaster: a request at replica {name} got no answer"));
     }
     let votes = |voter: Member| {
         let subject = world.replicas[index_of(voter.node)].subject();
         subject.is_some_and(|it| it.member == voter && crate::checks::keeps_votes(it.core))
     };
-    // A replica that refuses to start has reported its reason. One that has not learned of its
-    // promotion is a learner, which needs no vote.
+    // A replica that refuses to start has already reported why. A replica that has not learned of
+    // its promotion still considers itself a learner, so it has nothing to report.
     let is_silent = |voter: &&Member| {
         let Some(process) = &world.replicas[index_of(voter.node)].process else { return false };
         let status = process.node.status();
@@ -99,7 +101,7 @@ fn is_stalled(world: &mut World) -> bool {
         !votes(**voter) && !is_learner && status.problem.is_none()
     };
     let violation = if let Some(voter) = current.voters.iter().find(is_silent) {
-        Some(format!("replica {} reports no reason", voter.node))
+        Some(format!("replica {} does not report why it cannot vote", voter.node))
     } else if is_majority(&current, votes) {
         None
     } else if world.checks.committed != committed {

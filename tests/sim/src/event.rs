@@ -1,4 +1,4 @@
-//! The scheduled events of a run.
+//! The kinds of events that a run can schedule.
 
 use crate::network::NetEvent;
 use quorate_consensus::Ballot;

@@ -1,5 +1,6 @@
-//! Replicated time: it does not follow a minority of wrong clocks, a key expires soon after its
-//! deadline, and a reset ends a lead over all clocks (rules T3, T4 and T6).
+//! Checks replicated time (rules T3, T4 and T6). It must not follow a minority of wrong clocks, a
+//! key must expire soon after its deadline, and a reset must bring it back when it is ahead of all
+//! clocks.
 
 use crate::budget::{index_of, is_majority};
 use crate::random::Random;
@@ -10,7 +11,7 @@ use quorate_consensus::Member;
 
 /// Clock rates that a real clock may have, per million.
 const RATES: std::ops::RangeInclusive<u64> = 999_000..=1_001_000;
-/// Error of the time that is not corrected, with the drift of the clocks during a run.
+/// How far off replicated time may be without being corrected, including clock drift during a run.
 const TOLERANCE_MS: u64 = 200;
 /// Duration of the lock.
 const LOCK_MS: u64 = 300;
@@ -38,8 +39,8 @@ impl World {
         }
     }
 
-    /// Checks that replicated time is not ahead of all right clocks, if the clocks of a majority
-    /// are right. They are if they were never set.
+    /// Checks that replicated time is not ahead of every accurate clock, provided that a majority
+    /// of clocks is accurate. A clock counts as accurate if it was never set.
     pub(crate) fn check_time(&self) -> Result<(), String> {
         if !self.shape.rates.iter().all(|rate| RATES.contains(rate)) {
             return Ok(());
@@ -51,7 +52,10 @@ impl World {
         let latest = clocks.max().unwrap_or(u64::MAX);
         let time_ms = self.ledger.lock().time_ms;
         if time_ms > latest.saturating_add(TOLERANCE_MS) && self.were_most_clocks_right() {
-            return Err(format!("T4: time is {} ms ahead of all right clocks", time_ms - latest));
+            return Err(format!(
+                "T4: replicated time is {} ms ahead of all accurate clocks",
+                time_ms - latest
+            ));
         }
         Ok(())
     }
@@ -66,9 +70,9 @@ impl World {
     }
 }
 
-/// Takes a lock at a healed replica, and checks that it expires. In a third of the runs time is far
-/// ahead of all clocks, in another third the clock of the leader is wrong. In half of all runs the
-/// time is reset while the lock is held.
+/// Takes a lock at a healed replica, and checks that it expires. In a third of the runs, replicated
+/// time is far ahead of all clocks, and in another third the leader's clock is wrong. In half of
+/// all runs, time is reset while the lock is held.
 pub(crate) fn check_lock(world: &mut World) {
     let node = served(world).into_iter().find(|node| is_member(world, *node));
     let Some(node) = node else { return };
@@ -107,8 +111,8 @@ pub(crate) fn check_lock(world: &mut World) {
         check_reset(world, node);
     }
 
-    // The slowest clock runs at two thirds of the right rate, and time that is ahead slower still.
-    // The leader may change once.
+    // The slowest clock runs at two thirds of the true rate, and replicated time runs slower still
+    // while it is ahead. We also allow for one leader change.
     let limit = world.now + 2 * LOCK_MS * MS + 10 * world.shape.election_max;
     while is_locked(world, node) {
         world.run_until(world.now + MS);
@@ -121,8 +125,8 @@ pub(crate) fn check_lock(world: &mut World) {
     }
 }
 
-/// Whether the healed replicas whose clocks are not far ahead of that of `node` are a majority.
-/// Otherwise rule T6 can set time back only to a clock that is.
+/// Whether a majority consists of healed replicas whose clocks are not far ahead of `node`'s clock.
+/// Otherwise rule T6 can only set time back to a clock that is far ahead.
 fn is_majority_as_early(world: &World, node: usize) -> bool {
     let lead_ms =
         |other: usize| world.replicas[other].wall_off_ms - world.replicas[node].wall_off_ms;
@@ -132,7 +136,7 @@ fn is_majority_as_early(world: &World, node: usize) -> bool {
     })
 }
 
-/// Resets the time, again in each election timeout, until `node` is no longer far ahead.
+/// Resets replicated time once per election timeout, until `node` is no longer far ahead.
 fn check_reset(world: &mut World, node: usize) {
     let limit = world.now + 10_000 * MS + 60 * world.shape.election_max;
     loop {

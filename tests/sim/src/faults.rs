@@ -1,4 +1,4 @@
-//! Start and end of each fault.
+//! Injects each kind of fault, and heals it again.
 
 use crate::budget::node_id;
 use crate::coverage::Row;
@@ -65,21 +65,23 @@ impl World {
                 }
                 self.coverage.observe(Row::F30);
             }
-            Fault::Wipe { node } | Fault::Damage { node, .. } | Fault::DamageFile { node, .. }
+            Fault::Wipe { node }
+            | Fault::Corruption { node, .. }
+            | Fault::CorruptFile { node, .. }
                 if !self.may_lose(node) => {}
             Fault::Wipe { node } => {
                 self.coverage.inject(Row::F58);
                 self.wipe(node);
             }
-            Fault::Damage { node, kind } => {
+            Fault::Corruption { node, kind } => {
                 let seed = self.random.word();
-                self.damage(node, kind, seed);
+                self.corruption(node, kind, seed);
             }
-            Fault::DamageMinority { first, kind } => {
-                // Long parts of the logs are equal, so the same seed damages the same place.
+            Fault::CorruptMinority { first, kind } => {
+                // Long parts of the logs are equal, so the same seed corrupts the same place.
                 let seed = self.random.word();
                 for node in (first..self.shape.nodes).chain(0..first) {
-                    if self.may_lose(node) && self.damage(node, kind, seed) {
+                    if self.may_lose(node) && self.corruption(node, kind, seed) {
                         self.hit[index] = Some(node);
                     }
                 }
@@ -89,9 +91,9 @@ impl World {
             }
             Fault::Disaster { harms } => self.strike(&harms),
             Fault::RememberDisk { node } => self.remember_disk(node),
-            Fault::DamageFile { node, kind, stop } => self.damage_file(node, kind, stop),
-            Fault::DamageEach => {
-                if self.damage_all_logs() {
+            Fault::CorruptFile { node, kind, stop } => self.corrupt_file(node, kind, stop),
+            Fault::CorruptEach => {
+                if self.corrupt_all_logs() {
                     self.coverage.inject(Row::F124);
                 }
             }
@@ -106,7 +108,7 @@ impl World {
                 self.crash(node, Survival::Everything);
             }
             Fault::FailOnCommit { .. } => self.fail_on_commit = Some(index),
-            Fault::ResetCard { .. } => self.reset_on_commit = Some(index),
+            Fault::ResetNic { .. } => self.reset_on_commit = Some(index),
             Fault::FailOnChange { .. } => self.operator.fail_on_change = Some(index),
             Fault::Refuse { node, kind } => {
                 self.coverage.inject(Row::F08);
@@ -209,7 +211,7 @@ impl World {
             Fault::Clock { node, milliseconds } => {
                 self.coverage.inject(if milliseconds < 0 { Row::F36 } else { Row::F35 });
                 self.set_clock(node, milliseconds);
-                // An operator may do this at any time, also needlessly and among other faults.
+                // An operator may do this at any time, even needlessly or during other faults.
                 self.reset_time();
             }
         }
@@ -358,13 +360,13 @@ impl World {
                     self.restart(node);
                 }
             }
-            Fault::Wipe { node } | Fault::Damage { node, .. } | Fault::DamageFile { node, .. } => {
-                self.restart(node)
-            }
-            Fault::DamageEach | Fault::Disaster { .. } => {
+            Fault::Wipe { node }
+            | Fault::Corruption { node, .. }
+            | Fault::CorruptFile { node, .. } => self.restart(node),
+            Fault::CorruptEach | Fault::Disaster { .. } => {
                 (0..self.shape.nodes).for_each(|node| self.restart(node));
             }
-            Fault::DamageMinority { .. } => {
+            Fault::CorruptMinority { .. } => {
                 (0..self.shape.nodes).for_each(|node| self.restart(node));
                 if hit.is_some() && progressed {
                     self.coverage.observe(Row::F48);
@@ -373,7 +375,7 @@ impl World {
             Fault::CrashRecovering { node, .. } => self.restart(node),
             Fault::Gone { .. } if progressed => self.coverage.observe(Row::F113),
             Fault::Gone { .. } | Fault::Refuse { .. } | Fault::RememberDisk { .. } => {}
-            Fault::FailOnCommit { .. } | Fault::ResetCard { .. } => {
+            Fault::FailOnCommit { .. } | Fault::ResetNic { .. } => {
                 self.fail_on_commit.take_if(|armed| *armed == index);
                 self.reset_on_commit.take_if(|armed| *armed == index);
                 if let Some(node) = hit {

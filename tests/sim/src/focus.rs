@@ -1,7 +1,7 @@
-//! Runs that exercise chosen subjects: `--focus` changes the random choices of a seed.
+//! Implements `--focus`, which biases a seed's random choices towards particular subjects.
 //!
-//! A focus makes a defect in its subject more likely to show. It adds no defect: a correct replica
-//! passes these runs.
+//! A focus makes bugs in its subject more likely to show up. A correct replica still passes every
+//! focused run.
 
 use crate::plan::{CRASH_ALL, FAIL_ON_COMMIT, STORM};
 use crate::shape::{MS, MembersShape, Shape};
@@ -18,31 +18,33 @@ pub struct Focus {
     leases: bool,
     /// Frequent leadership transfers. Needs `members`.
     transfers: bool,
-    /// Frequent checkpoints, with the log trimmed behind them.
+    /// Frequent checkpoints, with the log trimmed up to them.
     checkpoints: bool,
-    /// Damaged checkpoints.
-    pub(crate) damaged_checkpoints: bool,
+    /// Corrupt checkpoints.
+    pub(crate) corrupt_checkpoints: bool,
     /// Successive leader failures.
     storms: bool,
     /// Members are offline for a long time or lose their disks, and are replaced. Needs `members`.
     pub(crate) absences: bool,
-    /// A leader loses contact with the voters that it has just added, and its disk and those of the
-    /// previous voters are slow. Only the previous voters store the change, and the new voters
-    /// learn it from them.
+    /// A leader loses contact with the voters that it has just added, while its own disk and the
+    /// previous voters' disks are slow. Only the previous voters store the change, so the new
+    /// voters have to learn it from them.
     pub(crate) bridges: bool,
     /// Leaders are isolated, and paused right after they read the clock.
     pub(crate) stale_leaders: bool,
     /// One partition of up to a minute over TCP, and no other fault. Service must return soon after
     /// it.
     pub(crate) partitions: bool,
-    /// Scripts of the store in large batches, between commands that are repeated or deferred.
+    /// Store scripts in large batches, mixed with commands that are retried or deferred.
     pub(crate) scripts: bool,
-    /// An isolated leader has many commands of its `Leadership` on its disk. It returns just after
-    /// its successor has committed a barrier and failed, so that a third leader adopts them.
+    /// An isolated leader has many commands from its `Leadership` on disk. It returns just after
+    /// its successor has committed a barrier and failed, so that a third leader adopts those
+    /// commands.
     epochs: bool,
     /// State machines on disks of their own, which crashes leave ahead of their logs.
     storage: bool,
-    /// Logs in memory that are trimmed without checkpoints, beyond what isolated replicas have.
+    /// In-memory logs that are trimmed without checkpoints, past the point that isolated replicas
+    /// have reached.
     volatile: bool,
 }
 
@@ -57,7 +59,7 @@ const SUBJECTS: [Subject; 15] = [
     ("leases", |focus| &mut focus.leases),
     ("transfers", |focus| &mut focus.transfers),
     ("checkpoints", |focus| &mut focus.checkpoints),
-    ("damaged-checkpoints", |focus| &mut focus.damaged_checkpoints),
+    ("corrupt-checkpoints", |focus| &mut focus.corrupt_checkpoints),
     ("storms", |focus| &mut focus.storms),
     ("absences", |focus| &mut focus.absences),
     ("bridges", |focus| &mut focus.bridges),
@@ -78,7 +80,7 @@ impl std::str::FromStr for Focus {
         for word in text.split(',') {
             let Some((_, field)) = SUBJECTS.iter().find(|(name, _)| *name == word) else {
                 let names = SUBJECTS.map(|(name, _)| name).join(", ");
-                return Err(format!("unknown subject `{word}`, expected some of {names}"));
+                return Err(format!("unknown subject `{word}`; expected one or more of {names}"));
             };
             *field(&mut focus) = true;
         }
@@ -128,7 +130,7 @@ impl Focus {
             shape.rates.fill(1_000_000);
             shape.sync_mean = 50_000;
         }
-        if self.damaged_checkpoints || self.absences {
+        if self.corrupt_checkpoints || self.absences {
             shape.loses_data = true;
         }
         if self.scripts {
@@ -144,7 +146,8 @@ impl Focus {
             shape.is_service = true;
             shape.kinds = vec![FAIL_ON_COMMIT];
             shape.faults = 2;
-            // Each client has one request in flight. They must last until the faults begin.
+            // Each client has one request in flight, and we need enough of them to last until the
+            // faults begin.
             shape.clients = 8;
             shape.think_mean = 60 * MS;
             shape.reads_ppm = 0;
@@ -197,6 +200,6 @@ impl Focus {
         net.latency_mean = 50_000;
         net.notice_mean = MS;
         net.back_off_mean = 10 * MS;
-        (net.loss_ppm, net.damage_ppm, net.duplicate_ppm, net.bursts) = (0, 0, 0, false);
+        (net.loss_ppm, net.corruption_ppm, net.duplicate_ppm, net.bursts) = (0, 0, 0, false);
     }
 }

@@ -1,7 +1,7 @@
-//! Proposals through a [`LocalClient`], as a service on the replica's thread makes them.
+//! Proposes commands through a [`LocalClient`], as a service running on the replica's thread would.
 //!
-//! Their outcomes are forwarded to a [`Pending`], so that the clients and the checks treat them
-//! like those of a handle.
+//! The outcomes are forwarded to a [`Pending`], so the clients and checks can treat them like
+//! proposals made through a handle.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{put_item, take_item};

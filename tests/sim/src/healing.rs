@@ -1,5 +1,6 @@
-//! The end of the faults. First a majority is healed, and must serve by itself. Then the operator
-//! treats the other replicas as `docs/failures.md` says, and each of them must work again.
+//! Heals the cluster at the end of a run. First only a majority is healed, and it must accept
+//! writes without the other replicas. Then the operator repairs the others as
+//! `docs/operating/recovery.md` describes, and each of them must work again.
 
 use crate::budget::{index_of, is_majority, node_id};
 use crate::medium::Survival;
@@ -12,7 +13,8 @@ use quorate_pmem_log::MediumKind;
 
 impl World {
     /// Draws the replicas to heal: a majority of every configuration that may still decide a slot,
-    /// and a random number more. `None` if there is no such majority, or it needs the others.
+    /// plus a random number of others. Returns `None` if there is no such majority, or if it could
+    /// not recover without the other replicas.
     pub(crate) fn draw_core(&self, random: &mut Random) -> Option<Vec<usize>> {
         if self.shape.focus.partitions {
             return Some((0..self.shape.initial_members).collect());
@@ -51,7 +53,7 @@ impl World {
     /// Ends the faults of `core`, and between its replicas.
     pub(crate) fn heal(&mut self, core: Vec<usize>) {
         let names: Vec<usize> = core.iter().map(|node| node + 1).collect();
-        self.log(|| format!("the faults of replicas {names:?} end"));
+        self.log(|| format!("the faults of replicas {names:?} are healed"));
         self.core.clone_from(&core);
         self.clients_active = false;
         self.with_net(|net| net.calm());
@@ -78,7 +80,7 @@ impl World {
         }
     }
 
-    /// The replicas that have run, or that a configuration names.
+    /// The replicas that have run, or that appear in a configuration.
     pub(crate) fn replicas_in_use(&self) -> Vec<usize> {
         let deciders = self.deciders();
         let is_used = |node: &usize| {
@@ -89,8 +91,8 @@ impl World {
         (0..self.shape.nodes).filter(is_used).collect()
     }
 
-    /// Brings every member back into a cluster that serves, and adds the voters `added`. A lost
-    /// disk is replaced, and a damaged log must regain its vote by itself.
+    /// Brings every member back into a working cluster, and adds the voters in `added`. Lost disks
+    /// are replaced, and a replica with a corrupt log must regain its vote automatically.
     pub(crate) fn heal_all_members(&mut self, added: &[usize]) {
         let mut all = [&self.replicas_in_use()[..], added].concat();
         all.sort_unstable();
@@ -100,18 +102,21 @@ impl World {
             if self.replicas[node].is_gone {
                 self.wipe(node);
             }
-            // A member with an empty disk needs no new addresses: the cluster finds it (rule N10).
+            // A member with an empty disk needs no new addresses, because the cluster finds it
+            // (rule N10).
             let newest = self.checks.members.newest();
             let is_member = newest.is_some_and(|(_, current)| current.names(node_id(node)));
             if is_member && !self.replicas[node].medium.has_cluster() && !added.contains(&node) {
                 if self.random.chance(500_000) {
-                    // Its file is that of a first replica, from which the cluster has grown.
+                    // Its configuration file is from when it was the first replica, before the
+                    // cluster grew.
                     self.crash(node, Survival::Everything);
                     self.replicas[node].contacts = Some(Vec::new());
                 }
                 continue;
             }
-            // "All known members were replaced while a replica was offline."
+            // The operator has to help if every member that a replica knew was replaced while it
+            // was offline.
             if leader.is_some_and(|leader| leader != node && !self.has_contact(node, leader)) {
                 match self.shape.profile.kind {
                     MediumKind::Memory if !self.may_lose(node) => continue,
@@ -130,7 +135,7 @@ impl World {
         await_condition(self, |world| {
             let lacking = world.voter_without_vote(added)?;
             world.request_votes(added);
-            Some(format!("replica {lacking} does not get its vote"))
+            Some(format!("replica {lacking} does not regain its vote"))
         });
         converge_once(self);
     }
@@ -175,8 +180,8 @@ impl World {
         }
     }
 
-    /// Corrupts the state of one member, which must notice that, and be cured by a rebuild (rules
-    /// D1 to D3). The other voters must be a majority, or no digest shows who is right.
+    /// Corrupts one member's state. The member must detect this, and a rebuild must fix it (rules
+    /// D1 to D3). The other voters must form a majority, or the digests cannot show who is right.
     pub(crate) fn corrupt_and_rebuild(&mut self, random: &mut Random) {
         let Some((_, current)) = self.checks.members.newest() else { return };
         let members: Vec<usize> = current.members().map(|it| index_of(it.node)).collect();
@@ -184,8 +189,9 @@ impl World {
         if !is_majority(current, |voter| index_of(voter.node) != node) {
             return;
         }
-        // The limit in `docs/guarantees.md`: a checkpoint passes on a difference that is not found
-        // yet. The members are up to date, but a former one may still need a checkpoint.
+        // `docs/reference/guarantees.md` notes that a checkpoint can spread a divergence that has
+        // not been detected yet. The members are up to date, but a former member may still need a
+        // checkpoint.
         let is_up_to_date = |replica: &Replica| {
             let applied = replica.subject().map(|it| it.core.applied_slot().0);
             replica.process.is_none() || applied >= Some(self.checks.committed)
@@ -205,13 +211,16 @@ impl World {
             is_quiet.then(|| format!("D2: the corrupted replica {} serves or leads", node + 1))
         });
         if let Some(other) = members.iter().find(|it| **it != node && self.has_diverged(**it)) {
-            return self.fail(format!("D2: replica {} has diverged without a cause", other + 1));
+            return self.fail(format!(
+                "D2: replica {} diverged although its state was not corrupted",
+                other + 1
+            ));
         }
         let client = self.clients.add(node);
         self.keep_writing(client);
 
-        // A restart before the rebuild or during it must neither end the suspicion too early, nor
-        // prevent the cure.
+        // A restart before or during the rebuild must neither clear the suspicion too early nor
+        // prevent the repair.
         let is_durable = self.shape.profile.kind != MediumKind::Memory;
         let mut restart_in = (is_durable && random.chance(500_000)).then(|| random.below(4));
         let mut asked = None;
@@ -227,7 +236,7 @@ impl World {
                 world.wake(node);
             }
             (restart_in.is_some() || world.has_diverged(node))
-                .then(|| format!("D3: the rebuild of replica {} does not end", node + 1))
+                .then(|| format!("D3: the rebuild of replica {} does not finish", node + 1))
         });
         self.remedies.insert(Remedy::Rebuild);
         // This compares the digests of all replicas, after a write at each.

@@ -1,42 +1,48 @@
-//! Deterministic simulation of whole clusters: the product's code on simulated time, network,
-//! clocks and disks.
+//! Deterministic simulation of whole clusters. It runs Quorate's production code with simulated
+//! time, network, clocks and disks.
 //!
-//! [`run`] derives everything from one seed: the cluster size, timers and limits, the behavior of
-//! network and disks (`shape.rs`), the faults (`plan.rs`) and the client requests. One thread steps
-//! real [`quorate_replica::Node`]s with real logs. The same seed gives the same trace, byte for
-//! byte.
+//! [`run`] derives everything from one seed: the cluster size, timers and limits, how the network
+//! and disks behave (`shape.rs`), the faults (`plan.rs`) and the client requests. A single thread
+//! steps real [`quorate_replica::Node`]s with real logs, so the same seed always produces the same
+//! trace, byte for byte.
 //!
-//! A run has two phases. In the *safety* phase any fault may occur, and the invariants
-//! (`checks.rs`) must hold after each turn of each replica. In the *liveness* phase a *core* is
-//! healed, at least a quorum of the replicas with intact disks, and the others remain broken.
-//! Within bounded time the core must elect a leader, acknowledge a write at each of its replicas,
-//! reach equal states, and keep its leader. At the end, no acknowledged write may be missing, no
-//! rejected write may have taken effect, and the history must be linearizable.
+//! # Phases of a run
 //!
-//! Faults that destroy durable data are limited by `docs/guarantees.md`, and by nothing else
-//! (`budget.rs`). Every run ends with a cluster that serves: the operator replaces lost disks and
-//! rebuilds a corrupted state (`healing.rs`), and after the loss of a majority (`disaster.rs`) it
-//! recovers the cluster or restores a backup (`backup.rs`, `successor.rs`).
+//! In the safety phase, any fault may occur, and the invariants (`checks.rs`) must hold after every
+//! event loop iteration ("turn") of every replica.
 //!
-//! In a third of the runs an operator changes the members (`operator.rs`). Each slot must be chosen
-//! by the configuration that decides it (`members.rs`), and the core is a quorum of every
-//! configuration that may still decide a slot. In 30 % of the runs there are remote clients, the
-//! library's own (`remote.rs`).
+//! In the liveness phase, we heal a subset of the replicas that we call the core, and leave the
+//! others broken. The core is at least a quorum of the replicas with intact disks. Within a bounded
+//! time, it must elect a leader, acknowledge a write at each of its replicas, converge on the same
+//! state, and keep its leader. At the end, no acknowledged write may be missing, no rejected write
+//! may have taken effect, and the history must be linearizable.
 //!
-//! [`run_application`] runs an application's state machine beside the simulator's own
-//! (`application.rs`). In a tenth of the runs, that is the server's key-value store
-//! (`store.rs`). In a fifth of all runs some tasks of the state machine last across turns, as they
-//! do when the standby thread takes over (`tasks.rs`).
+//! Faults that destroy durable data are limited only by what `docs/reference/guarantees.md`
+//! promises to survive (`budget.rs`). Every run ends with a working cluster. A simulated operator
+//! replaces lost disks and rebuilds corrupted state (`healing.rs`). If a majority was lost
+//! (`disaster.rs`), the operator recovers the cluster or restores a backup (`backup.rs`,
+//! `successor.rs`).
 //!
-//! [`RunKind::Overload`] limits the rates of disks, links and state machines, and offers more than
-//! they take (`overload.rs`).
+//! # Variations
 //!
-//! [`RunKind::Shards`] runs three hosts with many shards each, in a smaller world (`shards`).
+//! - In a third of the runs, the operator changes the membership (`operator.rs`). Each slot must be
+//!   chosen by the configuration that is responsible for it (`members.rs`), and the core then
+//!   includes a quorum of every configuration that may still decide a slot.
+//! - 30 % of the runs have remote clients, which use the library's real client code (`remote.rs`).
+//! - [`run_application`] runs an application's state machine alongside the simulator's own
+//!   (`application.rs`). A tenth of the runs do this with the server's key-value store
+//!   (`store.rs`).
+//! - In a fifth of the runs, some state machine tasks span several turns, as they do when the
+//!   standby thread takes over (`tasks.rs`).
+//! - [`RunKind::Overload`] limits the throughput of disks, links and state machines, and offers
+//!   more load than they can handle (`overload.rs`).
+//! - [`RunKind::Shards`] runs three hosts with many shards each, in a simpler world (`shards`).
+//! - [`Cluster`] exposes the replicas, network and disks to the server's simulator.
 //!
-//! [`Cluster`] lends the replicas, the network and the disks to the simulation of the server.
+//! # Limitations
 //!
-//! The simulator cannot find defects of the real transports and media, of threads, or of anything
-//! that depends on real time.
+//! The simulator cannot find bugs in the real transports or storage backends, in threading, or in
+//! anything that depends on real time.
 #![forbid(unsafe_code)]
 
 mod application;

@@ -1,8 +1,9 @@
-//! Replicas whose settings differ, and changes of the cluster's limit on commands (rule S14).
+//! Runs replicas with different settings, and changes the cluster's command size limit (rule S14).
 //!
-//! Each start of a replica draws its own sizes, as after a change of its configuration file. The
-//! limit rises far above the smallest rings and segments, and falls while larger values are in the
-//! logs. The usual checks demand that commits continue, and that the states are equal.
+//! Each time a replica starts, it draws new sizes, as if its configuration file had been edited.
+//! The limit is raised far above the smallest ring and segment sizes, and lowered while larger
+//! values are still in the logs. The usual checks then require that commits continue and that the
+//! replicas' states stay equal.
 
 use crate::random::Random;
 use crate::shape::{MS, Shape};
@@ -14,12 +15,12 @@ use std::time::Duration;
 /// The highest limit: more than two of the smallest segments.
 const COMMAND_BYTES_MAX: usize = 40 << 10;
 
-/// No limit is below that of the shape, for which most commands are drawn.
+/// Never draws a limit below the shape's, which most commands are sized for.
 fn draw_limit(shape: &Shape, random: &mut Random) -> usize {
     random.pick(&[0, 5_000, COMMAND_BYTES_MAX, COMMAND_BYTES_MAX]).max(shape.command_bytes_max)
 }
 
-/// Replaces the settings of the shape by those of one start of one replica.
+/// Overrides the shape's settings with values drawn for this start of this replica.
 pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) {
     let random = &mut Random::split(seed, 1);
     options.command_bytes_max = draw_limit(shape, random);
@@ -32,14 +33,15 @@ pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) 
     options.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);
     options.cache_bytes_max = random.pick(&[0, 16 << 10, 1 << 20]);
 
-    // Leases may differ between replicas. But by `docs/guarantees.md` a restart must not shorten
-    // one: the replica keeps its grants by waiting for its present duration.
+    // Leases may differ between replicas. However, `docs/reference/guarantees.md` forbids
+    // shortening the lease across a restart, because a restarted replica honours its earlier grants
+    // by waiting for the currently configured duration.
     if shape.lease > 0 {
         *random = Random::split(shape.slow_tasks_seed, options.internal.node.0.into());
     }
 
-    // The heartbeats of the others are then further apart than the election timeout of this one.
-    // The bounds of the checks follow the shape, so no replica may be slower than that.
+    // The other replicas' heartbeat interval is then longer than this replica's election timeout.
+    // The checks derive their bounds from the shape, so no replica may be slower than the shape.
     if shape.has_fast_network && shape.heartbeat == 25 * MS && random.chance(300_000) {
         options.heartbeat_interval = Duration::from_nanos(shape.heartbeat / 8);
         options.election_timeout_min = Duration::from_nanos(shape.election_min / 8);
@@ -91,13 +93,15 @@ impl LimitChanges {
         self.poll();
         let Some(limit) = limits.first() else { return Ok(()) };
         if limits.iter().any(|other| other != limit) {
-            return Err(format!("S14: the replicas have the limits {limits:?}"));
+            return Err(format!(
+                "S14: the replicas disagree on the command size limit: {limits:?}"
+            ));
         }
         let is_open = self.unknown.contains(limit)
             || self.in_flight.as_ref().is_some_and(|(bytes, _)| bytes == limit);
         match self.acknowledged {
             Some(bytes) if bytes != *limit && !is_open => {
-                Err(format!("S14: the limit was set to {bytes}, and is {limit}"))
+                Err(format!("S14: the command size limit was set to {bytes}, but is {limit}"))
             }
             _ => Ok(()),
         }

@@ -1,5 +1,5 @@
-//! State machine of the simulated clusters: registers, counters and lists under unique command
-//! numbers. All replicas are compared with one shared ledger.
+//! The simulator's own state machine. It holds registers, counters and lists, and every command
+//! carries a unique number. Each replica's results are compared with a single shared ledger.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -14,7 +14,7 @@ use crate::application::{Effect, Instance};
 
 /// Operation of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     /// Sets the value.
     Set(Vec<u8>),
     /// Sets the second value if the first one is current.
@@ -37,8 +37,9 @@ pub(crate) const APPLICATION_KEY: u8 = 252;
 /// The key that expires. Its value is the deadline in replicated time.
 pub(crate) const LOCK_KEY: u8 = 251;
 
-/// A key that only a corrupted state has. It changes the replies to [`Act::Set`], which no client
-/// looks at: the pages allow wrong answers until the replicas have compared their digests.
+/// A key that exists only in a corrupted state. It changes the replies to [`Action::Set`], which no
+/// client checks, because the guarantees allow wrong answers until the replicas have compared
+/// digests.
 const CORRUPTION_KEY: u8 = 255;
 
 /// A numbered write of one key.
@@ -47,7 +48,7 @@ pub(crate) struct Command {
     /// Unique in a run.
     pub(crate) number: u32,
     pub(crate) key: u8,
-    pub(crate) act: Act,
+    pub(crate) action: Action,
 }
 
 impl Command {
@@ -57,32 +58,32 @@ impl Command {
         out.put_u32_le(self.number);
         out.put_u8(self.key);
 
-        match &self.act {
-            Act::Set(value) => {
+        match &self.action {
+            Action::Set(value) => {
                 out.put_u8(0);
                 out.put_slice(value);
             }
-            Act::Cas(expect, value) => {
+            Action::Cas(expect, value) => {
                 out.put_u8(1);
                 let expected = expect.as_deref().unwrap_or_default();
                 out.put_u16_le(expect.as_ref().map_or(u16::MAX, |expect| expect.len() as u16));
                 out.put_slice(expected);
                 out.put_slice(value);
             }
-            Act::Incr(by) => {
+            Action::Incr(by) => {
                 out.put_u8(2);
                 out.put_i64_le(*by);
             }
-            Act::Append(value) => {
+            Action::Append(value) => {
                 out.put_u8(3);
                 out.put_slice(value);
             }
-            Act::Del => out.put_u8(4),
-            Act::Lock(ms) => {
+            Action::Del => out.put_u8(4),
+            Action::Lock(ms) => {
                 out.put_u8(5);
                 out.put_u64_le(*ms);
             }
-            Act::Application(command) => {
+            Action::Application(command) => {
                 out.put_u8(6);
                 out.put_slice(command);
             }
@@ -94,41 +95,41 @@ impl Command {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (head, rest) = bytes.split_at_checked(6)?;
         let number = u32::from_le_bytes(head[..4].try_into().ok()?);
-        let act = match head[5] {
-            0 => Act::Set(rest.to_vec()),
+        let action = match head[5] {
+            0 => Action::Set(rest.to_vec()),
             1 => {
                 let (length, rest) = rest.split_at_checked(2)?;
                 let length = u16::from_le_bytes(length.try_into().ok()?);
                 if length == u16::MAX {
-                    Act::Cas(None, rest.to_vec())
+                    Action::Cas(None, rest.to_vec())
                 } else {
                     let (expect, value) = rest.split_at_checked(usize::from(length))?;
-                    Act::Cas(Some(expect.to_vec()), value.to_vec())
+                    Action::Cas(Some(expect.to_vec()), value.to_vec())
                 }
             }
-            2 => Act::Incr(i64::from_le_bytes(rest.try_into().ok()?)),
-            3 => Act::Append(rest.to_vec()),
-            4 => Act::Del,
-            5 => Act::Lock(u64::from_le_bytes(rest.try_into().ok()?)),
-            6 => Act::Application(rest.to_vec()),
+            2 => Action::Incr(i64::from_le_bytes(rest.try_into().ok()?)),
+            3 => Action::Append(rest.to_vec()),
+            4 => Action::Del,
+            5 => Action::Lock(u64::from_le_bytes(rest.try_into().ok()?)),
+            6 => Action::Application(rest.to_vec()),
             _ => return None,
         };
-        Some(Self { number, key: head[4], act })
+        Some(Self { number, key: head[4], action })
     }
 
     /// The command as input for the linearizability checker.
     #[must_use]
     pub(crate) fn input(&self) -> KvInput {
         let key = key_name(self.key);
-        match &self.act {
-            Act::Set(value) => KvInput::set(key, value.clone()),
-            Act::Cas(Some(expect), value) => KvInput::cas(key, expect.clone(), value.clone()),
-            Act::Cas(None, value) => KvInput::set_if_absent(key, value.clone()),
-            Act::Incr(by) => KvInput::incr(key, *by),
-            Act::Append(value) => KvInput::append(key, value.clone()),
-            Act::Del => KvInput::del(key),
+        match &self.action {
+            Action::Set(value) => KvInput::set(key, value.clone()),
+            Action::Cas(Some(expect), value) => KvInput::cas(key, expect.clone(), value.clone()),
+            Action::Cas(None, value) => KvInput::set_if_absent(key, value.clone()),
+            Action::Incr(by) => KvInput::incr(key, *by),
+            Action::Append(value) => KvInput::append(key, value.clone()),
+            Action::Del => KvInput::del(key),
             // No client reads this key.
-            Act::Lock(_) | Act::Application(_) => KvInput::set(key, Vec::new()),
+            Action::Lock(_) | Action::Application(_) => KvInput::set(key, Vec::new()),
         }
     }
 
@@ -136,12 +137,12 @@ impl Command {
     #[must_use]
     pub(crate) fn output(&self, reply: &[u8]) -> Option<KvOutput> {
         let number = || Some(i64::from_le_bytes(reply.try_into().ok()?));
-        Some(match &self.act {
-            Act::Set(_) | Act::Lock(_) | Act::Application(_) => KvOutput::Ok,
+        Some(match &self.action {
+            Action::Set(_) | Action::Lock(_) | Action::Application(_) => KvOutput::Ok,
             _ if reply == [255] => KvOutput::Error,
-            Act::Cas(..) => KvOutput::Swapped(reply == [1]),
-            Act::Incr(_) | Act::Append(_) => KvOutput::Integer(number()?),
-            Act::Del => KvOutput::Deleted(reply == [1]),
+            Action::Cas(..) => KvOutput::Swapped(reply == [1]),
+            Action::Incr(_) | Action::Append(_) => KvOutput::Integer(number()?),
+            Action::Del => KvOutput::Deleted(reply == [1]),
         })
     }
 }
@@ -203,7 +204,7 @@ impl Ledger {
         new
     }
 
-    /// Whether the cluster has inherited a state that no state machine has compared yet.
+    /// Whether the cluster has inherited a state that no state machine has checked yet.
     pub(crate) fn is_entry_due(&self) -> bool {
         self.inherited > 0 && !self.is_entered
     }
@@ -264,14 +265,14 @@ impl SimMachine {
             self.ledger.lock().corrupts = None;
             state.insert(CORRUPTION_KEY, Vec::new());
         }
-        if matches!(command.act, Act::Set(_)) && state.contains_key(&CORRUPTION_KEY) {
+        if matches!(command.action, Action::Set(_)) && state.contains_key(&CORRUPTION_KEY) {
             reply.put_u8(0);
         }
 
         let held = state.get(&command.key);
-        let next = match &command.act {
-            Act::Set(value) => Some(value.clone()),
-            Act::Cas(expect, value) => {
+        let next = match &command.action {
+            Action::Set(value) => Some(value.clone()),
+            Action::Cas(expect, value) => {
                 let swaps = held == expect.as_ref();
                 reply.put_u8(u8::from(swaps));
                 if !swaps {
@@ -279,7 +280,7 @@ impl SimMachine {
                 }
                 Some(value.clone())
             }
-            Act::Incr(by) => {
+            Action::Incr(by) => {
                 let text = held.map_or(Ok("0"), |held| std::str::from_utf8(held));
                 let number = text.ok().and_then(|text| text.parse::<i64>().ok());
                 let Some(sum) = number.and_then(|number| number.checked_add(*by)) else {
@@ -288,21 +289,21 @@ impl SimMachine {
                 reply.put_i64_le(sum);
                 Some(sum.to_string().into_bytes())
             }
-            Act::Append(value) => {
+            Action::Append(value) => {
                 let mut grown = held.cloned().unwrap_or_default();
                 grown.extend_from_slice(value);
                 reply.put_i64_le(grown.len() as i64);
                 Some(grown)
             }
-            Act::Del => {
+            Action::Del => {
                 reply.put_u8(u8::from(held.is_some()));
                 None
             }
-            Act::Lock(ms) => {
+            Action::Lock(ms) => {
                 self.ledger.lock().locked.insert(self.epoch);
                 Some((time_ms + ms).to_le_bytes().to_vec())
             }
-            Act::Application(_) => return,
+            Action::Application(_) => return,
         };
 
         match next {
@@ -362,7 +363,7 @@ impl SimMachine {
     }
 }
 
-/// The head of an [`Act::Application`], and the command of the application.
+/// The head of an [`Action::Application`], and the command of the application.
 fn split_application(command: &[u8]) -> Option<(&[u8], &[u8])> {
     command.split_at_checked(6).filter(|(head, _)| head[5] == 6)
 }
@@ -377,7 +378,8 @@ impl StateMachine for SimMachine {
         self.record(context.slot.0, &command);
         self.ledger.lock().applied_at_ms.insert(command.number, context.time_ms);
 
-        if let (Some(application), Act::Application(bytes)) = (&mut self.application, &command.act)
+        if let (Some(application), Action::Application(bytes)) =
+            (&mut self.application, &command.action)
         {
             let at = (self.slot, self.index);
             application.apply(context, at, bytes, reply, &mut self.ledger.lock());
@@ -385,7 +387,8 @@ impl StateMachine for SimMachine {
     }
 
     fn unresolved_commands(&self) -> Option<fn(&[u8]) -> bool> {
-        // A function cannot contain that of the application, so it selects all of its commands.
+        // A function pointer cannot capture the application's function, so we select all of the
+        // application's commands.
         self.application.as_ref()?.unresolved()?;
         Some(|command| split_application(command).is_some())
     }
@@ -473,7 +476,7 @@ impl StateMachine for SimMachine {
         if let Some((slot, number)) = lost {
             ledger.fail(format!("I13: the new cluster lacks command {number} of slot {slot}"));
         } else if let Some(key) = wrong {
-            ledger.fail(format!("I13: the new cluster has another value of {}", key_name(key)));
+            ledger.fail(format!("I13: the new cluster has the wrong value for {}", key_name(key)));
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! A simulated disk. Synced data survives a crash; of unsynced data, any subset of units does.
-//! Operations fail on request, and durable data can be damaged.
+//! A simulated disk. Synced data survives a crash, while any subset of the unsynced units may be
+//! lost. The simulator can also make operations fail and corrupt durable data.
 
 use crate::coverage::Row;
 use crate::random::Random;
@@ -42,7 +42,7 @@ struct ControlState {
     crash_row: Option<Row>,
 }
 
-/// Failures that a process has met.
+/// The failures that a process has run into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Failed {
     pub(crate) sync: bool,
@@ -97,13 +97,13 @@ impl Control {
         state.fails_after = None;
     }
 
-    /// Whether a fault explains that a process failed.
+    /// Whether an injected fault explains why a process failed.
     pub(crate) fn excuses(&self) -> bool {
         let state = self.lock();
         state.dead || state.full || state.failed != Failed::default()
     }
 
-    /// Failures that a process has met.
+    /// The failures that a process has run into.
     pub(crate) fn failed(&self) -> Failed {
         self.lock().failed
     }
@@ -182,7 +182,7 @@ struct Contents {
     seen: Arc<Vec<u8>>,
     /// In write order.
     unsynced: Vec<Replaced>,
-    /// Range of the newest sync. Damage there cannot be distinguished from a torn tail.
+    /// Range of the newest sync. Corruption there is indistinguishable from a torn tail.
     newest_sync: Range<u64>,
 }
 
@@ -265,19 +265,20 @@ impl SimMedium {
         })
     }
 
-    /// Damages durable data, and that of the newest sync only if `is_end_known`: after a power
-    /// failure, damage there cannot be distinguished from a torn tail. Returns a description.
-    pub(crate) fn damage(
+    /// Corrupts durable data, and returns a description. Data from the newest sync is hit only if
+    /// `is_end_known`, because after a power failure, corruption there is indistinguishable from a
+    /// torn tail.
+    pub(crate) fn corruption(
         &self,
-        kind: Damage,
+        kind: Corruption,
         is_end_known: bool,
         random: &mut Random,
     ) -> Option<String> {
-        if kind == Damage::EndAndWatermark {
-            return self.damage_end_and_watermark(is_end_known, random);
+        if kind == Corruption::EndAndWatermark {
+            return self.corrupt_end_and_watermark(is_end_known, random);
         }
         let areas = self.areas.lock();
-        if kind == Damage::Superblock {
+        if kind == Corruption::Superblock {
             let mut contents = areas.get(SUPERBLOCK)?.lock();
             let half = contents.seen.len() / 2;
             let start = if random.chance(500_000) { half } else { 0 };
@@ -289,7 +290,7 @@ impl SimMedium {
             return Some(format!("a bit of byte {byte} of the superblock"));
         }
 
-        if kind == Damage::Checkpoint {
+        if kind == Corruption::Checkpoint {
             let names: Vec<_> = areas.keys().filter(|name| is_checkpoint(name)).collect();
             let name = names.get(random.below(names.len() as u64) as usize)?;
             let mut contents = areas[*name].lock();
@@ -315,7 +316,7 @@ impl SimMedium {
             contents.seen.len() as u64
         };
 
-        // Damage the segment header rarely: it is one sector of many.
+        // Corrupt the segment header only rarely, since it is one sector among many.
         let first = if random.chance(100_000) { 0 } else { 512 };
         let used = contents.used(end);
         if used <= first + 1024 {
@@ -331,17 +332,17 @@ impl SimMedium {
         let seen = Arc::make_mut(&mut contents.seen);
 
         match kind {
-            Damage::Flip => {
+            Corruption::Flip => {
                 let byte = sector as usize + random.below(512) as usize;
                 seen[byte] ^= 1 << random.below(8);
             }
-            Damage::LostSector => seen[at].fill(0),
-            Damage::Misdirected => {
+            Corruption::LostSector => seen[at].fill(0),
+            Corruption::Misdirected => {
                 let other = (random.between(first, used - 513) / 512 * 512) as usize;
                 let copy = seen[other..other + 512].to_vec();
                 seen[at].copy_from_slice(&copy);
             }
-            Damage::Superblock | Damage::Checkpoint | Damage::EndAndWatermark => {}
+            Corruption::Superblock | Corruption::Checkpoint | Corruption::EndAndWatermark => {}
         }
         Some(format!("{kind:?} at {sector} of {name}"))
     }
@@ -368,7 +369,7 @@ impl SimMedium {
 
     /// Corrupts the watermark, and zeroes the newest segment from a random sector on. One copy of
     /// the watermark may be spared if it is exact (`is_end_known`).
-    fn damage_end_and_watermark(&self, is_end_known: bool, random: &mut Random) -> Option<String> {
+    fn corrupt_end_and_watermark(&self, is_end_known: bool, random: &mut Random) -> Option<String> {
         let areas = self.areas.lock();
         let (name, segment) = areas.iter().rfind(|(name, _)| name.starts_with("segment-"))?;
         let mut superblock = areas.get(SUPERBLOCK)?.lock();
@@ -391,10 +392,10 @@ impl SimMedium {
         Some(Arc::clone(&self.areas.lock().get(SUPERBLOCK)?.lock().seen))
     }
 
-    /// Damages one file, or two. `older` is an earlier state of this disk. Returns a description.
-    pub(crate) fn damage_file(
+    /// Corrupts one or two files. `older` is an earlier state of this disk. Returns a description.
+    pub(crate) fn corrupt_file(
         &self,
-        kind: FileDamage,
+        kind: FileCorruption,
         older: &Self,
         random: &mut Random,
     ) -> Option<String> {
@@ -405,34 +406,34 @@ impl SimMedium {
         let names: Vec<&String> = areas.keys().collect();
         let any =
             |random: &mut Random| names.get(random.below(names.len() as u64) as usize).copied();
-        // Only the end of the log has no successor that vouches for it.
+        // Favour the end of the log, the only part whose loss no later segment would reveal.
         let name = if random.chance(600_000) { newest } else { any(random) }?.clone();
         let other = any(random)?.clone();
 
         let seen = Arc::clone(&areas[&name].lock().seen);
         let file = |seen| Arc::new(Mutex::new(Contents { seen, ..Contents::default() }));
         let replacement = match kind {
-            FileDamage::Missing => None,
-            FileDamage::Empty => Some(Arc::default()),
-            FileDamage::Short => {
+            FileCorruption::Missing => None,
+            FileCorruption::Empty => Some(Arc::default()),
+            FileCorruption::Short => {
                 let used = areas[&name].lock().used(seen.len() as u64);
                 let unit = random.pick(&[1, 512]);
                 let length = random.below(used + 1) / unit * unit;
                 Some(Arc::new(seen[..length as usize].to_vec()))
             }
-            FileDamage::Exchanged => Some(Arc::clone(&areas[&other].lock().seen)),
-            FileDamage::Older => Some(Arc::clone(&older.areas.lock().get(&name)?.lock().seen)),
+            FileCorruption::Exchanged => Some(Arc::clone(&areas[&other].lock().seen)),
+            FileCorruption::Older => Some(Arc::clone(&older.areas.lock().get(&name)?.lock().seen)),
         };
         if replacement.as_ref() == Some(&seen) {
             return None;
         }
 
         let what = match &replacement {
-            _ if kind == FileDamage::Exchanged => format!("{name} is exchanged with {other}"),
+            _ if kind == FileCorruption::Exchanged => format!("{name} is exchanged with {other}"),
             Some(bytes) => format!("{name} is {kind:?} ({} bytes)", bytes.len()),
             None => format!("{name} is missing"),
         };
-        if kind == FileDamage::Exchanged {
+        if kind == FileCorruption::Exchanged {
             areas.insert(other, file(seen));
         }
         match replacement {
@@ -443,10 +444,10 @@ impl SimMedium {
     }
 }
 
-/// Kinds of damage to whole files.
+/// Ways to corrupt a whole file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum FileDamage {
-    /// Cut at any byte.
+pub(crate) enum FileCorruption {
+    /// Truncated at a random byte.
     Short,
     Missing,
     Empty,
@@ -472,9 +473,9 @@ const LINE: u64 = 64;
 /// File with the two copies of the superblock.
 const SUPERBLOCK: &str = "superblock";
 
-/// Kinds of damage to durable data.
+/// Ways to corrupt durable data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Damage {
+pub(crate) enum Corruption {
     /// One flipped bit.
     Flip,
     /// A sector of zeros.
@@ -515,7 +516,8 @@ impl Contents {
     fn write(&mut self, offset: u64, bytes: &[u8]) {
         let range = offset as usize..offset as usize + bytes.len();
         let old = self.seen[range.clone()].to_vec();
-        // The watermark is rewritten for ever and rarely synced: a few of its versions suffice.
+        // The watermark is rewritten constantly and rarely synced, so keep only a few of its
+        // versions.
         if self.unsynced.len() >= 2 * VERSIONS_MAX
             && self.unsynced.iter().all(|was| WATERMARKS.contains(&(was.offset as usize)))
         {
@@ -562,7 +564,7 @@ impl Medium for SimMedium {
         PathBuf::from("sim").join(name)
     }
 
-    /// A simulated disk has no size: it is full, or has any room.
+    /// A simulated disk has no size. It is either full or has unlimited space.
     fn free_bytes(&self) -> Option<u64> {
         self.control().is_full().then_some(0)
     }

@@ -1,5 +1,5 @@
-//! Configurations and votes as the checks see them. A voter is a node ID with a storage
-//! incarnation.
+//! Tracks configurations and votes for the invariant checks. A voter is identified by its node ID
+//! together with its storage incarnation.
 
 use crate::checks::Subject;
 use quorate_consensus::{Ballot, Configuration, Incarnation, Member, Paxos, Slot};
@@ -79,7 +79,7 @@ impl Members {
     }
 
     /// Configurations chosen after `slot`.
-    pub(crate) fn chosen_behind(&self, slot: u64) -> impl Iterator<Item = &Configuration> + '_ {
+    pub(crate) fn chosen_after(&self, slot: u64) -> impl Iterator<Item = &Configuration> + '_ {
         self.chosen.range(slot + 1..).map(|(_, configuration)| configuration)
     }
 
@@ -120,7 +120,7 @@ impl Members {
         }
 
         // Rule C11. An older configuration would count former members, and a later one would count
-        // members that need not have the slots in between.
+        // members that might not have the slots in between.
         let used = core.configurations().at(commit.next());
         match self.deciding(commit.next()) {
             Some(chosen) if chosen != used && core.is_membership_history_complete() => {
@@ -138,7 +138,7 @@ impl Members {
     fn have_chosen(&self, configuration: &Configuration, slot: Slot) -> bool {
         self.voted.values().rev().any(|reached| {
             let has = |member| reached.iter().any(|vote| vote.0 == member && vote.1 >= slot.0);
-            // Counted here, independently of the product.
+            // We count here, independently of the code under test.
             2 * configuration.voters.iter().filter(|member| has(**member)).count()
                 > configuration.voters.len()
         })
@@ -193,8 +193,8 @@ impl Members {
     }
 
     /// Checks a new leader. A quorum of each configuration that may decide its proposals must have
-    /// promised its ballot (rule C3), and one of the configurations that decide slots not committed
-    /// at this replica before the turn must name it as a voter (rule C8).
+    /// promised its ballot (rule C3). It must also be a voter in one of the configurations that
+    /// decide the slots it had not committed before this turn (rule C8).
     pub(crate) fn elected(&self, subject: &Subject<'_>, before: Slot) -> Result<(), String> {
         let core = subject.core;
         let ballot = core.ballot();
@@ -221,7 +221,7 @@ impl Members {
         let found = self.chosen.range(before.0..=commit.0).map(|(_, configuration)| configuration);
         let found = self.deciding(before.next()).into_iter().chain(found);
         if !found.chain(deciding).any(is_named) {
-            return Err(format!("elected: {ballot} leads, but its owner is no voter"));
+            return Err(format!("elected: the leader of ballot {ballot} is not a voter"));
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! The simulated network: latency, bandwidth, loss, partitions, connection epochs, and one-sided
-//! writes that become visible in pieces, late, or after their channel has failed.
+//! The simulated network. It models latency, bandwidth, loss, partitions and connection epochs.
+//! One-sided writes can become visible in pieces, late, or after their channel has failed.
 //!
-//! Replicas see exactly what the contract of `quorate_transport` allows (TC1 to TC5). The world
-//! advances time and calls [`Net::on_event`] at the times in [`Net::due`].
+//! Replicas see exactly the behaviour that the `quorate_transport` contract allows (TC1 to TC5).
+//! The world advances time and calls [`Net::on_event`] at the times in [`Net::due`].
 
 mod bandwidth;
 mod diagnostics;
@@ -49,8 +49,8 @@ pub(crate) struct NetShape {
     pub(crate) bursts: bool,
     /// Messages that arrive twice, per million.
     pub(crate) duplicate_ppm: u64,
-    /// Messages that arrive damaged, per million.
-    pub(crate) damage_ppm: u64,
+    /// Messages that arrive corrupted, per million.
+    pub(crate) corruption_ppm: u64,
     /// Whether writers receive completions, before or after their writes are visible.
     pub(crate) completions: bool,
     /// Whether writes of a failed channel may still become visible.
@@ -66,11 +66,11 @@ pub(crate) struct NetShape {
     /// Whether the transport supports grants for one connection epoch. Completions may then also be
     /// reported after a write is visible.
     pub(crate) for_epoch: bool,
-    /// Requests for such a grant that the transport rejects, per million.
+    /// How many requests for such a grant the transport rejects, per million.
     pub(crate) lasting_ppm: u64,
     /// Mean delay of the completions that are reported late.
     pub(crate) late_completion_mean: u64,
-    /// Whether connections react to a partition like those of TCP.
+    /// Whether connections react to a partition as TCP connections do.
     pub(crate) tcp: bool,
 }
 
@@ -161,15 +161,16 @@ struct Endpoint {
     removals: Vec<u32>,
     /// Grants for one connection epoch.
     for_epoch: Vec<granting::ForEpoch>,
-    /// How often its card was reset.
-    card_resets: u64,
+    /// How often its NIC was reset.
+    nic_resets: u64,
 }
 
 /// An operation in flight.
 #[derive(Debug)]
 struct Queued {
     arrival: u64,
-    /// Number of the operation among those of its sender to this receiver, on both channels.
+    /// Sequence number among all operations from this sender to this receiver, across both
+    /// channels.
     order: u64,
     operation: Operation,
 }
@@ -234,8 +235,8 @@ pub(crate) struct Net {
     fenced: Vec<u32>,
     /// For each direction: number of operations posted, and the highest one delivered.
     orders: Vec<(u64, u64)>,
-    /// Row of a damaged message to which the receiver has not reacted yet.
-    damaged: Vec<Option<Row>>,
+    /// Row of a corrupted message to which the receiver has not reacted yet.
+    corrupted: Vec<Option<Row>>,
     /// Message type that the control channels of each replica reject once.
     refused: Vec<Option<u8>>,
     /// Promised ballot and leader ballot of each replica, packed.
@@ -289,7 +290,7 @@ impl Net {
             extra: vec![0; nodes * nodes],
             fenced: vec![0; nodes * nodes],
             orders: vec![(0, 0); nodes * nodes],
-            damaged: vec![None; nodes * nodes],
+            corrupted: vec![None; nodes * nodes],
             refused: vec![None; nodes],
             known: vec![(0, 0); nodes],
             bad: false,
@@ -360,11 +361,11 @@ impl Net {
         self.extra[index] = extra;
     }
 
-    /// Ends random losses, damage and duplicates for the liveness phase.
+    /// Stops random losses, corruption and duplicates for the liveness phase.
     pub(crate) fn calm(&mut self) {
         self.shape.loss_ppm = 0;
         self.shape.duplicate_ppm = 0;
-        self.shape.damage_ppm = 0;
+        self.shape.corruption_ppm = 0;
         self.shape.bursts = false;
         self.refused.fill(None);
     }
@@ -558,7 +559,7 @@ impl Net {
         if !self.are_peers(a, b) {
             // The channel is tried again when both are peers of each other.
             if reachable {
-                self.report_stranger(a, b);
+                self.report_unknown_peer(a, b);
             }
             return;
         }

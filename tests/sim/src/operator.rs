@@ -1,9 +1,10 @@
-//! The operator: changes members, transfers leadership, replaces lost disks, and restarts removed
-//! replicas with their old state, also while faults are active.
+//! The simulated operator. It changes the membership, transfers leadership, replaces lost disks,
+//! and restarts removed replicas with their old state, even while faults are active.
 //!
-//! Its information is that of a real operator: the chosen configurations, the lost disks, and the
-//! replica that claims to lead. It may send a request to the wrong replica, too early, or twice,
-//! and it may ask for voters whose disks are lost: refusing that is the task of the leader.
+//! It knows only what a real operator would: the chosen configurations, which disks are lost, and
+//! which replica claims to be the leader. It may send a request to the wrong replica, too early or
+//! twice. It may even ask for voters whose disks are lost, since it is the leader's job to refuse
+//! that.
 
 use crate::budget::{index_of, node_id};
 use crate::coverage::Row;
@@ -450,14 +451,14 @@ impl World {
         }
     }
 
-    /// Saves the configurations in the log of a process that ended.
+    /// Saves the configurations in the log of a process that has exited.
     pub(crate) fn save_configurations(&mut self, node: usize, process: &Process) {
         if self.shape.members.is_none() {
             return;
         }
         let Some(core) = process.node.core() else { return };
-        // A replica that repairs its log has not read the entries behind the damage yet. A change
-        // among them is still on its disk, and a later leader may adopt it.
+        // A replica that is repairing its log has not yet read the entries after the corruption. A
+        // membership change among them is still on its disk, and a later leader may adopt it.
         let mut unread = std::mem::take(&mut self.replicas[node].known);
         let read_through = core.configurations().latest_slot().max(core.commit_slot());
         unread.retain(|(slot, _)| core.is_repairing() && *slot > read_through);

@@ -1,14 +1,15 @@
-//! Runs in which disks, links and state machines have a limited rate, and clients offer more.
+//! Overload runs, in which disks, links and state machines have limited throughput and clients
+//! offer more than that.
 //!
-//! Sizes and rates are about a fiftieth of those in production, and all timers have their defaults:
-//! a command of 16 KiB on a disk of 400 KB/s stands for one of 1 MB on a disk of 20 MB/s. Links
-//! begin at 1 Mbit/s.
+//! Sizes and rates are scaled down to about a fiftieth of production, while all timers keep their
+//! defaults. For example, a 16 KiB command on a 400 KB/s disk stands in for a 1 MB command on a 20
+//! MB/s disk. The slowest links run at 1 Mbit/s.
 //!
-//! Half of the runs have the usual faults as well, and only the usual checks. In the others, the
-//! *calm* ones, load is the only disturbance, and [`check`] demands what `docs/overload.md`
-//! promises.
+//! Half of the runs also inject the usual faults, and get only the usual checks. In the other,
+//! "calm" runs, load is the only disturbance, and [`check`] verifies the promises in
+//! the "Overload" section of `docs/reference/limits.md`.
 
-use crate::machine::{Act, Command};
+use crate::machine::{Action, Command};
 use crate::random::Random;
 use crate::shape::{MS, Shape};
 use crate::world::{World, WorldEvent};
@@ -27,14 +28,14 @@ const STREAM: u64 = 27;
 const BURST_KEY: u8 = 253;
 const BURST_AT: u64 = 1_500 * MS;
 const REQUEST_TIMEOUT: u64 = 5_000 * MS;
-/// Time after the burst until service is normal. Requests wait for up to half of their timeout,
-/// and those that are admitted then have the other half.
+/// How long after the burst service must be back to normal. Requests queue for up to half of their
+/// timeout, and those that are admitted then get the other half.
 const RECOVERY_NANOS: u64 = REQUEST_TIMEOUT;
-/// Latency of a small write that counts as normal. At 1 Mbit/s it may wait for 16 KiB of an
-/// ordinary client, on the way to the leader and back.
+/// The highest latency of a small write that counts as normal. At 1 Mbit/s, the write may queue
+/// behind 16 KiB from an ordinary client, both on the way to the leader and on the way back.
 const NORMAL_NANOS: u64 = 500 * MS;
-/// Least goodput of a calm run, in percent of the rate of its slowest part. Headers, padding,
-/// rows and the ordinary clients take their share of that rate.
+/// Minimum goodput of a calm run, as a percentage of its bottleneck's rate. Headers, padding, rows
+/// and the ordinary clients use some of that rate too.
 const GOODPUT_PERCENT_MIN: u64 = 60;
 
 /// Rates and the burst of a run. Times in nanoseconds.
@@ -115,7 +116,8 @@ pub(crate) fn draw(seed: u64, shape: &mut Shape) {
         Profile { kind: MediumKind::File, alignment: 512, sync_thread: true, zero_fill: false };
     shape.requests_max = 100;
     shape.think_mean = 100 * MS * (shape.nodes * shape.clients) as u64;
-    // Resends without a loss are the loop that rule S3 cuts: they would outlast the run.
+    // Resending without a loss causes the feedback loop that rule S3 prevents, and would outlast
+    // the run.
     shape.buggify[Point::EarlyResend as usize] = 0;
     if shape.load.is_calm {
         remove_faults(shape);
@@ -128,7 +130,7 @@ fn remove_faults(shape: &mut Shape) {
     shape.slow_tasks_ppm = 0;
     shape.net.loss_ppm = 0;
     shape.net.duplicate_ppm = 0;
-    shape.net.damage_ppm = 0;
+    shape.net.corruption_ppm = 0;
     shape.net.bursts = false;
 }
 
@@ -154,7 +156,8 @@ impl World {
         let node = self.client_random.below(load.replicas) as usize;
         let Some(process) = &self.replicas[node].process else { return };
         let number = self.clients.next_number();
-        let command = Command { number, key: BURST_KEY, act: Act::Set(vec![0; load.value_bytes]) };
+        let command =
+            Command { number, key: BURST_KEY, action: Action::Set(vec![0; load.value_bytes]) };
         let mut items = BytesMut::new();
         put_item(&mut items, &command.encode());
         self.burst.in_flight.push((number, process.handle.propose_items(1, items.freeze())));
@@ -199,7 +202,7 @@ fn check_burst(world: &World) -> Result<(), String> {
     for process in world.replicas.iter().filter_map(|replica| replica.process.as_ref()) {
         let repeated = process.node.status().counters.commands_deduplicated;
         if repeated > 0 {
-            return Err(format!("{repeated} commands entered the log again"));
+            return Err(format!("{repeated} commands were written to the log more than once"));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Votes of passive followers: derived from the contents of their rings and from the rows that they
+//! Works out the votes of passive followers from the contents of their rings and the rows that they
 //! sent.
 
 use crate::budget::node_id;
@@ -6,15 +6,16 @@ use crate::plan::Fault;
 use crate::world::World;
 
 impl World {
-    /// `leader` has committed a slot. Carries out a planned [`Fault::ResetCard`], if a card has yet
-    /// to place one of its writes, and the budget allows that card to lose it.
-    pub(crate) fn maybe_reset_card(&mut self, leader: usize) {
+    /// Called when `leader` has committed a slot. Carries out a planned [`Fault::ResetNic`] if a
+    /// NIC has yet to place one of the leader's writes, and the fault budget allows losing that
+    /// write.
+    pub(crate) fn maybe_reset_nic(&mut self, leader: usize) {
         let Some(index) = self.reset_on_commit.filter(|_| self.core.is_empty()) else { return };
-        let Fault::ResetCard { isolates, all } = self.plan[index].fault else { return };
+        let Fault::ResetNic { isolates, all } = self.plan[index].fault else { return };
         let has_unplaced = |node: &usize| self.net.lock().has_unplaced_write(leader, *node);
         let followers = (0..self.shape.nodes).filter(|node| *node != leader);
         let Some(first) = followers.clone().find(has_unplaced) else { return };
-        // While the leader has everything, the cards of all others may be reset together.
+        // While the leader has all the data, the NICs of all other replicas may be reset together.
         let voters = self.deciders().into_iter().flat_map(|it| it.voters.clone());
         let is_whole = voters.collect::<Vec<_>>().into_iter().all(|voter| self.is_intact(voter));
         let nodes: Vec<usize> = if all && is_whole {
@@ -27,10 +28,10 @@ impl World {
 
         self.reset_on_commit = None;
         for node in nodes {
-            self.log(|| format!("fault {index}: the card of replica {} is reset", node + 1));
+            self.log(|| format!("fault {index}: the NIC of replica {} is reset", node + 1));
             // A record that no row has confirmed yet is not a vote, and now it never becomes one.
             self.written.retain(|(record, _)| record.to != node);
-            self.with_net(|net| net.reset_card(node));
+            self.with_net(|net| net.reset_nic(node));
         }
         if isolates {
             self.with_net(|net| net.drop_in_flight(leader));
@@ -39,7 +40,7 @@ impl World {
         }
     }
 
-    /// Whether `node` counts as lost because of a reset of its card (rule B9).
+    /// Whether `node` counts as failed because its NIC was reset (rule B9).
     pub(crate) fn is_in_doubt(&self, node: usize) -> bool {
         self.shape.net.for_epoch
             && self.replicas[node].subject().is_some_and(|subject| {
@@ -48,8 +49,8 @@ impl World {
     }
 
     /// Counts ring records as votes. A record is a vote once the follower has promised its ballot
-    /// and has sent a row that confirms it, even if that row is lost. It is none if the follower
-    /// has promised a higher ballot.
+    /// and has sent a row that confirms it, even if that row is lost. It is not a vote if the
+    /// follower has promised a higher ballot.
     pub(crate) fn settle_written(&mut self) {
         let Self { written, replicas, checks, passive_votes, .. } = self;
         written.retain(|(record, epoch)| {

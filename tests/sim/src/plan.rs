@@ -1,8 +1,8 @@
-//! The fault plan of a run. Plans are data, so that they can be printed and minimized.
+//! Draws a run's fault plan. Plans are plain data, so they can be printed and minimized.
 
 use crate::coverage::Row;
 use crate::focus::PARTITION_AT;
-use crate::medium::{AT_A_NAME, Damage, FileDamage, Survival};
+use crate::medium::{AT_A_NAME, Corruption, FileCorruption, Survival};
 use crate::network::MESSAGE_KINDS;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
@@ -31,29 +31,29 @@ pub(crate) enum Fault {
     /// A process crashes and restarts with an empty disk.
     Wipe { node: usize },
     /// A process crashes, and its disk loses durable data.
-    Damage { node: usize, kind: Damage },
-    /// The state of a disk is kept, so that a file can return to it.
+    Corruption { node: usize, kind: Corruption },
+    /// Saves a disk's state, so that a file can later be rolled back to it.
     RememberDisk { node: usize },
-    /// A process ends, and a file is damaged as a whole.
-    DamageFile { node: usize, kind: FileDamage, stop: Stop },
-    /// All processes crash, and each log is damaged in other slots.
-    DamageEach,
+    /// A process stops, and one of its files is corrupted as a whole.
+    CorruptFile { node: usize, kind: FileCorruption, stop: Stop },
+    /// All processes crash, and each log is corrupted in different slots.
+    CorruptEach,
     /// A process crashes, and then again in each of several recoveries.
     CrashRecovering { node: usize, operations: u64, times: u32 },
     /// A process crashes and stays offline for the rest of the safety phase.
     Gone { node: usize },
-    /// As many disks as may fail, from `first` on, are damaged at the same place, as far as their
-    /// logs are equal.
-    DamageMinority { first: usize, kind: Damage },
+    /// Corrupts as many disks as the budget allows, starting with `first`. Where their logs are
+    /// identical, they are corrupted in the same place.
+    CorruptMinority { first: usize, kind: Corruption },
     /// Half of the voters or more lose durable data, each in one of these ways.
     Disaster { harms: Vec<Harm> },
     /// The leader crashes right after it learned that a slot is committed, before any other replica
     /// does. The partition that began at `partition_at` then ends at once.
     FailOnCommit { partition_at: u64 },
-    /// The next time that a leader commits while a card has not placed one of its writes, that card
-    /// is reset. With `isolates`, the leader loses its links and all that is in flight on them.
-    /// With `all`, the cards of the other followers are reset at the same moment.
-    ResetCard { isolates: bool, all: bool },
+    /// The next time a leader commits while a NIC has not yet placed one of its writes, that NIC is
+    /// reset. With `isolates`, the leader loses its links and everything in flight on them. With
+    /// `all`, the other followers' NICs are reset at the same moment.
+    ResetNic { isolates: bool, all: bool },
     /// The next leader that appends a membership change crashes or is isolated at that moment.
     FailOnChange { crashes: bool },
     /// A process is paused. With `stale`, it is paused right after it read the clock.
@@ -127,10 +127,16 @@ pub(crate) const FAIL_ON_COMMIT: usize = 23;
 pub(crate) fn draw_disaster(seed: u64, shape: &Shape) -> Vec<Item> {
     let mut items = draw(seed, shape);
     let random = &mut Random::split(seed, 8);
-    let kinds = [Damage::Flip, Damage::LostSector, Damage::Misdirected, Damage::Checkpoint];
-    let files = [FileDamage::Short, FileDamage::Missing, FileDamage::Empty, FileDamage::Exchanged];
-    let mut harms = vec![Harm::Wipe, Harm::Gone, Harm::Gone, Harm::Damage(random.pick(&kinds))];
-    harms.push(Harm::DamageFile(random.pick(&files)));
+    let kinds =
+        [Corruption::Flip, Corruption::LostSector, Corruption::Misdirected, Corruption::Checkpoint];
+    let files = [
+        FileCorruption::Short,
+        FileCorruption::Missing,
+        FileCorruption::Empty,
+        FileCorruption::Exchanged,
+    ];
+    let mut harms = vec![Harm::Wipe, Harm::Gone, Harm::Gone, Harm::Corruption(random.pick(&kinds))];
+    harms.push(Harm::CorruptFile(random.pick(&files)));
     random.shuffle(&mut harms);
     harms.truncate(random.pick(&[1, 1, 2, 5]));
 
@@ -158,21 +164,21 @@ pub(crate) fn draw(seed: u64, shape: &Shape) -> Vec<Item> {
         draw_state_machine_errors(&mut Random::split(seed, 41), shape, &mut items);
     }
     if shape.net.for_epoch {
-        draw_card_resets(&mut Random::split(seed, 43), shape, &mut items);
+        draw_nic_resets(&mut Random::split(seed, 43), shape, &mut items);
     }
     items.sort_by_key(|item| item.at);
     items
 }
 
-/// Draws resets of the cards of passive followers.
-fn draw_card_resets(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
+/// Draws NIC resets for passive followers.
+fn draw_nic_resets(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
     for _ in 0..random.below(5) {
         let at = random.below(shape.safety_nanos);
         let until = at + random.between(shape.election_max, 6 * shape.election_max);
         items.push(Item {
             at,
             until,
-            fault: Fault::ResetCard {
+            fault: Fault::ResetNic {
                 isolates: random.chance(500_000),
                 all: random.chance(300_000),
             },
@@ -191,12 +197,12 @@ fn draw_state_machine_errors(random: &mut Random, shape: &Shape, items: &mut Vec
     }
 }
 
-/// Draws damage to all logs at once, and to whole files.
+/// Draws corruption of all logs at once, and of whole files.
 fn draw_storage_faults(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
-    use FileDamage::{Empty, Exchanged, Missing, Older, Short};
+    use FileCorruption::{Empty, Exchanged, Missing, Older, Short};
     if shape.nodes > 1 && random.chance(if shape.loses_data { 100_000 } else { 400_000 }) {
         let at = random.between(shape.safety_nanos / 2, shape.safety_nanos);
-        items.push(Item { at, until: at + 20 * MS, fault: Fault::DamageEach });
+        items.push(Item { at, until: at + 20 * MS, fault: Fault::CorruptEach });
     }
     if !shape.loses_data {
         return;
@@ -209,12 +215,12 @@ fn draw_storage_faults(random: &mut Random, shape: &Shape, items: &mut Vec<Item>
         let before = at.saturating_sub(random.exponential(100 * MS));
         items.push(Item { at: before, until: at, fault: Fault::RememberDisk { node } });
         let until = at + MS + random.exponential(100 * MS);
-        items.push(Item { at, until, fault: Fault::DamageFile { node, kind, stop } });
+        items.push(Item { at, until, fault: Fault::CorruptFile { node, kind, stop } });
     }
     if random.chance(500_000) {
         let node = random.below(shape.nodes as u64) as usize;
         let at = random.between(300 * MS, shape.safety_nanos);
-        let fault = Fault::Damage { node, kind: Damage::EndAndWatermark };
+        let fault = Fault::Corruption { node, kind: Corruption::EndAndWatermark };
         items.push(Item { at, until: at + MS + random.exponential(100 * MS), fault });
     }
 }
@@ -248,11 +254,11 @@ fn draw_members(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
         });
     }
 
-    if shape.focus.damaged_checkpoints && durable {
+    if shape.focus.corrupt_checkpoints && durable {
         for _ in 0..random.between(4, 8) {
             let at = random.between(400 * MS, shape.safety_nanos);
             let node = random.below(shape.nodes as u64) as usize;
-            let fault = Fault::Damage { node, kind: Damage::Checkpoint };
+            let fault = Fault::Corruption { node, kind: Corruption::Checkpoint };
             items.push(Item { at, until: at + 20 * MS, fault });
         }
     }
@@ -260,7 +266,7 @@ fn draw_members(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
     if durable && shape.checkpoint_slots > 0 && shape.loses_data && random.chance(300_000) {
         let at = random.between(600 * MS, shape.safety_nanos);
         let node = random.below(shape.nodes as u64) as usize;
-        let fault = Fault::Damage { node, kind: Damage::Checkpoint };
+        let fault = Fault::Corruption { node, kind: Corruption::Checkpoint };
         items.push(Item { at, until: at + 20 * MS, fault });
     }
 
@@ -364,9 +370,10 @@ fn draw_kind(
             }
         }
         5 => {
-            let kind = random.pick(&[Damage::Flip, Damage::LostSector, Damage::Misdirected]);
+            let kind =
+                random.pick(&[Corruption::Flip, Corruption::LostSector, Corruption::Misdirected]);
             if let Some(node) = victim.filter(|_| !volatile) {
-                add(Fault::Damage { node, kind });
+                add(Fault::Corruption { node, kind });
             }
         }
         6 => add(Fault::Pause { node: draw_victim(random, nodes), stale: random.chance(300_000) }),
@@ -444,12 +451,12 @@ fn draw_kind(
             }
         }
         32 if !volatile && shape.loses_data => {
-            let kind = random.pick(&[Damage::Flip, Damage::LostSector]);
-            add(Fault::DamageMinority { first: node, kind });
+            let kind = random.pick(&[Corruption::Flip, Corruption::LostSector]);
+            add(Fault::CorruptMinority { first: node, kind });
         }
         33 if !volatile => {
             if let Some(node) = victim {
-                add(Fault::Damage { node, kind: Damage::Superblock });
+                add(Fault::Corruption { node, kind: Corruption::Superblock });
             }
         }
         _ => {}
@@ -506,8 +513,8 @@ fn draw_lease_storms(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) 
             0 => (0..shape.nodes)
                 .for_each(|node| bounce(node, at + random.between(MS, shape.lease / 4))),
             1 => {
-                // A replica that granted no lease, since the leader did not reach it, requests a
-                // promise from one that granted a lease and lost the record of it in a restart.
+                // A replica that the leader did not reach has granted no lease. It requests a
+                // promise from a replica that did grant a lease, but forgot about it in a restart.
                 let node = random.below(shape.nodes as u64) as usize;
                 let other = (node + 1) % shape.nodes;
                 let third = (node + 2) % shape.nodes;
@@ -600,7 +607,7 @@ mod tests {
             let random = &mut Random::split(seed, 2);
             let mut items = Vec::new();
             (KINDS..KINDS + 10).for_each(|kind| draw_kind(random, &shape, kind, 0, 1, &mut items));
-            assert_eq!(items, [], "raise KINDS, or runs never have this fault");
+            assert_eq!(items, [], "raise KINDS, or no run will ever draw this fault");
         }
     }
 }

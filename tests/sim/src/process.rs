@@ -1,4 +1,4 @@
-//! A replica of the simulation: its disk, and its process while one runs.
+//! A simulated replica, which consists of a disk and, while it is running, a process.
 
 use crate::checks::{Seen, Subject};
 use crate::coverage::Row;
@@ -19,7 +19,7 @@ use std::time::Duration;
 const WALL_START_MS: u64 = 1_700_000_000_000;
 
 pub(crate) struct Process {
-    /// The product's replica.
+    /// The real replica under test.
     pub(crate) node: Node,
     /// Handle for clients.
     pub(crate) handle: Handle,
@@ -78,9 +78,10 @@ pub(crate) struct Replica {
     pub(crate) lost_data: bool,
     /// The highest committed slot of the cluster at that loss.
     pub(crate) committed_at_loss: u64,
-    /// Whether its disk may still show damage, which no longer matters.
-    pub(crate) was_damaged: bool,
-    /// Whether the pages allow that it does not start, as without its superblock.
+    /// Whether its disk may still show corruption that no longer matters.
+    pub(crate) was_corrupt: bool,
+    /// Whether the guarantees allow it to refuse to start, for example because its superblock is
+    /// lost.
     pub(crate) may_refuse: bool,
     /// Whether its machine is out of reach.
     pub(crate) is_gone: bool,
@@ -90,9 +91,9 @@ pub(crate) struct Replica {
     pub(crate) planned_crash: Option<(crate::medium::Survival, u64)>,
     /// Whether its last process had a bootstrap record.
     pub(crate) has_record: bool,
-    /// If its log was damaged at the last start: the newest vote sent before. The replica may vote
+    /// If its log was corrupt at the last start: the newest vote sent before. The replica may vote
     /// only after it has repaired its log.
-    pub(crate) damaged: Option<(Ballot, Slot)>,
+    pub(crate) corrupted: Option<(Ballot, Slot)>,
     /// Rows of its last crash.
     pub(crate) crash_rows: Vec<Row>,
     /// Crashes during recovery: number of disk changes before each, and number of crashes left.
@@ -114,7 +115,7 @@ pub(crate) struct Replica {
     pub(crate) incarnation: Option<Incarnation>,
     /// Configurations in the log of its last process, by slot.
     pub(crate) known: Vec<(Slot, Configuration)>,
-    /// Those above this slot may be lost with that process.
+    /// Configurations above this slot may have been lost with that process.
     pub(crate) known_durable: Slot,
 }
 
@@ -138,13 +139,13 @@ impl Replica {
             older: SimMedium::new(shape.profile),
             lost_data: false,
             committed_at_loss: 0,
-            was_damaged: false,
+            was_corrupt: false,
             may_refuse: false,
             is_gone: false,
             is_former: false,
             planned_crash: None,
             has_record: false,
-            damaged: None,
+            corrupted: None,
             crash_rows: Vec::new(),
             recovery_crashes: None,
             stale_clock: None,
@@ -251,7 +252,8 @@ pub(crate) fn options(
     options.clock_drift_ppm = shape.clock_drift_ppm();
 
     options.request_timeout = Duration::from_nanos(shape.request_timeout);
-    // Rule S17. It follows from a drawn value, so that no seed draws anything else than before.
+    // Rule S17. Derive this from a value that was already drawn, so that existing seeds keep their
+    // draws.
     if (shape.request_timeout / 1_000_000).is_multiple_of(2) {
         options.execution_grace = 2 * options.request_timeout;
     }

@@ -1,4 +1,4 @@
-//! The only source of randomness: a seed, split into independent random streams.
+//! The simulator's only source of randomness. It splits a seed into independent random streams.
 
 use quorate_consensus::prng;
 
@@ -16,8 +16,8 @@ impl Random {
         Self(mix(seed ^ 0x7c15_a3f1_90e2_b54d))
     }
 
-    /// Creates an independent random stream for one part of a run, so that the draws of one part do
-    /// not change those of another.
+    /// Creates an independent random stream for one part of a run, so that one part's draws do not
+    /// affect another's.
     #[must_use]
     pub(crate) fn split(seed: u64, purpose: u64) -> Self {
         Self::new(mix(seed).wrapping_add(mix(purpose ^ 0x5151_dead_0000_beef)))
@@ -39,7 +39,7 @@ impl Random {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True in `parts` of a million cases.
+    /// Returns true with a probability of `parts` per million.
     pub(crate) fn chance(&mut self, parts: u64) -> bool {
         self.below(CERTAIN) < parts
     }
@@ -51,8 +51,9 @@ impl Random {
 
     /// An exponentially distributed number with this mean, at most twelve times as large.
     pub(crate) fn exponential(&mut self, mean: u64) -> u64 {
-        // -ln(u) from the position of the highest bit, with linear interpolation. Exact enough, and
-        // equal on every machine, unlike the logarithm of the standard library.
+        // Approximate -ln(u) from the position of the highest bit, with linear interpolation. This
+        // is accurate enough and, unlike the standard library's logarithm, gives the same result on
+        // every machine.
         let word = self.word() | 1;
         let zeros = u64::from(word.leading_zeros());
         let fraction = (word << zeros << 1) >> 44;

@@ -1,13 +1,13 @@
-//! Remote clients: the library's own [`ClientState`] at one end of a simulated connection, and its
-//! [`Call`]s at the other.
+//! Simulates remote clients, with the library's real [`ClientState`] at one end of a simulated
+//! connection and its [`Call`]s at the other.
 //!
-//! A connection delays its bytes, splits them anywhere, stalls and breaks. What a client has
-//! written to a connection that it has left may still arrive, much later. A client may sleep until
-//! its session has expired, and its session may be closed under it. The beginning of a session may
-//! arrive once more after its end.
+//! Connections delay bytes, split them at arbitrary points, stall and break. Data that a client
+//! wrote to an abandoned connection may still arrive much later. A client may sleep until its
+//! session expires, or have its session closed while in use. The first commands of a session may be
+//! delivered again after the session has ended.
 
 use crate::coverage::Row;
-use crate::machine::{Act, Command};
+use crate::machine::{Action, Command};
 use crate::random::Random;
 use crate::run::await_condition;
 use crate::shape::{MS, SessionsShape};
@@ -27,9 +27,9 @@ use std::time::Duration;
 
 /// The interval of [`ClientState::on_time`], as in the thread of a client.
 const TICK: u64 = 10 * MS;
-/// After this time a client gives up a replica that does not greet it.
+/// A client gives up on a replica that has not greeted it within this time.
 const CONNECT_TIMEOUT: u64 = 1_000 * MS;
-/// Requests that a client has in flight at most.
+/// Maximum number of requests that a client has in flight.
 const IN_FLIGHT_MAX: usize = 4;
 
 /// One direction of a connection: pieces, each with the time of its arrival.
@@ -71,7 +71,7 @@ struct InFlight {
     call: u64,
     /// By the clock of the client.
     deadline: Nanos,
-    /// Whether a connection has ended since it was submitted.
+    /// Whether a connection has closed since it was submitted.
     is_retried: bool,
 }
 
@@ -88,9 +88,9 @@ pub(crate) struct Remote {
     in_flight: Vec<InFlight>,
     /// The numbers of its commands, in the order in which it has proposed them.
     proposed: Vec<u32>,
-    /// The command that has opened its session, and the first group behind it.
+    /// The command that opened its session, and the first group after it.
     beginning: Vec<Bytes>,
-    /// The most by which a replica's time was ahead of its own clock, in milliseconds.
+    /// The furthest that a replica's time was ahead of this client's clock, in milliseconds.
     lead_ms: i64,
     /// Whether its session was closed with a request in flight.
     is_cut: bool,
@@ -118,7 +118,7 @@ impl Remote {
 }
 
 impl World {
-    /// The clock of the clients. It runs no faster than that of any replica, as rule S15 assumes.
+    /// The clients' clock. It runs no faster than any replica's clock, as rule S15 assumes.
     fn client_clock(&self) -> Nanos {
         let rate = self.shape.rates.iter().copied().min().unwrap_or(1_000_000);
         Nanos((u128::from(self.now) * u128::from(rate) / 1_000_000) as u64)
@@ -151,7 +151,7 @@ impl World {
         self.after_clients(Vec::new());
     }
 
-    /// Follows a turn of `node`, which may have answered calls.
+    /// Runs after a turn of `node`, which may have answered calls.
     pub(crate) fn poll_remotes(&mut self, node: usize) {
         for index in 0..self.remotes.len() {
             let connection = self.remotes[index].as_ref().and_then(|it| it.connection.as_ref());
@@ -219,7 +219,7 @@ impl World {
         process.is_none_or(|process| process.epoch != connection.epoch)
     }
 
-    /// What the thread of a client does.
+    /// Does the work of a client's thread.
     fn exchange_bytes(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
         let now = self.client_clock();
         let Some(connection) = &mut remote.connection else { return self.connect(remote) };
@@ -300,7 +300,7 @@ impl World {
         }
     }
 
-    /// What the port of a replica does, for all connections of a client.
+    /// Does the work of a replica's client port, for all of a client's connections.
     fn serve_connections(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
         for mut connection in std::mem::take(&mut remote.abandoned) {
             self.read_requests(&mut connection, remote, shape);
@@ -355,12 +355,14 @@ impl World {
         Some(handle)
     }
 
-    /// Adds what slow replicas and other clients can do to the session of `group`, which was just
-    /// submitted. Returns the request of a copy, which must be kept.
+    /// Injects what slow replicas and other clients can do to the session of `group`, which was
+    /// just submitted. If this duplicates the group, it returns the copy's request, which the
+    /// caller must keep.
     ///
-    /// A replica copies only groups that it has admitted. The copy therefore follows the original
-    /// on the same terms. If it could pass one that is held back, a command would take effect of
-    /// which the replica has rightly said that it never left.
+    /// A replica only duplicates groups that it has admitted, so the copy is submitted after the
+    /// original and under the same conditions. If the copy could overtake an original that is being
+    /// held back, a command would take effect even though the replica had correctly reported that
+    /// it was never sent.
     fn disturb_session(
         &mut self,
         remote: &mut Remote,
@@ -408,13 +410,16 @@ impl World {
             }
 
             let InFlight { asked, call, deadline, .. } = request;
-            // Unlike other unknown outcomes, this one says that the command has been executed. Most
-            // commands are executed in the end, so only a check at this moment finds a false claim.
+            // Unlike other unknown outcomes, this one claims that the command was executed. Most
+            // commands are executed eventually, so we can only catch a false claim by checking
+            // right now.
             if let Asked::Write(Command { number, .. }) = asked
                 && outcome == Err(Failure::Unknown(Reason::ReplyDropped))
                 && !self.ledger.lock().applied.contains_key(&number)
             {
-                self.fail(format!("S9: command {number} is reported as executed, and is not"));
+                self.fail(format!(
+                    "S9: command {number} was reported as executed, but was not executed"
+                ));
             }
 
             let clients = &mut self.clients;
@@ -454,8 +459,8 @@ impl World {
                 let Some(mut remote) = world.remotes[index].take() else { continue };
                 if remote.in_flight.is_empty() {
                     let number = *number.insert(world.clients.next_number());
-                    let act = Act::Set(number.to_le_bytes().into());
-                    let command = Command { number, key: world.clients.fresh_key(), act };
+                    let action = Action::Set(number.to_le_bytes().into());
+                    let command = Command { number, key: world.clients.fresh_key(), action };
                     world.submit(&mut remote, Asked::Write(command), 10_000 * MS);
                 }
                 world.remotes[index] = Some(remote);
@@ -464,7 +469,7 @@ impl World {
         });
     }
 
-    /// Ends the clients, and checks that the commands of each took effect in its order (rule S1).
+    /// Stops the clients, and checks that each client's commands took effect in order (rule S1).
     pub(crate) fn end_remote_clients(&mut self) {
         for mut remote in std::mem::take(&mut self.remotes).into_iter().flatten() {
             self.take_outcomes(&mut remote);

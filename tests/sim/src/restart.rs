@@ -72,8 +72,8 @@ impl World {
         if self.is_disk_checked(node) {
             let (sent, vote) = self.replicas[node].sent;
             let sent = checks::Sent { promised: sent, vote };
-            let was_damaged = self.replicas[node].was_damaged;
-            let checked = self.checks.recovered(medium.copy(), &log, &recovered, sent, was_damaged);
+            let was_corrupt = self.replicas[node].was_corrupt;
+            let checked = self.checks.recovered(medium.copy(), &log, &recovered, sent, was_corrupt);
             if let Err(what) = checked {
                 return self.fail(format!("{what} (replica {}, restarted)", node + 1));
             }
@@ -85,7 +85,8 @@ impl World {
         self.start(node, log, recovered, steps, first, last);
     }
 
-    /// Whether the disk of `node` must hold all that its replica has sent, and only right states.
+    /// Whether `node`'s disk must hold everything that its replica has sent, and only correct
+    /// state.
     pub(crate) fn is_disk_checked(&self, node: usize) -> bool {
         let replica = &self.replicas[node];
         !replica.lost_data && !replica.is_former && self.checks.corrupted != Some(node)
@@ -94,18 +95,18 @@ impl World {
     /// Counts the rows of the last crash as observed, if the disk returned some data.
     fn note_recovery(&mut self, node: usize, recovered: &Recovered) {
         let replica = &mut self.replicas[node];
-        // Also if the log has noticed nothing.
-        replica.damaged = replica.lost_data.then_some(replica.sent.1);
+        // This applies even if the log did not detect the loss.
+        replica.corrupted = replica.lost_data.then_some(replica.sent.1);
 
-        let damaged = !recovered.damaged.is_empty();
+        let corrupted = !recovered.corrupted.is_empty();
         if replica.crashes >= 3 && !replica.crash_rows.is_empty() {
             self.coverage.observe(Row::F33);
         }
 
         for row in std::mem::take(&mut replica.crash_rows) {
             let seen = match row {
-                Row::F47 | Row::F50 | Row::F51 => damaged,
-                Row::F119 | Row::F120 | Row::F121 | Row::F122 | Row::F123 => damaged,
+                Row::F47 | Row::F50 | Row::F51 => corrupted,
+                Row::F119 | Row::F120 | Row::F121 | Row::F122 | Row::F123 => corrupted,
                 // Observed when the checkpoint is read: see `note_checkpoints`.
                 Row::F72 => false,
                 Row::F58 => recovered.last_slot == Slot::ZERO,
@@ -134,7 +135,7 @@ impl World {
         let mut next = recovered.first_slot;
         while next <= recovered.last_slot {
             let mut entries = Vec::new();
-            // A damaged slot is left out.
+            // Corrupt slots are skipped.
             let _ = log.read(next, 1 << 20, &mut entries);
             entries.iter().for_each(|entry| steps.on_disk(entry));
             next = entries.last().map_or(next, |entry| entry.slot).next();

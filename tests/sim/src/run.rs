@@ -1,4 +1,4 @@
-//! A run: the safety phase, the liveness phase, and the final checks.
+//! Drives one run through the safety phase, the liveness phase and the final checks.
 
 use crate::application::{Application, Requests};
 use crate::budget::{index_of, node_id};
@@ -24,10 +24,10 @@ use std::sync::Arc;
 
 /// Longest duration of a stalled storage call.
 const STALL_NANOS: u64 = 1_000 * MS;
-/// Time limit for the healed core, in addition to its timeouts.
+/// How long the healed core may take to converge, on top of its own timeouts.
 const LIVENESS_NANOS: u64 = 10_000 * MS;
 
-/// Time limit for service to return after a partition, if that was the only fault.
+/// How soon the cluster must be available after a partition, if that was the only fault.
 const HEALED_NANOS: u64 = 2_000 * MS;
 
 /// Liveness phases that begin with reads before any write, per million.
@@ -81,16 +81,16 @@ pub struct Outcome {
     pub transfers: u64,
     /// Injected and observed faults.
     pub coverage: Coverage,
-    /// Number of times that each fault injection point of the product was hit.
+    /// How often each fault injection point in the code under test was hit.
     pub buggify: [u64; Point::ALL.len()],
     /// One line per event, if tracing was on.
     pub trace: Vec<String>,
 }
 
-/// What brings a cluster or a replica back after it has lost data.
+/// How a cluster or replica is brought back after it has lost data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Remedy {
-    /// Nothing but a start of all replicas, although no majority could serve by itself.
+    /// Starting all replicas was enough, although no majority could have recovered alone.
     Wait,
     /// A new disk gets the vote of a lost one.
     Replace,
@@ -188,8 +188,9 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     run_as(RunKind::Plain, seed, trace)
 }
 
-/// Runs `seed` with a quorum of disks destroyed. The cluster must make no false decision, and
-/// service must return: by itself if the data suffice, or else in a new cluster.
+/// Runs `seed` with a quorum of disks destroyed. The cluster must never make a wrong decision. It
+/// must recover automatically if enough data is left, and otherwise a new cluster must be able to
+/// replace it.
 #[must_use]
 pub fn run_disaster(seed: u64, trace: bool) -> Outcome {
     run_as(RunKind::Disaster, seed, trace)
@@ -201,7 +202,7 @@ pub(crate) fn run_plan(seed: u64, shape: Shape, plan: Vec<Item>, trace: bool) ->
     run_world(World::new(seed, shape, plan, trace))
 }
 
-/// Runs `seed` with an application beside the simulator's own state machine.
+/// Runs `seed` with an application alongside the simulator's own state machine.
 #[must_use]
 pub fn run_application(
     application: Arc<dyn Application>,
@@ -300,7 +301,7 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         application_commands: world.ledger.lock().effects.len() as u64,
         faults,
         remedies: std::mem::take(&mut world.remedies),
-        changes: world.checks.members.chosen_behind(0).count() as u64,
+        changes: world.checks.members.chosen_after(0).count() as u64,
         transfers: world.operator.transfers,
         coverage: world.coverage.clone(),
         buggify: world.buggify.hits(),
@@ -308,15 +309,15 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
     }
 }
 
-/// Heals a majority, which must serve while the other replicas remain broken. Then brings those
-/// back, if they have lost data.
+/// Heals a majority, which must accept writes while the other replicas remain broken. Then brings
+/// the others back if they have lost data.
 fn end_faults(world: &mut World) {
     let random = &mut Random::split(world.hash, 6);
     let Some(core) = world.draw_core(random) else { return disaster::settle(world, random) };
     world.exchange_contacts(&core);
     for node in (0..world.shape.nodes).filter(|node| !core.contains(node)) {
         if random.chance(500_000) {
-            // A log in memory ends with its process. The core remains an intact majority.
+            // An in-memory log is lost when its process exits. The core remains an intact majority.
             match world.shape.profile.kind {
                 MediumKind::Memory => world.wipe(node),
                 _ => world.crash(node, Survival::Nothing),
@@ -405,9 +406,10 @@ pub(crate) fn converge_once(world: &mut World) {
     }
 }
 
-/// Whether the leader stays for some election timeouts. A change of leader fails the run, unless a
-/// replica outside of the core returned with a higher promise from before the core converged: that
-/// replica can take part only under a higher ballot, and the leader yields to it (P10).
+/// Whether the leader stays in place for a few election timeouts. A leader change fails the run,
+/// with one exception: a replica outside the core may return with a higher promise that it made
+/// before the core converged. That replica can participate only under a higher ballot, so the
+/// leader steps down for it (P10).
 fn keeps_its_leader(world: &mut World) -> bool {
     let held: Vec<Option<Ballot>> = world
         .replicas
@@ -436,7 +438,7 @@ fn keeps_its_leader(world: &mut World) -> bool {
 
     let returned = world.replicas.iter().find(|replica| {
         let Some(process) = &replica.process else { return false };
-        // A promise made while the core had its leader is no valid reason.
+        // A promise made while the core already had its leader does not excuse a leader change.
         let late = process.started_at > since;
         let promised = if late { process.restored } else { shown[replica.index] };
         let before = held[replica.index].unwrap_or(process.restored);
@@ -521,9 +523,9 @@ pub(crate) fn leader(world: &World) -> Option<(Ballot, usize)> {
     leaders.max()
 }
 
-/// Replicas of the core that must serve clients: all, except those that cannot reach a leader
-/// outside of the core. Such a leader stays while it reaches a quorum (chained partition), and no
-/// replica forwards commands for others.
+/// The core replicas that must serve clients. That is all of them, except those that cannot reach a
+/// leader outside the core. Such a leader stays in place as long as it reaches a quorum (a chained
+/// partition), and replicas do not forward commands for each other.
 pub(crate) fn served(world: &World) -> Vec<usize> {
     let leader = leader(world).map(|(_, leader)| leader);
     let outside = leader.filter(|leader| !world.core.contains(leader));
@@ -559,7 +561,7 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
             return Some("the last membership change is not finalized".into());
         }
         if !current.voters.iter().any(|member| index_of(member.node) == leader) {
-            return Some(format!("replica {} leads and is no voter", leader + 1));
+            return Some(format!("replica {} is the leader but not a voter", leader + 1));
         }
     }
 
@@ -584,7 +586,7 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
         let process = world.replicas[*node].process.as_ref();
         if is_served && process.is_some_and(|it| it.handle.availability() != Availability::Serving)
         {
-            return Some(format!("replica {name} serves, and does not report it (rule S16)"));
+            return Some(format!("replica {name} is available but does not report it (rule S16)"));
         }
         if subject.core.applied_slot().0 != world.checks.committed {
             return Some(format!(
@@ -635,10 +637,10 @@ pub(crate) fn check_history(world: &mut World) {
                 world.coverage.observe(Row::F83);
             }
         }
-        // A caller that sends another command after the timeout gets a later time stamp for it, so
-        // this is why an unknown write cannot overtake that one. A reset lowers the time of a
-        // replica, which `docs/guarantees.md` counts among the faults of clocks. The published time
-        // of a replica is up to a millisecond old.
+        // If a caller sends another command after the timeout, that command gets a later timestamp.
+        // This is why a write with an unknown outcome cannot overtake it. A reset lowers a
+        // replica's time, which `docs/reference/guarantees.md` counts as a clock fault. A replica's
+        // published time is up to a millisecond stale.
         let is_late = |(number, end_ms): &&(u32, u64)| {
             ledger.applied_at_ms.get(number).is_some_and(|at_ms| *at_ms > end_ms + 1)
         };
@@ -646,7 +648,9 @@ pub(crate) fn check_history(world: &mut World) {
         match (lost, applied_rejected) {
             (Some(number), _) => Some(format!("I13: acknowledged command {number} is lost")),
             (_, Some(number)) => Some(format!("rejected command {number} took effect")),
-            _ => late.map(|(number, _)| format!("S15: command {number} outlived its caller")),
+            _ => late.map(|(number, _)| {
+                format!("S15: command {number} took effect after its caller had timed out")
+            }),
         }
     };
 

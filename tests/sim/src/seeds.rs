@@ -1,4 +1,4 @@
-//! Seeds on the command line.
+//! Parses seed ranges from the command line.
 
 #[allow(clippy::disallowed_types, reason = "it only chooses the runs")]
 fn clock_seed() -> u64 {
@@ -9,7 +9,7 @@ fn clock_seed() -> u64 {
 /// Parses `A..B`, or `fresh:N` for N seeds that no earlier search has run.
 ///
 /// # Errors
-/// What is expected instead.
+/// If `text` has neither form. The error describes the expected syntax.
 pub fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, InvalidSeeds> {
     let bad = || InvalidSeeds(text.into());
     if let Some(count) = text.strip_prefix("fresh:") {
@@ -24,5 +24,5 @@ pub fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, InvalidSeeds> {
 
 /// The error of [`parse_seeds`].
 #[derive(Debug, thiserror::Error)]
-#[error("'{0}' is not a range of seeds: use A..B or fresh:N")]
+#[error("'{0}' is not a range of seeds; use A..B or fresh:N")]
 pub struct InvalidSeeds(String);

@@ -1,6 +1,5 @@
-//! Runs in which the replicas are used as a storage service uses them: the state machine keeps its
-//! state on a disk of its own, leaders propose through a `Leadership`, and each process follows its
-//! log.
+//! Runs that use the replicas the way a storage service would. The state machine keeps its state on
+//! its own disk, leaders propose through a `Leadership`, and each process tails its log.
 
 use crate::coverage::Row;
 use crate::machine::{Command, Ledger, SimMachine};
@@ -33,7 +32,7 @@ pub(crate) struct Stored {
 /// The disk of a state machine.
 pub(crate) type Storage = Arc<Mutex<Option<Stored>>>;
 
-/// A power failure takes the commits that were not synced.
+/// A power failure loses the commits that were not synced.
 pub(crate) fn lose_unsynced(storage: &Storage) {
     let mut storage = storage.lock();
     if let Some(synced) = storage.as_mut().and_then(|stored| stored.synced.take()) {
@@ -56,7 +55,7 @@ pub(crate) struct OnDisk {
     machine: SimMachine,
     storage: Storage,
     error: Arc<Mutex<StorageError>>,
-    /// The number of the process, which makes its snapshots differ from those of others.
+    /// The process number, which makes this process's snapshots differ from all others.
     epoch: u64,
     /// Shared with the snapshot.
     frozen: Arc<()>,
@@ -285,7 +284,7 @@ impl World {
         }
     }
 
-    /// Follows a turn of `node`.
+    /// Runs after a turn of `node`.
     pub(crate) fn poll_service(&mut self, node: usize) {
         let Some(process) = &mut self.replicas[node].process else { return };
         let Some(core) = process.node.core() else { return };

@@ -1,5 +1,5 @@
-//! The shape of a run: cluster size, replica options, behavior of network and disks, and the kinds
-//! of faults. Drawn from the seed before the run starts.
+//! A run's shape is the set of parameters that are drawn from the seed before it starts: cluster
+//! size, replica options, network and disk behavior, and the kinds of faults.
 
 use crate::focus::Focus;
 use crate::network::NetShape;
@@ -23,7 +23,7 @@ pub(crate) struct Shape {
     pub(crate) slow_tasks_ppm: u64,
     /// Selects these tasks.
     pub(crate) slow_tasks_seed: u64,
-    /// Whether the key-value store runs beside the simulator's own state machine.
+    /// Whether the key-value store runs alongside the simulator's own state machine.
     pub(crate) with_store: bool,
     /// Whether the replicas are used as a storage service uses them: see `service.rs`.
     pub(crate) is_service: bool,
@@ -32,7 +32,7 @@ pub(crate) struct Shape {
     pub(crate) is_unequal: bool,
     /// Whether the latency of the network permits timers of a few milliseconds.
     pub(crate) has_fast_network: bool,
-    /// A budget of replies so small that commands are skipped and deferred all the time (rule S7).
+    /// A reply budget that is so small that commands are constantly skipped and deferred (rule S7).
     pub(crate) reply_budget: Option<usize>,
     /// Passive followers, as a bit set.
     pub(crate) passive: u64,
@@ -70,7 +70,7 @@ pub(crate) struct Shape {
     pub(crate) quiesce_after_heartbeats: u32,
     /// See `NodeOptions`; 0 for no leases.
     pub(crate) lease: u64,
-    /// Whether the faults are those that are critical for leases.
+    /// Whether to inject the faults that stress leases.
     pub(crate) lease_storms: bool,
     /// See `NodeOptions`.
     pub(crate) request_timeout: u64,
@@ -100,7 +100,7 @@ pub(crate) struct Shape {
     pub(crate) stale_ppm: u64,
     /// Limit of the requests of all clients together. It bounds the run.
     pub(crate) requests_max: u32,
-    /// Whether disks are replaced or damaged, as far as `budget.rs` allows.
+    /// Whether disks are replaced or corrupted, as far as `budget.rs` allows.
     pub(crate) loses_data: bool,
     /// Enabled fault kinds, as numbered in `plan`.
     pub(crate) kinds: Vec<usize>,
@@ -114,7 +114,8 @@ pub(crate) struct Shape {
     pub(crate) disaster: bool,
     /// Subjects that the run exercises.
     pub(crate) focus: Focus,
-    /// Inverse frequency of each fault injection point of the product; 0 for never.
+    /// Each fault injection point in the code under test fires once in this many times; 0 for
+    /// never.
     pub(crate) buggify: [u64; Point::ALL.len()],
 }
 
@@ -166,8 +167,8 @@ const PASSIVE_STREAM: u64 = 23;
 /// Random stream for sessions: see [`MEMBERS_STREAM`].
 const SESSIONS_STREAM: u64 = 1254;
 
-/// Random stream for membership changes. Chosen so that the regression seeds from before there were
-/// membership changes have none, and stay as they were.
+/// Random stream for membership changes. The number is chosen so that regression seeds that predate
+/// membership changes draw none, and so behave as before.
 const MEMBERS_STREAM: u64 = 5235;
 
 /// Random stream for elections without a delay, chosen like [`MEMBERS_STREAM`].
@@ -249,8 +250,8 @@ impl Shape {
         shape
     }
 
-    /// A session counts 128 bytes for each group besides the replies. So the smaller budgets defer
-    /// it behind a single group, and the largest behind a few.
+    /// A session charges 128 bytes per group in addition to the replies. The smaller budgets
+    /// therefore defer it after a single group, and the largest after a few.
     fn draw_reply_budget(&mut self, random: &mut Random, always: bool) {
         if random.chance(150_000) || always {
             self.reply_budget = Some(random.pick(&[8, 100, 400]));
@@ -446,8 +447,8 @@ impl Shape {
     }
 }
 
-/// Draws how often the fault injection points of the product are hit: few points in most runs, all
-/// in some.
+/// Draws how often the fault injection points fire. Most runs enable only a few points, and some
+/// enable all.
 fn draw_fault_rates(random: &mut Random) -> [u64; Point::ALL.len()] {
     let share = random.pick(&[0, 100_000, 300_000, 1_000_000]);
     let mut rate = |_| {
@@ -476,7 +477,7 @@ fn draw_net(random: &mut Random, slow: bool) -> NetShape {
         landing_mean: random.pick(&[1_000, 20_000, 200_000]),
         bursts: random.chance(100_000),
         duplicate_ppm: random.pick(&[0, 0, 1_000, 50_000, 300_000]),
-        damage_ppm: random.pick(&[0, 0, 0, 200, 5_000]),
+        corruption_ppm: random.pick(&[0, 0, 0, 200, 5_000]),
         completions: random.chance(200_000),
         late_writes: random.chance(300_000),
         hints: random.chance(700_000),

@@ -1,4 +1,5 @@
-//! Promises and votes that a replica sent, which its disk must have stored.
+//! Records the promises and votes that a replica sends, so that we can check that its disk stored
+//! them.
 
 use quorate_consensus::{Ballot, Message, NodeId, RowFlags, Slot};
 use quorate_transport::codec;

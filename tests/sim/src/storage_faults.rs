@@ -1,20 +1,20 @@
-//! Faults that destroy durable data. Their callers ask the budget first (`budget.rs`), unless they
-//! are a disaster.
+//! Faults that destroy durable data. Except in a disaster run, callers check the fault budget first
+//! (`budget.rs`).
 
 use crate::budget::{index_of, is_detectable};
 use crate::checks;
 use crate::coverage::Row;
-use crate::medium::{Damage, FileDamage, SimMedium, Survival};
+use crate::medium::{Corruption, FileCorruption, SimMedium, Survival};
 use crate::random::Random;
 use crate::world::World;
 use quorate_consensus::{Ballot, Configuration, Incarnation, Slot};
 use quorate_pmem_log::{MediumKind, SyncSteps};
 use std::sync::Arc;
 
-/// Number of places that are tried on a disk for damage that the other disks can repair.
+/// How many places on a disk we try, looking for corruption that the other disks can repair.
 const ATTEMPTS: usize = 8;
 
-/// How a process ends before its files are damaged.
+/// How a process stops before its files are corrupted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stop {
     /// It closes its log.
@@ -32,8 +32,8 @@ pub(crate) enum Harm {
     Wipe,
     /// Its machine is out of reach. It returns only after the operator has given up on it.
     Gone,
-    Damage(Damage),
-    DamageFile(FileDamage),
+    Corruption(Corruption),
+    CorruptFile(FileCorruption),
 }
 
 impl World {
@@ -56,17 +56,18 @@ impl World {
         replica.sent = (Ballot::ZERO, (Ballot::ZERO, Slot::ZERO));
         replica.incarnation = None;
         replica.known.clear();
-        replica.damaged = None;
-        replica.was_damaged = false;
+        replica.corrupted = None;
+        replica.was_corrupt = false;
         replica.may_refuse = false;
         replica.refused = false;
         replica.is_gone = false;
 
-        // A bootstrap that has reached no other disk, and decided nothing, leaves no trace.
+        // A bootstrap that has neither reached another disk nor decided anything leaves no trace.
         if self.checks.committed == 0 && !self.replicas.iter().any(|it| it.medium.has_cluster()) {
             self.checks = self.checks.inherited_through(Slot::ZERO);
         }
-        // A configuration names the old disk, so the new one counts only after a change of members.
+        // A configuration still lists the old disk, so the new disk counts only after a membership
+        // change.
         self.replicas[node].lost_data = self.checks.members.newest().is_none();
     }
 
@@ -75,13 +76,13 @@ impl World {
         if self.shape.is_service && self.random.chance(500_000) {
             *self.replicas[node].storage.lock() = None;
         }
-        self.mark_log_damaged(node);
+        self.mark_log_corrupt(node);
     }
 
-    fn mark_log_damaged(&mut self, node: usize) {
+    fn mark_log_corrupt(&mut self, node: usize) {
         let replica = &mut self.replicas[node];
         replica.lost_data = true;
-        replica.was_damaged = true;
+        replica.was_corrupt = true;
         replica.committed_at_loss = self.checks.committed;
     }
 
@@ -94,7 +95,8 @@ impl World {
             && subject.core.is_membership_history_complete()
             && subject.core.applied_slot().0 >= replica.committed_at_loss
             && !replica.medium.control().is_dead()
-            // A crash before the end of the repair is durable makes the replica repair again.
+            // If the replica crashes before the completed repair is durable, it has to repair
+            // again.
             && replica.process.as_ref().is_some_and(|process| process.node.is_log_synced())
         {
             self.log(|| format!("the disk of replica {} is intact again", node + 1));
@@ -105,43 +107,43 @@ impl World {
         }
     }
 
-    /// Damages a disk at the place that `seed` selects. Returns whether any data changed.
-    pub(crate) fn damage(&mut self, node: usize, kind: Damage, seed: u64) -> bool {
+    /// Corrupts a disk at the place that `seed` selects. Returns whether any data changed.
+    pub(crate) fn corruption(&mut self, node: usize, kind: Corruption, seed: u64) -> bool {
         let row = match kind {
-            Damage::Flip => Row::F47,
-            Damage::LostSector | Damage::EndAndWatermark => Row::F50,
-            Damage::Misdirected => Row::F51,
-            Damage::Superblock => Row::F53,
-            Damage::Checkpoint => Row::F72,
+            Corruption::Flip => Row::F47,
+            Corruption::LostSector | Corruption::EndAndWatermark => Row::F50,
+            Corruption::Misdirected => Row::F51,
+            Corruption::Superblock => Row::F53,
+            Corruption::Checkpoint => Row::F72,
         };
-        // Only if the machine keeps its power does the log know that its newest batch was complete.
+        // The log knows that its newest batch was complete only if the machine did not lose power.
         let keeps_power = self.replicas[node].process.is_some() && seed.is_multiple_of(2);
         self.crash(node, if keeps_power { Survival::Everything } else { Survival::Subset });
         let replica = &mut self.replicas[node];
         if keeps_power {
             replica.medium.write_back();
         }
-        // The other copy of the superblock may be unusable already: damaged earlier, or torn by a
-        // crash. Only a complete start repairs it. The disk then loses its superblock, which the
-        // page of guarantees counts as a failed disk.
+        // The other copy of the superblock may already be unusable, because it was corrupted
+        // earlier or torn by a crash, and only a complete start repairs it. In that case the disk
+        // loses its superblock, which the guarantees count as a failed disk.
         let has_spare_copy = !replica.lost_data && replica.medium.has_equal_superblocks();
-        let done = replica.medium.damage(kind, keeps_power, &mut Random::new(seed));
+        let done = replica.medium.corruption(kind, keeps_power, &mut Random::new(seed));
         let Some(what) = done else { return false };
 
-        replica.may_refuse |= kind == Damage::Superblock && !has_spare_copy;
+        replica.may_refuse |= kind == Corruption::Superblock && !has_spare_copy;
         replica.crash_rows = vec![row];
         self.coverage.inject(row);
         self.mark_data_lost(node);
-        self.log(|| format!("damage at replica {}: {what}", node + 1));
+        self.log(|| format!("corruption at replica {}: {what}", node + 1));
         true
     }
 
-    /// Keeps the current state of a disk, for [`FileDamage::Older`].
+    /// Keeps the current state of a disk, for [`FileCorruption::Older`].
     pub(crate) fn remember_disk(&mut self, node: usize) {
         self.replicas[node].older = self.replicas[node].medium.copy();
     }
 
-    pub(crate) fn damage_file(&mut self, node: usize, kind: FileDamage, stop: Stop) {
+    pub(crate) fn corrupt_file(&mut self, node: usize, kind: FileCorruption, stop: Stop) {
         if !is_detectable(kind, stop, &self.replicas[node]) {
             return;
         }
@@ -161,44 +163,45 @@ impl World {
 
         let older = Arc::clone(&self.replicas[node].older);
         let superblock = medium.superblock();
-        let Some(what) = medium.damage_file(kind, &older, &mut self.random) else { return };
+        let Some(what) = medium.corrupt_file(kind, &older, &mut self.random) else { return };
         let row = match kind {
-            FileDamage::Short => Row::F119,
-            FileDamage::Missing => Row::F120,
-            FileDamage::Empty => Row::F121,
-            FileDamage::Exchanged => Row::F122,
-            FileDamage::Older => Row::F123,
+            FileCorruption::Short => Row::F119,
+            FileCorruption::Missing => Row::F120,
+            FileCorruption::Empty => Row::F121,
+            FileCorruption::Exchanged => Row::F122,
+            FileCorruption::Older => Row::F123,
         };
         self.coverage.inject(row);
         self.replicas[node].crash_rows = vec![row];
         self.replicas[node].may_refuse |= medium.superblock() != superblock;
         self.mark_data_lost(node);
-        self.log(|| format!("damage at replica {} ({stop:?}): {what}", node + 1));
+        self.log(|| format!("corruption at replica {} ({stop:?}): {what}", node + 1));
     }
 
-    /// Crashes all replicas, and damages as many logs as possible while they still suffice to
-    /// repair each other. Returns whether the intact disks are no longer a majority.
-    pub(crate) fn damage_all_logs(&mut self) -> bool {
+    /// Crashes all replicas, and corrupts as many logs as possible while they can still repair each
+    /// other. Returns whether the intact disks are no longer a majority.
+    pub(crate) fn corrupt_all_logs(&mut self) -> bool {
         (0..self.shape.nodes).for_each(|node| self.crash(node, Survival::Subset));
         let mut disks = self.inspect_disks();
         for node in 0..self.shape.nodes {
             for _ in 0..ATTEMPTS {
                 let medium = self.replicas[node].medium.copy();
-                let kind = self.random.pick(&[Damage::Flip, Damage::Flip, Damage::LostSector]);
-                let Some(what) = medium.damage(kind, false, &mut self.random) else { continue };
-                let damaged = self.inspect(&self.replicas[node], &medium);
-                let before = std::mem::replace(&mut disks[node], damaged);
+                let kind =
+                    self.random.pick(&[Corruption::Flip, Corruption::Flip, Corruption::LostSector]);
+                let Some(what) = medium.corruption(kind, false, &mut self.random) else { continue };
+                let corrupted = self.inspect(&self.replicas[node], &medium);
+                let before = std::mem::replace(&mut disks[node], corrupted);
                 if self.do_logs_suffice(&disks) {
-                    self.log(|| format!("damage at replica {}: {what}", node + 1));
+                    self.log(|| format!("corruption at replica {}: {what}", node + 1));
                     self.replicas[node].medium = medium;
-                    self.mark_log_damaged(node);
+                    self.mark_log_corrupt(node);
                     break;
                 }
                 disks[node] = before;
             }
         }
-        let is_damaged = disks.iter().flatten().any(|disk| disk.damaged_slots().next().is_some());
-        is_damaged && !self.is_majority_of_all(|member| self.is_intact(member))
+        let is_corrupt = disks.iter().flatten().any(|disk| disk.corrupt_slots().next().is_some());
+        is_corrupt && !self.is_majority_of_all(|member| self.is_intact(member))
     }
 
     /// Harms the disks of half of the voters or more, each in one of these ways.
@@ -206,12 +209,13 @@ impl World {
         let Some((_, current)) = self.checks.members.newest() else { return };
         let mut voters: Vec<usize> = current.voters.iter().map(|it| index_of(it.node)).collect();
         self.random.shuffle(&mut voters);
-        // Mostly the fewest that end the majority: a recovery then has the most to merge.
+        // Usually hit just enough disks to lose the majority, which leaves recovery the most to
+        // merge.
         let least = voters.len().div_ceil(2);
         let count = self.random.between(least as u64, voters.len() as u64) as usize;
         voters.truncate(if self.random.chance(500_000) { least } else { count });
 
-        // Long parts of the logs are equal, so the same seed damages the same place.
+        // Long parts of the logs are equal, so the same seed corrupts the same place.
         let seed = self.random.word();
         let is_volatile = self.shape.profile.kind == MediumKind::Memory;
         for node in voters {
@@ -221,10 +225,10 @@ impl World {
                     self.crash(node, Survival::Subset);
                     self.replicas[node].is_gone = true;
                 }
-                Harm::Damage(kind) => {
-                    self.damage(node, kind, seed);
+                Harm::Corruption(kind) => {
+                    self.corruption(node, kind, seed);
                 }
-                Harm::DamageFile(kind) => self.damage_file(node, kind, Stop::Crash),
+                Harm::CorruptFile(kind) => self.corrupt_file(node, kind, Stop::Crash),
             }
         }
     }

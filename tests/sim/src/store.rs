@@ -1,7 +1,8 @@
-//! The server's key-value store as an [`Application`], with random commands.
+//! Runs the server's key-value store as an [`Application`], with random commands.
 //!
-//! Few keys and short deadlines make commands meet: on the same key, and at the moment of its
-//! expiry. `application.rs` compares the replies, the states and the checkpoints of all replicas.
+//! We use few keys and short deadlines, so that commands often collide on the same key or hit it
+//! just as it expires. `application.rs` compares the replies, states and checkpoints of all
+//! replicas.
 
 use crate::application::{Application, Requests};
 use crate::random::Random;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 const KEYS: [&[u8]; 8] = [b"a", b"b", b"c", b"d", b"user:1", b"user:2", b"user:3", b""];
 const VALUES: [&[u8]; 6] = [b"", b"0", b"-7", b"1.5", b"text", b"9223372036854775807"];
-/// Small enough that `APPEND`, `SETRANGE` and `MGET` meet them.
+/// Small enough that `APPEND`, `SETRANGE` and `MGET` hit these limits.
 const LIMITS: Limits = Limits { max_value_bytes: 200, max_reply_bytes: 400 };
 
 /// Commands on strings and keys. `K` is a key, `V` a value, and `N` a number below 800.
@@ -81,7 +82,10 @@ impl Application for KeyValueStore {
         if let Ok((_, Command::Effects { writes, .. })) = Command::decode_addressed(command)
             && !writes.is_empty()
         {
-            assert!(reply[start..] == versions, "S13: a script saw another state");
+            assert!(
+                reply[start..] == versions,
+                "S13: a script's effects were applied to a different state than the script saw"
+            );
         }
     }
 }
@@ -108,7 +112,7 @@ impl Requests for KeyValueStore {
     }
 }
 
-/// The beginning of a command, which sometimes selects another database than 0.
+/// Draws a command header, which sometimes selects a database other than 0.
 fn draw_address(random: &mut Random) -> BytesMut {
     let mut out = BytesMut::new();
     if random.chance(150_000) {
@@ -162,7 +166,7 @@ fn with_versions<R>(with: impl FnOnce(&Command<'_>) -> R) -> R {
 }
 
 /// An interpreter whose scripts are lists of commands. A script replies with the versions that it
-/// found. A read-only one meets a limit after its commands.
+/// found. A read-only script hits a limit after running its commands.
 struct Commands;
 
 impl Interpreter for Commands {

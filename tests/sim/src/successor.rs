@@ -1,20 +1,20 @@
-//! The operator replaces a cluster that has lost its majority, with the product's `recover` or
-//! `restore`, as `docs/recovery.md` and `docs/backup.md` describe them.
+//! The simulated operator replaces a cluster that has lost its majority. It uses the real `recover`
+//! or `restore` code, following `docs/operating/recovery.md` and `docs/operating/backup.md`.
 //!
-//! The old cluster keeps its disks, its ledger and its invariants ([`Former`]). The new one starts
-//! with a copy of the ledger, cut where the command has promised to keep it, and its state machines
-//! compare their state with that when they enter the cluster.
+//! The old cluster keeps its disks, ledger and invariants ([`Former`]). The new cluster starts with
+//! a copy of the ledger, truncated to what the command promised to preserve. Its state machines
+//! compare their state with that ledger when they enter the new cluster.
 //!
-//! Old replicas return while the new ones run, at times a majority of them, which then continues as
-//! a second cluster. Each side is checked against its own votes and values, so anything that passes
-//! between them violates an invariant.
+//! Old replicas come back while the new ones are running. Sometimes a majority of them does, and
+//! then carries on as a second cluster. Each cluster is checked against its own votes and values,
+//! so anything that leaks between the two violates an invariant.
 
 use crate::application::Instance;
 use crate::backup::Backup;
 use crate::budget::{index_of, node_id};
 use crate::checks::{self, Checks};
 use crate::disaster::await_service;
-use crate::init::Acts;
+use crate::init::InitRequests;
 use crate::machine::{Ledger, SimMachine};
 use crate::medium::{SimMedium, Survival};
 use crate::process::Replica;
@@ -42,7 +42,7 @@ pub(crate) struct Former {
 
 pub(crate) enum Replaced {
     Yes,
-    /// `recover` has refused, because the survivors are a majority. They must then serve.
+    /// `recover` refused because the survivors are a majority, so they must recover without it.
     NotNeeded,
 }
 
@@ -50,8 +50,8 @@ pub(crate) enum Replaced {
 struct Promise {
     /// The slot up to which it keeps the old log.
     kept: Slot,
-    /// The slot up to which its last attempt could still tell that. A storage beyond it may be
-    /// refused.
+    /// The slot up to which its last attempt could still prove that. A state machine's storage that
+    /// is ahead of this slot may be refused.
     proven: Slot,
     remedy: Remedy,
 }
@@ -103,7 +103,8 @@ impl World {
         Replaced::Yes
     }
 
-    /// Finds directories that `recover` accepts, as an operator does who follows its messages.
+    /// Finds directories that `recover` accepts, as an operator would by following its error
+    /// messages.
     fn plan_recovery(&mut self, random: &mut Random) -> Option<Result<Directories, RecoverError>> {
         let is_usable = |it: &&Replica| !it.is_gone && it.medium.has_cluster();
         let mut survivors: Vec<usize> =
@@ -112,7 +113,8 @@ impl World {
         let disks = self.replicas.iter().map(|replica| replica.medium.copy()).collect();
         let mut directories = Directories { survivors, disks };
 
-        // A damaged directory comes last: the operator knows which replicas have reported damage.
+        // Corrupt directories come last, since the operator knows which replicas have reported
+        // corruption.
         directories.survivors.sort_by_key(|node| self.replicas[*node].lost_data);
         let mut was_first = Vec::new();
         while let Some(&first) = directories.survivors.first() {
@@ -141,7 +143,7 @@ impl World {
             directories.survivors.retain(|node| *node != unfit);
             // A durable state machine may have repaired its replica without a new checkpoint.
             let replica = &self.replicas[unfit];
-            if replica.lost_data || replica.was_damaged && self.has_durable_machines() {
+            if replica.lost_data || replica.was_corrupt && self.has_durable_machines() {
                 continue;
             }
             // An intact directory is refused only for being too far ahead of the first one.
@@ -154,8 +156,9 @@ impl World {
         None
     }
 
-    /// Whether every member may have lost the storage of its durable state machine. The logs can
-    /// then be a quorum, and the status of the replicas tells the operator to restore a backup.
+    /// Whether every member may have lost its durable state machine's storage. In that case the
+    /// logs can still form a quorum, and the replicas' status tells the operator to restore a
+    /// backup.
     fn may_all_members_lack_state(&self) -> bool {
         let Some((_, current)) = self.checks.members.newest() else { return false };
         self.has_durable_machines()
@@ -172,21 +175,22 @@ impl World {
 
         // A durable state machine does not apply again what it has stored.
         self.begin_successor(stored.as_ref().map_or(kept, |stored| kept.max(stored.slot)));
-        // The log has kept less than such a storage, and continues with other values. If the
-        // replica starts all the same, the inherited digests show whether that was right.
+        // The log has kept fewer slots than this storage holds, and continues with different
+        // values. If the replica starts anyway, the inherited digests show whether that was safe.
         self.checks.forget_values_above(kept);
         let replica = &mut self.replicas[node];
         replica.medium = Arc::clone(&directories.disks[node]);
         replica.medium.control().calm();
         *replica.storage.lock() = storage;
         replica.contacts = Some((0..self.shape.nodes).collect());
-        replica.was_damaged = true;
+        replica.was_corrupt = true;
         replica.may_refuse = stored.as_ref().is_some_and(|stored| stored.slot > proven);
         self.checks.committed =
             directories.disks[node].read_log().map_or(0, |log| log.recovered().commit_slot.0);
         self.heal(vec![node]);
         if self.replicas[node].refused {
-            // "The survivor does not start then, because its storage is ahead of its log."
+            // As documented, the survivor refuses to start, because its storage is ahead of its
+            // log.
             return self.bootstrap_again(stored, random);
         }
         self.remedies.insert(remedy);
@@ -228,11 +232,11 @@ impl World {
             });
             if !may_lose && last.0 < applied {
                 self.fail(format!(
-                    "recover: promises no loss, but keeps {last} of {applied} slots"
+                    "recover: promised no loss, but kept only {last} of {applied} slots"
                 ));
                 return None;
             }
-            // A repetition with the same directories keeps what the first attempt has promised.
+            // A retry with the same directories keeps what the first attempt promised.
             let (kept, remedy) = match may_lose {
                 true => (certain, Remedy::Recover),
                 false => (last, Remedy::RecoverWithoutLoss),
@@ -262,8 +266,8 @@ impl World {
         }
     }
 
-    /// Checks that a directory does not start while it has a new cluster ID, and not yet the slots
-    /// up to `last` and the new members (rule N7).
+    /// Checks that a directory refuses to start if it already has the new cluster ID, but not yet
+    /// the slots up to `last` and the new members (rule N7).
     fn check_interrupted(&mut self, node: usize, disk: &SimMedium, last: Slot) {
         let Some(log) = disk.read_log() else { return };
         let record = log.recovered().identity.bootstrap_record.as_deref();
@@ -290,7 +294,7 @@ impl World {
         self.replicas[node] = original;
     }
 
-    /// Whether the first directory is a complete cluster by itself.
+    /// Whether the first directory is a complete cluster on its own.
     fn is_recovered(&self, directories: &Directories) -> bool {
         let survivors = directories.survivors[..1].to_vec();
         let alone = Directories { survivors, disks: directories.disks.clone() };
@@ -320,7 +324,7 @@ impl World {
             restored.truncate(random.between(1, members.len() as u64) as usize);
             self.restore(&backup, &restored, random);
             if restored.len() < members.len() {
-                // "A restored replica does not join replicas that still have their old data."
+                // A restored replica must not join replicas that still have their old data.
                 self.heal(restored.clone());
                 self.meet_former_replicas(random);
                 if let Some(node) =
@@ -352,7 +356,10 @@ impl World {
         let word = || random.borrow_mut().word() | 1;
         match restore_into(&backup.file[..], nodes.iter().map(create), word) {
             Ok(restored) if restored.slot == backup.slot => {}
-            other => self.fail(format!("restore: of slot {}: {other:?}", backup.slot)),
+            other => self.fail(format!(
+                "restore: unexpected result for the backup of slot {}: {other:?}",
+                backup.slot
+            )),
         }
     }
 
@@ -375,11 +382,12 @@ impl World {
         self.ledger = Arc::new(Mutex::new(former.ledger.lock().inherited_through(kept.0)));
         self.clients.begin_history();
         self.operator.abandon_request();
-        self.acts = Acts::new(Random::new(self.random.word()));
+        self.init_requests = InitRequests::new(Random::new(self.random.word()));
         self.ended.fill(true);
     }
 
-    /// Runs some old replicas for a while, each in the place of its successor, which is stopped.
+    /// Runs some old replicas for a while. Each takes the place of its successor, which is stopped
+    /// meanwhile.
     fn meet_former_replicas(&mut self, random: &mut Random) {
         let Some(former) = self.former.as_ref().filter(|_| self.violation.is_none()) else {
             return;

@@ -1,8 +1,9 @@
-//! Tasks of the state machine that last across turns.
+//! Simulates state machine tasks that span several event loop iterations.
 //!
-//! In production a slow task keeps the main thread, and the standby thread runs the turns meanwhile
-//! (`replica/src/threads/driver.rs`). The replica then votes, leads and loses its leadership
-//! without its state machine. The calls here are those of the two threads, in the same order.
+//! In production, a slow task occupies the main thread while the standby thread keeps the event
+//! loop running (`replica/src/threads/driver.rs`). During that time the replica votes, leads and
+//! can lose its leadership without access to its state machine. This module makes the same calls as
+//! those two threads, in the same order.
 
 use crate::random::Random;
 use crate::shape::Shape;
@@ -42,8 +43,9 @@ impl Tasks {
         self.running.as_ref().map(|(_, end)| *end)
     }
 
-    /// The result of a turn that need not run, as the main thread decides while it polls. The main
-    /// thread runs a turn soon in any case; here work that `has_work` misses waits for a timer.
+    /// Returns the result of a turn that can be skipped, using the same test as the main thread
+    /// does while polling. The real main thread would run a turn soon anyway, but here any work
+    /// that `has_work` misses has to wait for a timer.
     pub(crate) fn skip(&self, node: &mut Node, clock: Clock) -> Option<Turn> {
         let is_idle = self.running.is_none() && clock.now < self.next && !node.has_work();
         is_idle.then_some(Turn { busy: false, next: self.next })
@@ -69,7 +71,8 @@ impl Tasks {
         now: u64,
         shape: &Shape,
     ) -> (Turn, SlowTask) {
-        // The main thread returns into the turn in which its task began: it reads no clock.
+        // The main thread resumes the turn in which its task began, without reading the clock
+        // again.
         if let Some((mut task, _)) = self.running.take_if(|(_, end)| *end <= now) {
             task.run();
             node.complete(task);

@@ -1,4 +1,4 @@
-//! The trace of a run, and the state of all replicas at a violation.
+//! Records a run's trace, and dumps the state of all replicas when an invariant is violated.
 
 use crate::world::World;
 use quorate_replica::Node;

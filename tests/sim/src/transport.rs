@@ -1,4 +1,4 @@
-//! The transport of a simulated replica.
+//! The transport that connects a replica to the simulated network.
 
 use crate::network::Net;
 use crate::spy::Spy;
@@ -94,7 +94,7 @@ impl Transport for SimTransport {
     }
 
     fn device_resets(&mut self) -> u64 {
-        self.net.lock().card_resets(self.node)
+        self.net.lock().nic_resets(self.node)
     }
 
     fn copy_out(&self, region: RegionId, offset: usize, into: &mut [u8]) {

@@ -1,4 +1,4 @@
-//! The sync thread and the checkpoint worker of a process, one step at a time.
+//! Runs a process's sync thread and checkpoint worker one step at a time.
 
 use crate::world::{World, WorldEvent};
 
@@ -47,7 +47,10 @@ impl World {
         // A checkpoint that was received, or taken with a full log, replaces the log (rule K4).
         let needs_log = status.checkpoints.log_first <= checkpoint;
         if status.votes && needs_log && checkpoint > durable {
-            self.fail(format!("K9: a checkpoint of {checkpoint}, and a log up to {durable}"));
+            self.fail(format!(
+                "K9: there is a checkpoint at {checkpoint}, but the log is durable only up to \
+                 {durable}"
+            ));
         }
     }
 

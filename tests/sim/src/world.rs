@@ -1,4 +1,4 @@
-//! The world of one run: time, events, and the turns of the replicas.
+//! The simulated world of one run. It owns the clock and the event queue, and steps the replicas.
 
 use crate::application::attempt;
 use crate::backup::{Backup, Download};
@@ -31,8 +31,9 @@ use std::sync::Arc;
 
 pub(crate) use crate::event::WorldEvent;
 
-/// Event limit of a run. A run with more events does not terminate. Where writes land a few bytes
-/// at a time, twenty shards or seven replicas with short timers need more than three million.
+/// A run with more events than this is considered stuck. The limit is high because, when writes
+/// land a few bytes at a time, twenty shards or seven replicas with short timers need more than
+/// three million events.
 pub(crate) const EVENTS_MAX: u64 = 10_000_000;
 /// Mean number of turns between two disk checks.
 const PROBE_EVERY: u64 = 400;
@@ -78,7 +79,7 @@ pub(crate) struct World {
     pub(crate) leader_before: Vec<Option<usize>>,
     /// The fault that waits for a commit of the leader.
     pub(crate) fail_on_commit: Option<usize>,
-    /// The fault that resets a card at a commit.
+    /// The fault that resets a NIC at a commit.
     pub(crate) reset_on_commit: Option<usize>,
     /// Ring records that may become votes, with the process run of the ring's owner.
     pub(crate) written: Vec<(Written, u64)>,
@@ -107,15 +108,15 @@ pub(crate) struct World {
     pub(crate) client_random: Random,
     /// The remote clients. One is `None` while it acts.
     pub(crate) remotes: Vec<Option<Remote>>,
-    /// The state machines, if they are not those of the simulator.
+    /// The state machines, if the caller supplies its own.
     pub(crate) machines: Option<Machines>,
     /// Whether an operator has asked to set replicated time back.
     pub(crate) was_time_reset: bool,
-    /// Fault injection points of the product.
+    /// Fault injection points in the code under test.
     pub(crate) buggify: Buggify,
     /// The operator that changes the members.
     pub(crate) operator: Operator,
-    pub(crate) acts: crate::init::Acts,
+    pub(crate) init_requests: crate::init::InitRequests,
     queue: BinaryHeap<Reverse<Scheduled>>,
     order: u64,
     epochs: u64,
@@ -169,7 +170,7 @@ impl World {
             was_time_reset: false,
             buggify: Buggify::new(Random::split(seed, 7).word(), shape.buggify),
             operator: Operator::new(Random::split(seed, 11)),
-            acts: crate::init::Acts::new(Random::split(seed, 47)),
+            init_requests: crate::init::InitRequests::new(Random::split(seed, 47)),
             queue: BinaryHeap::new(),
             order: 0,
             epochs: 0,
@@ -227,7 +228,7 @@ impl World {
             self.now = self.now.max(at);
             self.events += 1;
             if self.events > EVENTS_MAX {
-                self.fail(format!("the run does not end: {EVENTS_MAX} events"));
+                self.fail(format!("the run did not finish within {EVENTS_MAX} events"));
             }
             self.on_event(what);
         }
@@ -273,11 +274,11 @@ impl World {
     }
 
     /// Changes the network and schedules the resulting events.
-    pub(crate) fn with_net(&mut self, act: impl FnOnce(&mut Net)) {
+    pub(crate) fn with_net(&mut self, action: impl FnOnce(&mut Net)) {
         let net = Arc::clone(&self.net);
         let mut net = net.lock();
         net.now = self.now;
-        act(&mut net);
+        action(&mut net);
         self.after_net(&mut net);
     }
 
@@ -328,7 +329,7 @@ impl World {
 
         let Some(process) = &mut self.replicas[node].process else { return };
         self.net.lock().now = self.now;
-        // A stale clock was read by a turn that has begun.
+        // A stale clock reading means that the turn has already begun, so it cannot be skipped.
         let skipped = process.tasks.skip(&mut process.node, clock).filter(|_| stale.is_none());
         let turn = match skipped {
             Some(turn) => Ok((turn, SlowTask::None)),
@@ -413,7 +414,7 @@ impl World {
 
         // A replica has repaired its log when it holds every slot that it voted for, or when it
         // follows a leader above the ballot of its newest vote.
-        let early = self.replicas[node].damaged.filter(|_| core.votes()).is_some_and(|sent| {
+        let early = self.replicas[node].corrupted.filter(|_| core.votes()).is_some_and(|sent| {
             let (ballot, slot) = sent;
             let followed = core.leader_ballot().unwrap_or(Ballot::ZERO).max(core.vote().0);
             core.commit_slot().max(core.last_slot()) < slot && followed <= ballot
@@ -455,14 +456,14 @@ impl World {
             self.coverage.observe(Row::F88);
         }
         // That leader may fail before the repair is durable.
-        self.replicas[node].damaged.take_if(|(ballot, _)| followed > Some(*ballot));
+        self.replicas[node].corrupted.take_if(|(ballot, _)| followed > Some(*ballot));
         self.net.lock().note_ballots(node, promised, leading);
         self.note_role(node, role, commit, led);
         if let Some(line) = line {
             self.log(|| line);
         }
 
-        // First, since it names the command.
+        // Check the ledger first, because its message identifies the command.
         let violation = self.ledger.lock().violation.clone();
         if let Some(what) = violation {
             self.fail(format!("{what} (replica {}, epoch {epoch})", node + 1));
@@ -485,7 +486,7 @@ impl World {
             self.maybe_fail_after_commit(node, commit);
         }
         if leads && commit > was.commit() && !dead {
-            self.maybe_reset_card(node);
+            self.maybe_reset_nic(node);
         }
 
         if self.random.below(PROBE_EVERY) == 0 {
@@ -497,9 +498,9 @@ impl World {
         }
     }
 
-    /// Checks that no other replica leads while a leader may serve lease reads (rules R7, R8). Each
-    /// other leader needs a promise of a member that granted the lease. That member promises only
-    /// when the lease has expired by all clocks, or was given up.
+    /// Checks that no other replica becomes leader while a leader may still serve lease reads
+    /// (rules R7, R8). Any other leader needs a promise from a member that granted the lease, and
+    /// that member promises only once the lease has expired on all clocks or has been given up.
     fn check_leases(&self, node: usize) -> Result<(), String> {
         let Some(subject) = self.replicas[node].subject().filter(|_| self.shape.lease > 0) else {
             return Ok(());
@@ -576,8 +577,8 @@ impl World {
         let others: Vec<_> = others.filter_map(|replica| Some(replica.subject()?.core)).collect();
         let known = others.iter().map(|core| core.commit_slot()).max();
         let alone = known < Some(commit) && !self.replicas[node].lost_data;
-        // Most likely to find a defect: another replica holds a value of an older ballot in the
-        // same slot and may return for the next election.
+        // This case is the most likely to find a bug: another replica holds a value of an older
+        // ballot in the same slot and may return for the next election.
         let ballot = self.replicas[node].subject().map(|subject| subject.core.ballot());
         let rival =
             others.iter().any(|core| core.last_slot() >= commit && Some(core.vote().0) < ballot);
@@ -599,7 +600,7 @@ impl World {
         let spy = Arc::clone(&process.spy);
         let medium = Arc::clone(&replica.medium);
         let probed =
-            self.checks.probe(node, &self.shape, &medium, &spy.lock(), replica.was_damaged);
+            self.checks.probe(node, &self.shape, &medium, &spy.lock(), replica.was_corrupt);
         if let Err(what) = probed {
             self.fail(format!("{what} (replica {}, its disk)", node + 1));
         }
@@ -742,8 +743,8 @@ impl World {
     }
 }
 
-/// Whether a configuration in the log of a replica names it, with its storage incarnation, as a
-/// voter.
+/// Whether a configuration in a replica's log lists that replica, with its storage incarnation, as
+/// a voter.
 fn is_named(subject: &Subject<'_>) -> bool {
     let mut known = subject.core.configurations().iter();
     known.any(|(_, configuration)| configuration.voters.contains(&subject.member))

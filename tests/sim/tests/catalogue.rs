@@ -1,4 +1,4 @@
-//! Each test and mutation named in the fault catalogue exists.
+//! Checks that every test and mutation listed in the fault catalogue exists.
 #![allow(clippy::disallowed_methods, reason = "reads the sources, outside of any run")]
 
 use quorate_sim::{CoveredBy, Row};

@@ -1,4 +1,4 @@
-//! Simulated clusters.
+//! Tests that run simulated clusters.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! Fixed seeds, regression seeds, and reproducibility.
+//! Runs fixed seeds and regression seeds, and checks that runs are reproducible.
 
 use quorate_replica::StateMachine;
 use quorate_rig::machines::Counter;
@@ -147,8 +147,9 @@ fn shrink_keeps_all_faults_of_a_passing_run() {
 #[test]
 #[ignore = "very slow"]
 fn long_a_burst_costs_no_leadership_and_repeats_no_command() {
-    // In the last three, a leader gave up for a disk that was slow, a follower fetched records that
-    // were waiting in its ring, and followers stayed quiescent while a long record arrived.
+    // The last three seeds once found bugs: a leader stepped down because of a slow disk, a
+    // follower fetched records that were already waiting in its ring, and followers stayed
+    // quiescent while a long record arrived.
     for seed in (1..20).chain([183, 129, 305_132_663_450]) {
         assert_eq!(run_as(RunKind::Overload, seed, false).violation, None, "seed {seed}");
     }

@@ -1,5 +1,5 @@
-//! A disk in memory that loses, damages and delays data on request, and crashes at a given
-//! operation. For tests only: errors panic.
+//! An in-memory disk that can lose, corrupt or delay data on request, and crash at a given
+//! operation. It is only for tests, so it panics on errors.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use quorate_pmem_log::{Area, Medium, MediumKind, Profile, UnsafeShutdowns};
@@ -34,7 +34,7 @@ pub struct Control {
     pub crash_at: AtomicU64,
     /// No space: creating and writing fail.
     pub full: AtomicBool,
-    /// Creating fails, for a reason that is no shortage.
+    /// Creating fails for some reason other than a lack of resources.
     pub fail_create: AtomicBool,
     /// The number of areas that fit the medium.
     pub areas_max: AtomicUsize,
@@ -46,7 +46,7 @@ pub struct Control {
     pub persists: AtomicU64,
     /// The sum of all writes.
     pub bytes_written: AtomicU64,
-    /// The number of persists that have met a closed gate.
+    /// The number of persists that were blocked by a closed gate.
     pub blocked: AtomicU64,
     /// Persisting blocks while this is closed.
     gate: Mutex<bool>,

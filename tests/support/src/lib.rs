@@ -1,8 +1,8 @@
 //! Test doubles and helpers for all crates. Each module is behind a feature of the same name, so
 //! that testing one crate does not build the others.
 //!
-//! Helpers that need a whole replica are in `quorate-rig`. Here, they would make every change to
-//! the replica rebuild the tests of all lower crates.
+//! Helpers that need a whole replica belong in `quorate-rig`. If they were here, every change to
+//! the replica would rebuild the tests of all lower-level crates.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "disk")]
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 /// Reports that the calling test cannot run on this machine. The test then returns.
 ///
 /// # Panics
-/// If `QUORATE_NO_SKIPS` is set, as `.ci/run` does in CI: there a skip would go unnoticed.
+/// If `QUORATE_NO_SKIPS` is set. `.ci/run` sets it in CI, where a skip would go unnoticed.
 #[track_caller]
 pub fn skip(reason: impl Display) {
     assert!(std::env::var_os("QUORATE_NO_SKIPS").is_none(), "a test cannot run: {reason}");
@@ -46,12 +46,21 @@ pub fn assert_recorded(name: &str, encodings: impl IntoIterator<Item = impl AsRe
     let lines: Vec<String> = encodings.into_iter().map(|bytes| hex(bytes.as_ref())).collect();
     let text = std::fs::read_to_string(recorded(name)).unwrap_or_default();
     for (number, (now, released)) in (1..).zip(lines.iter().zip(text.lines())) {
-        assert_eq!(now, released, "{name}:{number}: a format has changed (docs/compatibility.md)");
+        assert_eq!(
+            now, released,
+            "{name}:{number}: an encoding differs from the recorded one; see \
+             docs/reference/compatibility.md before changing a format"
+        );
     }
 
     let count = text.lines().count();
     if lines.len() > count && std::env::var_os("QUORATE_RECORD").is_some() {
         return std::fs::write(recorded(name), lines.join("\n") + "\n").expect("a writable file");
     }
-    assert_eq!(lines.len(), count, "{name}: see tests/formats/README.md for new encodings");
+    assert_eq!(
+        lines.len(),
+        count,
+        "{name}: the number of encodings differs from the recording; see tests/formats/README.md \
+         for how to add new ones"
+    );
 }

@@ -20,7 +20,7 @@ KNOWN = [
           "There is no leader to describe. redis-py treats an empty list like an s_down flag."),
     Known(r"sentinel/(electing|partitioned|removed)/sentinel-port/hello", r"closed by the server",
           "Lettuce asks only the first Sentinel whose handshake succeeds, so a replica that "
-          "cannot serve must fail it."),
+          "is unavailable must fail it."),
     Known(r"sentinel/.*/myid|sentinel/(?!removed).*/ckquorum", r"-ERR",
           "These are for operators, who have `quorate status`. No tested client sends them."),
     Known(r"sentinel/removed/.*/(replicas|sentinels)", r"^\[\]$|'shape'",

@@ -1,4 +1,4 @@
-"""Sentinel discovery by each client, and the shape of Sentinel replies in each state."""
+"""Tests Sentinel discovery in each client, and the shape of Sentinel replies in each state."""
 
 import functools
 import itertools

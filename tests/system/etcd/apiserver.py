@@ -1,4 +1,4 @@
-"""kube-apiserver on the example, while its leader is killed and its members are cut off."""
+"""Runs kube-apiserver on the etcd example while killing its leader and cutting off members."""
 
 import collections
 import contextlib
@@ -57,10 +57,10 @@ class ApiServer:
             return self.request(*request).status
 
     def change(self, if_repeated, *request):
-        """Repeats a request until it has taken effect. Returns the number of failed attempts."""
+        """Retries a request until it has taken effect. Returns the number of failed attempts."""
         for failed in range(300):
             status = self.status(*request)
-            # After an unknown outcome, the repetition may find its work done.
+            # After an unknown outcome, the retry may find that the first attempt succeeded.
             if status in (200, 201) or (failed and status == if_repeated):
                 return failed
             assert status is None or status >= 429, f"{request[:2]}: status {status}"
@@ -111,7 +111,7 @@ def inject_faults(cluster, expected):
         time.sleep(0.3)
         cluster.start(leader)
         if number % (KILLS // PARTITIONS) == 0:
-            # In turn the leader and a follower, for longer than the timeout of a request.
+            # Alternate between the leader and a follower, for longer than the request timeout.
             leader = cluster.leader()
             cluster.isolate(leader if number % 2 == 0 else leader % 3 + 1, 7)
 
@@ -134,6 +134,6 @@ def kubernetes():
         assert api.list()[0] == {name for name in counts if counts[name] == 1}
         until("all events", lambda: set(events) >= set(expected))
         end_watch.set()
-        assert sorted(events) == sorted(expected), "the watch has repeated or invented an event"
+        assert sorted(events) == sorted(expected), "the watch has duplicated or invented an event"
     print(f"{KILLS} kills, {PARTITIONS} partitions: {len(counts)} objects, none lost;", end=" ")
-    print(f"{len(events)} events, each once; {failed} requests were repeated")
+    print(f"{len(events)} events, each once; {failed} requests were retried")

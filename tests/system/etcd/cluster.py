@@ -1,4 +1,4 @@
-"""Members of etcd or of the example on loopback, with links that can be cut."""
+"""Runs members of etcd or of the etcd example on loopback, with links that can be cut."""
 
 import contextlib
 import itertools
@@ -14,8 +14,7 @@ from pathlib import Path
 
 from launcher import Processes, wait_for
 
-# Below the ports that the kernel gives to connections, so that a member finds its own free when
-# it restarts.
+# Stay below the ephemeral port range, so that a restarting member finds its port still free.
 PORTS = itertools.count(int(os.environ.get("PORT", 27100)))
 
 
@@ -28,7 +27,7 @@ def spawn(function, *arguments):
 
 
 class Link:
-    """Relays connections to a port. While it is cut they stay open, and carry nothing."""
+    """Relays connections to a port. While the link is cut, they stay open but pass no data."""
 
     def __init__(self, target):
         self.port, self.target, self.is_up = next(PORTS), target, threading.Event()
@@ -128,7 +127,7 @@ class Cluster(Processes):
         return done.stdout if done.returncode == 0 else None
 
     def leader(self):
-        """Waits until all running members reply, and name the same one of them."""
+        """Waits until all running members reply and agree that one of them is the leader."""
 
         def agreed():
             rows = json.loads(self.etcdctl("endpoint status -w json") or "[]")
@@ -138,7 +137,7 @@ class Cluster(Processes):
 
         return until("a leader", agreed)
 
-    def processor_seconds(self):
+    def cpu_seconds(self):
         ticks = 0
         for node in self.nodes:
             stat = Path(f"/proc/{self.processes[node].pid}/stat").read_text()

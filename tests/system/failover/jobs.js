@@ -1,5 +1,6 @@
-// A producer and a worker of BullMQ, as clients of Sentinel. Usage: jobs.js PORT HOST ...
-// Prints "acknowledged JOB" and "ran JOB", and ends when the queue is empty.
+// A BullMQ producer and worker that connect through Sentinel.
+// Usage: jobs.js PORT HOST ...
+// Prints "acknowledged JOB" and "ran JOB", and exits when the queue is empty.
 
 const { Queue, Worker } = require("bullmq");
 const { setTimeout: sleep } = require("node:timers/promises");

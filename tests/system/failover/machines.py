@@ -1,4 +1,4 @@
-"""Three machines as network namespaces, which their clients reach also during a partition."""
+"""Simulates three hosts with network namespaces. Clients can reach them even during a partition."""
 
 import os
 import pathlib
@@ -39,7 +39,7 @@ def wait_until(what, condition):
 
 
 def create_network():
-    """One namespace for each machine. The clients run in this one, which has the bridge."""
+    """Creates a namespace per host. The clients run in the current one, which has the bridge."""
     subprocess.run(["mount", "-t", "tmpfs", "none", "/run"], check=True)
     ip("link add switch up type bridge")
     ip("address add 10.9.0.9/24 dev switch")
@@ -52,7 +52,7 @@ def create_network():
 
 
 def set_cut(victim, is_cut):
-    """Drops the packets between a machine and its peers, by sending them to no network card."""
+    """Drops the packets between a host and its peers by sending them to a nonexistent NIC."""
     for peer in set(HOSTS) - {victim}:
         for sender, receiver in (victim, peer), (peer, victim):
             action = "replace {} lladdr 02:00:00:00:00:00" if is_cut else "delete {}"
@@ -80,9 +80,10 @@ def start_quorate(machines):
 
 
 def prepare(packages):
-    """Builds and installs what is missing, and starts this program again in its own network.
+    """Builds and installs anything missing, then restarts this script in its own network.
 
-    `packages` are those of Node. `.ci/install` has their versions."""
+    `packages` lists Node packages. Their versions are in `.ci/install`.
+    """
     if "IN_NAMESPACES" in os.environ:
         return create_network()
     missing = [package for program, package in PACKAGES.items() if not shutil.which(program)]
@@ -95,7 +96,7 @@ def prepare(packages):
     if not all((modules / package).exists() for package in packages):
         fail("packages of Node are missing: run `.ci/install`")
 
-    # With a namespace for processes, none of them outlasts this program.
+    # The PID namespace ensures that no process outlives this script.
     unshare = ["unshare", "--net", "--mount-proc", "--pid", "--kill-child"]
     unshare += ["--map-root-user"] if os.geteuid() != 0 else []
     if subprocess.run([*unshare, "true"]).returncode != 0:

@@ -1,4 +1,5 @@
-"""The attacks, in the order of a run. Each starts connections, which run until it is stopped."""
+"""The attacks, in the order they run. Each opens connections that keep going until it is stopped.
+"""
 
 import asyncio
 import collections
@@ -11,8 +12,8 @@ from cluster import NODES
 from hostile import LARGE_VALUE_BYTES, filler_keys
 from wire import GIB, KIB, MIB, ErrorReply, Link, encode
 
-# `store` is the data that the attack needs. `prepare` runs before the measurement begins, and its
-# result is passed to `start`. After an attack that `spoils` the data, that is built again.
+# `store` is the data set that the attack needs. `prepare` runs before the measurement begins, and
+# its result is passed to `start`. If an attack `spoils` the data set, it is rebuilt afterwards.
 Attack = collections.namedtuple("Attack", "name store start prepare spoils")
 ATTACKS = []
 
@@ -43,7 +44,7 @@ def transaction(requests):
     return encode("MULTI") + requests + encode("EXEC")
 
 
-# Single commands that take long.
+# Single slow commands.
 
 
 @attack("collections")
@@ -65,7 +66,7 @@ def sorted_set_algebra(user):
 
 @attack("collections")
 def repeated_keys(user):
-    """A key that is named many times makes a command of any cost from little data."""
+    """Repeating a key many times makes a command arbitrarily expensive with little data."""
     user.climb(lambda size: encode("SUNIONSTORE", "result:0", *["set", "set2"] * size), 1, 4096)
     user.climb(lambda size: encode("ZUNIONSTORE", "result:0", size, *["zset"] * size), 1, 4096)
 
@@ -228,7 +229,7 @@ def tiny_commands(user):
 
 @attack("collections", spoils=True)
 def consumer_groups(user):
-    """Pending entries grow the store by commands that do not exist to add data."""
+    """Pending entries grow the store through commands that are not meant to add data."""
     numbers = itertools.count()
 
     def read(group):
@@ -329,7 +330,8 @@ def incomplete_requests(user):
 
 def crowd(user, request):
     """Opens connections until they are refused, and sends `request` on each."""
-    # The files of this process may not suffice for three replicas, so the leader comes first.
+    # This process may run out of file descriptors before filling three replicas, so start with the
+    # leader.
     places = iter(range(resource.getrlimit(resource.RLIMIT_NOFILE)[0] - 2000))
 
     async def open_connections():
@@ -373,7 +375,7 @@ def blocked_clients(user):
 
 @attack("empty")
 def deaf_subscribers(user):
-    # A message is shared among the subscribers of its channel, so several channels take more.
+    # A channel's subscribers share each message, so using several channels takes more memory.
     channels = itertools.cycle(range(16))
     user.hold(lambda: encode("SUBSCRIBE", next(channels)), each=48)
     user.hold(lambda: encode("PSUBSCRIBE", "*", "?*", "__key*"), each=4)

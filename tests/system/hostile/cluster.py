@@ -1,4 +1,4 @@
-"""Three replicas, each in a memory control group, and a thread that samples their resources."""
+"""Runs three replicas, each in a memory cgroup, and samples their resource use on a thread."""
 
 import contextlib
 import os
@@ -18,19 +18,20 @@ user ops on >ops-password ~* &* +@all
 user victim on >victim-password ~victim:* +@read +@write
 user hostile on >hostile-password ~* &* +@all -@admin
 """
-# The hostile user pauses at the first size. The run ends at the second, to stay below 15 GiB.
+# The hostile user pauses at the first size. The run aborts at the second, to stay below 15 GiB.
 DISK_PAUSE_BYTES = 12 * GIB
 DISK_STOP_BYTES = 14.5 * GIB
 
 
 def default_parent_group():
-    """The nearest group that can have children with a memory limit, so outer limits still hold."""
+    """Finds the nearest cgroup whose children can have a memory limit, so outer limits still hold.
+    """
     root = Path("/sys/fs/cgroup")
     lines = [it.split(":", 2) for it in Path("/proc/self/cgroup").read_text().splitlines()]
     paths = {controllers: path.lstrip("/") for _, controllers, path in lines}
 
     if "memory" in paths:
-        # In a container, the own group is the root of the mount.
+        # In a container, our own cgroup is the root of the mount.
         own = root / "memory" / paths["memory"]
         return own if own.is_dir() else root / "memory"
 
@@ -39,11 +40,11 @@ def default_parent_group():
         delegated = group / "cgroup.subtree_control"
         if delegated.exists() and "memory" in delegated.read_text().split():
             return group
-    raise launcher.Failure("no control group delegates the memory controller; pass --cgroup-parent")
+    raise launcher.Failure("no cgroup delegates the memory controller; pass --cgroup-parent")
 
 
 class ControlGroup:
-    """A memory control group of version 1 or 2."""
+    """A memory cgroup (v1 or v2)."""
 
     def __init__(self, path):
         self.path = path
@@ -61,7 +62,7 @@ class ControlGroup:
         if swap.exists():
             swap.write_text(str(swap_limit))
         elif len(Path("/proc/swaps").read_text().splitlines()) > 1:
-            raise launcher.Failure("this kernel cannot limit the swap of a group; turn swap off")
+            raise launcher.Failure("this kernel cannot limit a cgroup's swap use; turn swap off")
 
     def counters(self, name):
         lines = (self.path / name).read_text().splitlines()
@@ -76,7 +77,7 @@ class ControlGroup:
         return self.counters("memory.events" if self.is_v2 else "memory.oom_control")["oom_kill"]
 
     def remove(self):
-        # The interpreter of scripts is a child of the replica, and may outlive it for a moment.
+        # The script interpreter is a child of the replica, and may briefly outlive it.
         for _ in range(200):
             for process in (self.path / "cgroup.procs").read_text().split():
                 with contextlib.suppress(ProcessLookupError):
@@ -127,7 +128,7 @@ class Cluster(launcher.Processes):
         self.memory_max = int(self.operator(1).info("maxmemory"))
 
     def operator(self, node):
-        """The connection of `ops`. It stays open, since an attack may take all other places."""
+        """The connection for user `ops`. It stays open, as an attack may use up all other slots."""
         if node not in self.operators:
             self.operators[node] = Client(self.port(node), "ops", timeout=10)
         return self.operators[node]
@@ -157,7 +158,7 @@ class Cluster(launcher.Processes):
         return None
 
     def exits(self):
-        """The exit status of each replica that has ended."""
+        """The exit status of each replica that has exited."""
         return {node: it.returncode for node, it in self.processes.items() if it.poll() is not None}
 
     def oom_kills(self):

@@ -1,4 +1,4 @@
-"""The hostile user: its data, and the ways in which it drives connections."""
+"""The hostile user, with its data sets and the traffic patterns that attacks are built from."""
 
 import asyncio
 import collections
@@ -19,7 +19,7 @@ LARGE_VALUE_BYTES = 8 * MIB - KIB
 
 
 class Failure(Exception):
-    """The cluster no longer completes the requests that prepare an attack."""
+    """The cluster has stopped completing the requests that prepare an attack."""
 
 
 def filler_keys(block, size):
@@ -31,7 +31,7 @@ class Hostile:
     def __init__(self, cluster, leader, seed):
         self.cluster, self.leader = cluster, leader
         self.random = random.Random(seed)
-        # The collections together take about half of the store, which leaves room for results.
+        # Together the collections use about half of the store, which leaves space for results.
         self.elements = min(1_000_000, cluster.memory_max // 1400_000 * 1000)
         self.store = "empty"
         self.filler_sizes, self.dense_keys = [], []
@@ -62,8 +62,8 @@ class Hostile:
         return error
 
     async def once(self, request, node=None):
-        """Repeats a request until it has an outcome. Returns its error and its seconds."""
-        # After a command of a minute the server lets its user wait for three.
+        """Retries a request until it has an outcome. Returns its error and duration in seconds."""
+        # After a one-minute command, the server throttles its user for three minutes.
         deadline, reason = time.monotonic() + 300, None
         while time.monotonic() < deadline and not self.cluster.exits():
             try:
@@ -82,7 +82,7 @@ class Hostile:
             await self.once(encode("DEL", "none"), node)
 
     async def time_alone(self, request):
-        """The seconds that a request takes if the user has no other one."""
+        """How many seconds a request takes when the user has no other requests."""
         await self.settle([self.leader])
         with Link(self.cluster.port(self.leader)) as link:
             begin = time.monotonic()
@@ -133,10 +133,11 @@ class Hostile:
         self.connect(self.nodes(each), behaviour)
 
     def climb(self, make, first, last, nodes=NODES):
-        """Sends `make(size)`, with sizes that approach the server's ceiling from below.
+        """Sends `make(size)`, with sizes that approach the server's hard limit from below.
 
         The size doubles until a request is refused, and is then bisected. Every eighth request
-        has the last size, because the work before a refusal may be the most expensive of all.
+        uses the last size, because the work done before a refusal may be the most expensive of
+        all.
         """
         accepted, refused, largest, turns = 0, None, 0, itertools.count(1)
 

@@ -1,4 +1,4 @@
-"""The user whose rate and waits are measured."""
+"""The well-behaved user, whose throughput and wait times we measure."""
 
 import collections
 import itertools
@@ -23,8 +23,8 @@ def create_key(port):
 class Victim:
     """Alternates a read and a write in a closed loop.
 
-    It is a process of its own, so that the harness' other work never counts as a wait. The write
-    replaces a deadline, because a full store rejects SET even where that only overwrites.
+    It runs in its own process, so that the harness's other work never counts as a wait. The write
+    updates an expiry time, because a full store rejects SET even if it only overwrites a key.
     """
 
     def __init__(self):

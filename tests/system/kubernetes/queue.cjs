@@ -1,5 +1,5 @@
-// A producer and a worker of BullMQ, with the settings of docs/queues.md. Prints a line for each job
-// that was acknowledged (`added ID MILLISECONDS`), and for each that ran (`done ID`).
+// A BullMQ producer and worker with the settings from docs/server/queues.md. Prints a line for
+// each job that was acknowledged (`added ID MILLISECONDS`), and for each job that ran (`done ID`).
 const fs = require("fs");
 const Redis = require("ioredis");
 const { Queue, Worker } = require("bullmq");

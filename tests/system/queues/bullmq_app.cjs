@@ -1,4 +1,4 @@
-// BullMQ. `processes.py` describes the verbs.
+// The BullMQ application. `processes.py` describes its verbs.
 const { randomBytes } = require("node:crypto");
 const { once } = require("node:events");
 const { appendFileSync } = require("node:fs");

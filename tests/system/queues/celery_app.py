@@ -1,4 +1,4 @@
-"""Celery with Redis as its broker. `processes.py` describes the verbs."""
+"""The Celery application, with Redis as its broker. `processes.py` describes its verbs."""
 
 import json
 import os
@@ -61,7 +61,7 @@ def catch_interrupts():
 
 
 def restore():
-    """Makes the call of a worker's timer. A worker could not be stopped during that call."""
+    """Makes the call that a worker's timer would. A real worker could not be stopped during it."""
     channel = app.connection().default_channel
     restore_by_tag, interrupts = channel.qos.restore_by_tag, catch_interrupts()
 
@@ -84,7 +84,7 @@ def work():
                               cwd=os.path.dirname(__file__))
     while not interrupts:
         if worker.poll() is not None:
-            sys.exit("the worker has ended")
+            sys.exit("the worker exited unexpectedly")
         time.sleep(0.1)
 
     app.control.cancel_consumer("celery", reply=True, limit=1, timeout=30)

@@ -1,8 +1,8 @@
-"""Seeds a backlog by cloning one real job, which is far faster than any of the libraries.
+"""Seeds a backlog by cloning one real job, which is far faster than using any of the libraries.
 
-The job is every key and every element that contains one of its IDs, so this module needs no
-description of a library's format. A clone's IDs differ in their last eight bytes. They keep their
-length, because both pickle and RESP store lengths.
+We treat every key and element that contains one of the job's IDs as part of the job, so this
+module does not need to know any library's format. A clone's IDs differ in their last eight bytes.
+They keep their length, because both pickle and RESP store lengths.
 """
 
 import collections

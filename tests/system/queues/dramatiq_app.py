@@ -1,4 +1,4 @@
-"""Dramatiq. `processes.py` describes the verbs."""
+"""The Dramatiq application. `processes.py` describes its verbs."""
 
 import os
 import sys
@@ -52,7 +52,7 @@ def purge():
 
 
 def clean():
-    """One maintenance must expire the dead letters, and recover the job of a crashed worker."""
+    """One maintenance run must expire the dead letters and recover a crashed worker's job."""
     crashed = RedisBroker(url=URL, maintenance_chance=0)
     message = crashed.enqueue(job.message(""))
     next(crashed.consume("default"))

@@ -1,4 +1,4 @@
-"""Huey. `processes.py` describes the verbs."""
+"""The Huey application. `processes.py` describes its verbs."""
 
 import logging
 import sys
@@ -47,7 +47,7 @@ def clean():
 
 
 def schedule(jobs, seconds):
-    """Makes the calls of one turn of the scheduler, but enqueues only for `seconds`, unless 0."""
+    """Runs one scheduler iteration, but stops enqueuing after `seconds` unless that is 0."""
     tasks = timed(huey.read_schedule)
     distinct = len({task.id for task in tasks})
     if not len(tasks) == distinct == jobs:

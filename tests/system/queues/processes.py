@@ -41,7 +41,7 @@ EXCEPTION = re.compile(r"^(?!\s).*(Error|Exception)\b.*[:(].*", re.MULTILINE)
 
 
 def first_error(log):
-    """The line of a log that most likely names the cause."""
+    """The log line that most likely shows the cause."""
     lines = log.strip().splitlines() or ["no output"]
     # Python prints the exceptions that a library has handled before the one that ended it.
     exceptions = [found[0] for found in EXCEPTION.finditer(log)]
@@ -53,7 +53,7 @@ def spawn(command, **arguments):
 
 
 def kill(process):
-    """Ends a process of `spawn` with its children."""
+    """Kills a process that `spawn` started, along with its children."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()
@@ -102,7 +102,7 @@ class Server(Processes):
         return 0 if kind == b"none" else self.client.execute_command(commands[kind], key)
 
     def check_ballot(self):
-        """Asks every replica, so that one that has ended fails the scenario as well."""
+        """Asks every replica, so that the scenario also fails if one of them has exited."""
         for port in self.ports:
             ballot = connect(port).info("replication").get("quorate_ballot")
             require(ballot == self.ballot, f"the ballot changed from {self.ballot} to {ballot}")
@@ -149,7 +149,7 @@ class Application:
         try:
             output, _ = process.communicate(timeout=seconds_max)
         except subprocess.TimeoutExpired:
-            raise Failure(f"{verb} did not end in {seconds_max} s: {self.error()}") from None
+            raise Failure(f"{verb} did not finish in {seconds_max} s: {self.error()}") from None
         finally:
             kill(process)
         require(process.returncode == 0, f"{verb}: {self.error()}")

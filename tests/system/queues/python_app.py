@@ -1,6 +1,9 @@
-"""What the applications in Python share. Usage: python_app.py MODULE VERB [NUMBER...]
+"""Common entry point for the Python applications.
 
-The libraries name a job by its module, so an application is imported and never run as `__main__`.
+Usage: python_app.py MODULE VERB [NUMBER...]
+
+The libraries identify a job by its module, so applications are imported instead of being run as
+`__main__`.
 """
 
 import importlib

@@ -1,4 +1,4 @@
-"""RQ. `processes.py` describes the verbs."""
+"""The RQ application. `processes.py` describes its verbs."""
 
 import datetime
 import os
@@ -40,7 +40,9 @@ def add_delayed():
 
 
 def add_failed(_jobs):
-    """A second stands for the default of a year. The job's keys expire, its registry entry not."""
+    """One second stands in for the default year. The job's keys expire, but its registry entry
+    stays.
+    """
     failed = queue.enqueue(failing_job, failure_ttl=1)
     run(rq.SimpleWorker, burst=True, logging_level="CRITICAL")
     time.sleep(2)

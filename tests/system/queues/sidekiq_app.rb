@@ -1,4 +1,4 @@
-# Sidekiq 6. `processes.py` describes the verbs.
+# The Sidekiq 6 application. `processes.py` describes its verbs.
 ENV["REDIS_URL"] = "redis://127.0.0.1:#{ENV.fetch("QUEUE_PORT")}/0"
 exec("sidekiq", "--require", File.expand_path(__FILE__)) if ARGV == ["work"]
 
@@ -26,7 +26,7 @@ module Verbs
 
   def add_delayed = puts(Job.perform_in(1, ""))
 
-  # A failed job is in the set of retries first, and in the dead set at last. This one is in both.
+  # A failed job goes to the retry set first and ends up in the dead set. We put this one in both.
   def add_failed(jobs)
     puts Job.perform_async("")
     message = Sidekiq.redis { |redis| redis.rpop("queue:default") }
@@ -36,7 +36,7 @@ module Verbs
       message = Sidekiq::RetrySet.new.first.value
     end
 
-    # Too few jobs for the limit on their number must meet the limit on their age instead.
+    # If there are too few jobs to hit the count limit, make them hit the age limit instead.
     age = jobs < Sidekiq::DeadSet.max_jobs ? 2 * Sidekiq::DeadSet.timeout : 0
     Sidekiq.redis { |redis| redis.zadd("dead", Time.now.to_f - age, message) }
   end

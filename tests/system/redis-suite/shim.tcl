@@ -148,14 +148,14 @@ proc test {name code {pattern undefined} {tags {}}} {
     if {![tags_acceptable [concat $::tags $tags] reason]} return
     if {[search_pattern_list $name [split $::left_out_names \n] true]} return
 
-    # Only a pattern that begins with `__key` receives keyspace notifications (docs/redis.md). With
+    # Only a pattern that begins with `__key` receives keyspace notifications (docs/server/redis.md). With
     # the suite's `*`, all tests of notifications would fail before they check any event.
     if {[string match "Keyspace notifications*" $name]} {
         set patterns {{psubscribe $rd1 *} {psubscribe $rd1 __key*} {pmessage * } {pmessage __key* }}
         set code [string map $patterns $code]
     }
 
-    # SCRIPT KILL does not end an endless script, so a short limit saves seconds of processor time.
+    # SCRIPT KILL does not end an endless script, so a short limit saves seconds of CPU time.
     if {[regexp {kill_script|script kill} $code]} {catch {r config set command-time-limit 100}}
 
     # Redis always uses more than one byte. Here only data counts, so the store must not be empty.

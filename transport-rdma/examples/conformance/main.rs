@@ -1,8 +1,8 @@
-//! Runs the transport conformance suite on a real device: `conformance [DEVICE] [FILTER]
-//! [broken-fence]`.
+//! Runs the transport conformance suite on a real device:
+//! `conformance [DEVICE] [FILTER] [broken-fence]`.
 //!
-//! `FILTER` selects the scenarios whose names contain it. With `broken-fence` revoked memory stays
-//! registered: the suite must fail then.
+//! `FILTER` selects the scenarios whose names contain it. With `broken-fence`, revoked memory stays
+//! registered, so the suite is expected to fail.
 
 mod broken;
 
@@ -28,11 +28,12 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
 
     let library = Library::load()?;
     let adapter = AdapterOptions { device, ..AdapterOptions::default() };
-    // Report errors of the device before the suite starts.
+    // Report device errors before the suite starts.
     drop(connected(&library, &adapter, 1)?);
 
     let mut build = |count| {
-        let ends = connected(&library, &adapter, count).expect("the transports above were created");
+        let ends =
+            connected(&library, &adapter, count).expect("creating transports succeeded above");
         let boxed = |end| match broken {
             true => Box::new(BrokenFence(end)) as Box<dyn Transport>,
             false => Box::new(end),

@@ -1,18 +1,18 @@
-//! Carries TCP connections to a server over RDMA.
+//! Forwards TCP connections to a server over RDMA.
 
 use quorate_transport_rdma::stream::{Endpoint, TokioStream};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Opens a stream to `target` for each connection of `listener`.
+/// Opens a stream to `target` for each connection that `listener` accepts.
 pub(crate) async fn forward(listener: TcpListener, endpoint: Endpoint, target: SocketAddr) {
     while let Ok((socket, _)) = listener.accept().await {
         tokio::spawn(relay(socket, endpoint.clone(), target));
     }
 }
 
-/// Copies in both directions, until either ends.
+/// Copies data in both directions until either side closes.
 async fn relay(mut socket: TcpStream, endpoint: Endpoint, to: SocketAddr) -> std::io::Result<u64> {
     socket.set_nodelay(true)?;
     let stream = endpoint.connect(None, to, &[], Duration::from_secs(1)).await?;

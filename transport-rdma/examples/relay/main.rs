@@ -1,4 +1,4 @@
-//! Lets clients without RDMA reach a server over it: `relay LISTEN_ADDRESS RDMA_ADDRESS`.
+//! Lets TCP-only clients reach a server over RDMA: `relay LISTEN_ADDRESS RDMA_ADDRESS`.
 
 mod forwarder;
 

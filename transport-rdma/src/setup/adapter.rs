@@ -1,4 +1,4 @@
-//! The RDMA device with its port and address.
+//! An open RDMA device, together with the port and address that we use on it.
 
 use crate::chain::PIECES_MAX;
 use crate::link::SEND_DEPTH;
@@ -13,54 +13,61 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Default time limit for a request. After it the connection epoch ends and the channel uses TCP.
+/// The default timeout for a request. When it expires, the connection epoch ends and the channel
+/// falls back to TCP.
 ///
-/// A lost packet at the end of a burst is repeated only by the device's timer, which NVIDIA's cards
-/// keep above 250 ms. This limit allows for three of those. The device's own retries take longer,
-/// and never end on some devices.
+/// If the last packet of a burst is lost, only the device's timer triggers a retransmission, and
+/// NVIDIA NICs keep that timer above 250 ms. This timeout allows for three such retransmissions. We
+/// can't rely on the device to give up, because its own retries take longer, and on some devices
+/// they never stop.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time limit for each step of a connection's setup. A longer stall timeout means that the
-/// hosts are slow, so their setup gets more time too. But the fallback to TCP waits for this.
+/// Returns the timeout for each step of connection setup. A longer stall timeout suggests slow
+/// hosts, so setup gets more time too. It is capped because the fallback to TCP has to wait for it.
 pub(crate) fn setup_timeout(stall_timeout: Duration) -> Duration {
     stall_timeout.clamp(STALL_TIMEOUT, 4 * STALL_TIMEOUT)
 }
 
-/// Acknowledgment timeout of the device with the default stall timeout: 4.096 µs × 2^14 = 67 ms. It
-/// doubles with the stall timeout, so that the device gives up after at least half of that.
+/// The device's acknowledgment timeout at the default stall timeout: 4.096 µs × 2^14 = 67 ms. It
+/// doubles whenever the stall timeout does, so that the device keeps retrying for at least half of
+/// the stall timeout.
 const TIMEOUT: u8 = 14;
 /// Maximum acknowledgment timeout (IBTA volume 1, section 11.2.4.2: five bits).
 const TIMEOUT_MAX: u8 = 31;
 /// Retransmissions before the device gives up. Seven means forever on some devices.
 const RETRIES: u8 = 6;
-/// The inline sizes to request until the device accepts one, since no attribute reports the limit.
-/// Most drivers grant only what was requested, so the list has their exact limits: 216, 101 and 48
-/// for irdma, 208 and 96 for bnxt_re, 96 for erdma and 80 for siw. A vote takes 96 bytes.
+/// The inline sizes that we try until the device accepts one, since no device attribute reports the
+/// limit. Most drivers grant only what we ask for, so the list includes their exact limits: 216,
+/// 101 and 48 for irdma, 208 and 96 for bnxt_re, 96 for erdma and 80 for siw. A vote needs 96
+/// bytes.
 const INLINE_BYTES: [u32; 12] = [512, 256, 216, 208, 128, 101, 96, 80, 64, 48, 32, 0];
-/// Completions beyond those of the requests in flight.
+/// Extra completion queue entries, in addition to one for each request in flight.
 const SPARE_COMPLETIONS: u32 = 8;
 
-/// Selection of the device, port and address. `None` selects one automatically.
+/// Which RDMA device, port and address to use, and how. Fields left as `None` are chosen
+/// automatically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdapterOptions {
-    /// Device name. By default the device that has `address`, or else the first one with an active
-    /// port and an IP address.
+    /// The device name. Defaults to the device that has `address`, or otherwise the first device
+    /// with an active port and an IP address.
     pub device: Option<String>,
-    /// Port of the device, from 1. By default any active one.
+    /// The port number on the device, starting at 1. Defaults to any active port.
     pub port: Option<u8>,
-    /// The IP address of this end of each connection. If the device does not have it, another
-    /// address of the device is used, IPv4 before IPv6.
+    /// The local IP address for all connections. If the device does not have this address, one of
+    /// its other addresses is used, preferring IPv4 to IPv6.
     pub address: Option<IpAddr>,
-    /// Time limit for a request, after which the connection epoch ends. By default 1 s.
+    /// How long a request may go unanswered before the connection epoch ends. Defaults to 1 s.
     pub stall: Option<Duration>,
-    /// Traffic class of the packets: the DSCP, and 2 bits for ECN. By default that of the host.
+    /// The packets' traffic class: the DSCP followed by 2 ECN bits. Defaults to the host's setting.
     pub traffic_class: Option<u8>,
-    /// Size of the registered memory in which `Handle::propose_with` builds large commands, in
-    /// bytes. It is pinned; by default there is none. A command occupies it for as long as the
-    /// replica keeps that command: in its cache of 64 MiB, in a log with the durability `memory`,
-    /// or in the state machine. While it is full, a command is copied once, which
-    /// `LinkStatus::staged_bytes` shows.
+    /// Size in bytes of the pool of registered memory in which `Handle::propose_with` builds large
+    /// commands, so that they can be sent without a copy. The pool is pinned, and there is none by
+    /// default.
+    ///
+    /// A command uses pool memory for as long as the replica keeps it: in the 64 MiB cache, in a
+    /// log with durability `memory`, or in the state machine. While the pool is full, each command
+    /// is copied once instead, which shows up in `LinkStatus::staged_bytes`.
     pub buffer_pool_bytes: usize,
-    /// Whether the fence must be proved before the device is used.
+    /// Whether the device must pass the fence test before it is used.
     #[doc(hidden)]
     pub fence_proof: FenceProof,
 }
@@ -70,13 +77,13 @@ impl AdapterOptions {
         self.stall.unwrap_or(STALL_TIMEOUT)
     }
 
-    /// The retry policy and traffic class of the data channels.
+    /// The retry policy and traffic class for data channels.
     pub(crate) fn connect_options(&self) -> ConnectOptions {
         ConnectOptions { receiver_retries: RETRIES, ..self.stream_options() }
     }
 
-    /// The same for streams. They have no credits for their receives, and so no limit for the
-    /// repetition of a request that finds none.
+    /// The retry policy and traffic class for streams. Streams can't count on credits for their
+    /// receives, so a request that finds no receive posted is retried indefinitely.
     pub(crate) fn stream_options(&self) -> ConnectOptions {
         ConnectOptions {
             timeout: self.timeout(),
@@ -103,7 +110,7 @@ pub struct Adapter {
     options: AdapterOptions,
     /// Whether the driver fails requests with inline data.
     inline_fails: AtomicBool,
-    /// The address by which this device was selected. `None` if it was selected by its name.
+    /// The address that was used to select this device, or `None` if it was selected by name.
     selected_by: Option<IpAddr>,
     is_named: bool,
     has_lost_address: AtomicBool,
@@ -113,8 +120,8 @@ impl Adapter {
     /// Opens the device.
     ///
     /// # Errors
-    /// [`VerbsError`]: there is no device, or it cannot be opened. A port that is down is not an
-    /// error: channels use TCP until it comes up.
+    /// Returns a [`VerbsError`] if there is no device or it cannot be opened. A port that is down
+    /// is not an error, because channels use TCP until it comes up.
     pub fn open(library: &Library, options: &AdapterOptions) -> Result<Self, VerbsError> {
         let device = match &options.device {
             Some(name) => library.open(name)?,
@@ -162,13 +169,14 @@ impl Adapter {
         &self.channel
     }
 
-    /// Makes later connections send all data from registered memory. Returns whether it did before.
+    /// Makes future connections send all data from registered memory instead of inline. Returns
+    /// whether that was already the case.
     pub(crate) fn avoid_inline_data(&self) -> bool {
         self.inline_fails.swap(true, Ordering::Relaxed)
     }
 
-    /// Creates the queue pair of a connection, within the limits of the device, and the completion
-    /// queue of that pair.
+    /// Creates a queue pair and its completion queue for a new connection, sized to fit the
+    /// device's limits.
     ///
     /// # Errors
     /// [`VerbsError::Unsupported`] or [`VerbsError::Create`].
@@ -183,7 +191,7 @@ impl Adapter {
         let queue = self.device.completion_queue(depth, Some(&self.channel))?;
         let inline_sizes =
             if self.inline_fails.load(Ordering::Relaxed) { &[0][..] } else { &INLINE_BYTES };
-        // A device need not support all of its limits at once.
+        // A device may not support all of its maximums at the same time, so try smaller shapes too.
         let shapes = [(sends, pieces), (sends, 1), (sends.min(receives), 1)];
         let mut attempts = shapes
             .into_iter()
@@ -196,13 +204,13 @@ impl Adapter {
                 })
             })
             .map(|depths| self.domain.queue_pair(&queue, depths));
-        let first = attempts.next().expect("there is an inline size");
+        let first = attempts.next().expect("the list of inline sizes is not empty");
         let created = first.or_else(|error| attempts.find_map(Result::ok).ok_or(error));
         Ok((created?, queue))
     }
 
-    /// Listens on a free port of an address of the device. The address is looked up on each call.
-    /// The call can block.
+    /// Listens on a free port at one of the device's addresses. The address is looked up again on
+    /// every call, and the call can block.
     ///
     /// # Errors
     /// [`VerbsError::PortDown`] or [`VerbsError::NoAddress`].
@@ -222,15 +230,17 @@ impl Adapter {
             return Err(VerbsError::PortDown { device, port: port.number, state });
         }
 
-        let mut why = "this machine has none".to_owned();
+        let mut why = "this host has no IP addresses to try".to_owned();
         for address in selection::addresses(&self.device, self.options.address) {
             match self.library.listen((address, 0).into()) {
                 Ok(listener) if self.is_on_selected_port(&listener) => return Ok(listener),
-                Ok(_) => why = format!("{address} belongs to no active port of it"),
+                Ok(_) => {
+                    why = format!("{address} does not belong to an active port of this device")
+                }
                 Err(error) => why = error.to_string(),
             }
         }
-        // At boot, this device may have been selected before any had an address.
+        // During boot, we may have selected this device before any device had an address.
         if !self.is_named
             && let Ok(best) = selection::find_device(&self.library, None)
             && best.name() != device
@@ -248,8 +258,7 @@ impl Adapter {
             && self.device.port(number).is_ok_and(|port| port.state == PortState::Active)
     }
 
-    /// Whether the address of the options has been found on another device, which should be used
-    /// instead of this one.
+    /// Whether the configured address has turned up on another device, which we should switch to.
     pub(crate) fn has_lost_address(&self) -> bool {
         self.has_lost_address.load(Ordering::Relaxed)
     }

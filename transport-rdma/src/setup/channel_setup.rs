@@ -1,9 +1,9 @@
-//! Setup of data channels: RDMA if possible, TCP otherwise.
+//! Sets up data channels, over RDMA if possible and over TCP otherwise.
 //!
-//! A connection epoch starts when the TCP connection of the data channel comes up. The two ends
-//! then negotiate an RDMA connection. If that fails, the epoch uses TCP, and the end with the
-//! higher ID tries RDMA again later. A successful retry resets the channel, so that its next epoch
-//! uses RDMA.
+//! A connection epoch starts when the data channel's TCP connection comes up. The two ends then
+//! negotiate an RDMA connection. If that fails, the epoch uses TCP, and the end with the higher ID
+//! retries RDMA later. When a retry succeeds, the channel is reset so that its next epoch uses
+//! RDMA.
 
 use crate::link::{Cause, Failure};
 use crate::peer::DataChannel;
@@ -19,16 +19,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 impl RdmaTransport {
-    /// Sends a handshake message. If it is lost, its TCP connection is ending as well.
+    /// Sends a handshake message. We can ignore failures, because a message is only lost when its
+    /// TCP connection is closing anyway.
     pub(crate) fn send_message(&mut self, index: usize, message: &Message) {
         let peer = self.peers[index].id;
         self.is_flush_due = true;
         if let Err(error) = self.tcp.send_side_message(peer, message.encode()) {
-            tracing::debug!(%peer, %error, "handshake message not sent");
+            tracing::debug!(%peer, %error, "could not send an RDMA handshake message");
         }
     }
 
-    /// Forwards events of the TCP transport. Those of the data channel start and end its epochs.
+    /// Forwards the TCP transport's events. Data channel events also start and end epochs here.
     pub(crate) fn process_tcp_events(&mut self, now: Instant, events: &mut Vec<Event>) {
         let mut tcp_events = std::mem::take(&mut self.tcp_events);
         for event in tcp_events.drain(..) {
@@ -85,8 +86,8 @@ impl RdmaTransport {
     /// Ends an epoch. Returns whether the channel had been announced to the caller.
     fn on_disconnected(&mut self, index: usize, reason: &str) -> bool {
         let peer = &mut self.peers[index];
-        // The peer resets the channel once both probes have arrived. Its last message to this end
-        // can be lost with the connection.
+        // The peer resets the channel as soon as both probes have arrived, so its last message to
+        // us may be lost along with the connection.
         if peer.negotiation_mut().is_some_and(|negotiation| negotiation.probe_has_arrived()) {
             peer.rdma_works();
         }
@@ -113,7 +114,7 @@ impl RdmaTransport {
         if let Some(reason) = self.regions.unfenced(peer) {
             return Err(SetupError::Unfenced(reason));
         }
-        // A peer has one negotiation and one registration at most.
+        // Each peer has at most one negotiation and one registration.
         if self.reaper.is_behind(2 * self.peers.len()) {
             return Err(SetupError::CleanupPending);
         }
@@ -125,7 +126,7 @@ impl RdmaTransport {
         let role = if self.local > peer { Role::Dialer } else { Role::Acceptor };
         let started =
             Negotiation::start(Arc::clone(&open.adapter), &self.tasks, role, purpose, now)?;
-        // Registrations that failed, or ended with a device, are repeated with each attempt.
+        // Every attempt retries the registrations that failed or were lost with a device.
         self.peers[index].is_registration_due = true;
         Ok(self.reaper.own(started))
     }
@@ -137,7 +138,11 @@ impl RdmaTransport {
         self.statistics.tcp_channels += 1;
         self.count_fallback(index);
         let peer = &self.peers[index];
-        tracing::warn!(peer = peer.id.0, reason = peer.last_error, "data channel uses TCP");
+        tracing::warn!(
+            peer = peer.id.0,
+            reason = peer.last_error,
+            "data channel uses TCP instead of RDMA"
+        );
         self.announce(index, events);
     }
 
@@ -157,8 +162,8 @@ impl RdmaTransport {
         }
     }
 
-    /// Processes handshake messages. Returns whether there were any: the TCP transport then holds
-    /// back what follows them until the next poll.
+    /// Processes handshake messages, and returns whether there were any. If so, the TCP transport
+    /// holds back whatever follows them until the next poll.
     pub(crate) fn process_side_messages(&mut self, now: Instant, events: &mut Vec<Event>) -> bool {
         self.tcp.take_side_messages(&mut self.side_messages);
         let mut messages = std::mem::take(&mut self.side_messages);
@@ -189,12 +194,12 @@ impl RdmaTransport {
             Message::Offer(offer) => self.on_offer(index, offer, now, events),
             Message::UseTcp(reason) => match &mut peer.channel {
                 DataChannel::Connecting(_) => {
-                    peer.last_error = format!("the peer uses TCP: {reason}");
+                    peer.last_error = format!("the peer fell back to TCP: {reason}");
                     self.use_tcp(index, now, events);
                 }
                 DataChannel::Tcp(negotiation) if negotiation.is_some() => {
                     *negotiation = None;
-                    peer.last_error = format!("the peer uses TCP: {reason}");
+                    peer.last_error = format!("the peer fell back to TCP: {reason}");
                     self.schedule_retry(index, now);
                 }
                 _ => {}
@@ -231,7 +236,8 @@ impl RdmaTransport {
 
     /// Joins the negotiation that the peer has offered.
     fn on_offer(&mut self, index: usize, offer: Offer, now: Instant, events: &mut Vec<Event>) {
-        // A retry of a channel over TCP is started by one end only. This end follows.
+        // When a channel on TCP retries RDMA, only one end starts the attempt, and we are the one
+        // that follows.
         if offer.purpose == Purpose::Upgrade
             && matches!(self.peers[index].channel, DataChannel::Tcp(None))
         {
@@ -252,7 +258,13 @@ impl RdmaTransport {
             return;
         };
         if !negotiation.on_offer(offer) {
-            self.fail_negotiation(index, "the peer sent two offers", now, events);
+            self.fail_negotiation(
+                index,
+                "the peer violated the RDMA handshake by sending two connection offers. This is a \
+                 bug, so please report it",
+                now,
+                events,
+            );
         }
     }
 
@@ -274,7 +286,7 @@ impl RdmaTransport {
         self.end_negotiation(index, reason, now, events);
     }
 
-    /// Ends a failed negotiation. The channel uses TCP, or continues to.
+    /// Cleans up after a failed negotiation. The channel falls back to TCP, or stays on it.
     fn end_negotiation(
         &mut self,
         index: usize,
@@ -326,7 +338,8 @@ impl RdmaTransport {
         let Some(negotiation) = peer.negotiation_mut() else { return };
         if awaits_driver && negotiation.is_before_offer() {
             if negotiation.deadline <= now {
-                let reason = "the driver is slow to register memory or to destroy a connection";
+                let reason = "RDMA setup timed out because the driver is slow to register memory or to \
+                     tear down an earlier connection. Check `dmesg` for driver errors";
                 self.fail_negotiation(index, reason, now, events);
             }
             return;
@@ -346,7 +359,8 @@ impl RdmaTransport {
                 {
                     open.adapter.avoid_inline_data();
                     if negotiation.purpose == Purpose::NewChannel {
-                        // The next attempt has no inline data, so there is no need for TCP.
+                        // The next attempt won't use inline data, so there is no need to fall back
+                        // to TCP.
                         return self.fail(
                             index,
                             &Failure { reason: reason.to_string(), cause: Cause::Peer },
@@ -361,13 +375,13 @@ impl RdmaTransport {
         if is_complete {
             self.on_rdma_proved(index, now, events);
         } else if is_late {
-            let reason = "RDMA setup timed out: check that the address is reachable, that UDP port \
-                          4791 (RoCE v2) is open, and that the switches carry the hosts' MTU";
+            let reason = "RDMA setup timed out. Check that the peer's RDMA address is reachable, that UDP \
+                 port 4791 (RoCE v2) is open, and that the switches support the hosts' MTU";
             self.fail_negotiation(index, reason, now, events);
         }
     }
 
-    /// Sends a message of a negotiation. An offer includes the grants of this time.
+    /// Sends a negotiation message. If it is an offer, the current grants are added to it.
     fn advance(&mut self, index: usize, mut message: Message) {
         if let Message::Offer(offer) = &mut message {
             offer.grants = self.regions.offered(self.peers[index].id);
@@ -375,8 +389,8 @@ impl RdmaTransport {
         self.send_message(index, &message);
     }
 
-    /// Uses the RDMA connection whose probes have arrived: in this epoch, or after a reset if this
-    /// epoch is over TCP.
+    /// Switches to an RDMA connection once both probes have arrived. If the current epoch already
+    /// runs over TCP, the channel is reset first.
     fn on_rdma_proved(&mut self, index: usize, now: Instant, events: &mut Vec<Event>) {
         let peer = &mut self.peers[index];
         match std::mem::take(&mut peer.channel) {
@@ -395,7 +409,8 @@ impl RdmaTransport {
 
                 let id: NodeId = peer.id;
                 if self.local > id {
-                    let reason = "RDMA is available again: resetting the data channel to use it";
+                    let reason =
+                        "RDMA is available again, so the data channel is reconnecting to use it";
                     self.tcp.reset_channel(id, Channel::Data, reason);
                 }
             }
@@ -416,7 +431,10 @@ impl RdmaTransport {
     fn on_grant_denied(&mut self, index: usize, region: RegionId) {
         let link = self.peers[index].link();
         if link.is_some_and(|link| link.has_requested_grant(region)) {
-            let reason = format!("a write to region {region:?}, which is not granted");
+            let reason = format!(
+                "the peer denied write access to region {region:?}, so the connection is being \
+                 reset"
+            );
             self.fail(index, &Failure { reason, cause: Cause::Peer });
         }
     }

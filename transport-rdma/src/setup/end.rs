@@ -1,8 +1,9 @@
-//! The objects of one end of a connection, and the calls that connect them. All of these can block.
+//! The verbs objects that make up one end of a connection, and the calls that connect them. All of
+//! these calls can block.
 //!
-//! The connection manager authenticates nothing. Each end therefore proves that it is the peer of
-//! the TCP connection: its private data is the nonce that it has sent there. The acceptor rejects
-//! all other requests, and listens for one attempt only.
+//! The connection manager does not authenticate anyone. Each end therefore has to prove that it is
+//! the peer from the TCP connection, by sending the nonce that it sent there as its private data.
+//! The acceptor rejects all other requests, and listens only for the duration of one attempt.
 
 use crate::mailbox;
 use crate::setup::adapter::Adapter;
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 /// Interval at which an acceptor checks whether its attempt was abandoned.
 const ABANDON_CHECK: Duration = Duration::from_millis(10);
 
-/// The part of an end in the setup. The replica with the higher ID dials.
+/// Which role an end plays during setup. The replica with the higher ID dials.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
     Dialer,
@@ -34,7 +35,7 @@ pub(crate) struct NewEnd {
     pair: NewQueuePair,
     queue: CompletionQueue,
     pub(crate) mailbox: MemoryRegion,
-    /// The dialer takes only its own address from it.
+    /// The dialer only uses this to find its own address.
     pub(crate) listener: Listener,
 }
 
@@ -67,7 +68,7 @@ impl NewEnd {
         let listener = adapter.listen()?;
         let memory = SharedMemory::new(mailbox::BYTES)
             .map_err(|source| VerbsError::Register { length: mailbox::BYTES, source })?;
-        // With iWARP, the target of a read needs the right of remote writes, too.
+        // On iWARP, the local target of a read also needs remote write permission.
         let mailbox = adapter.domain().register(&memory, Access::RemoteReadWrite)?;
         let (pair, queue) = adapter.queue_pair()?;
         Ok(Self { pair, queue, mailbox, listener })
@@ -88,7 +89,10 @@ impl NewEnd {
                 let pair = post_receives(route.init(pair)?, &mailbox)?;
                 let connected = route.connect(pair, &nonce, with.deadline)?;
                 if !with.is_nonce_of_peer(connected.1.private_data()) {
-                    let source = io::Error::other("another program has accepted the connection");
+                    let source = io::Error::other(
+                        "a process other than the expected peer accepted the connection. Check \
+                         that the address is not used by another host",
+                    );
                     return Err(VerbsError::Connect {
                         step: "connect to",
                         address: with.peer,
@@ -145,10 +149,11 @@ fn post_receives(
 mod tests {
     use super::*;
     use crate::AdapterOptions;
-    use quorate_cards::fake::Fabric;
+    use quorate_nics::fake::Fabric;
     use std::sync::Arc;
 
-    /// Whether each dialer connects, in this order, to an acceptor with nonce 1 that expects 2.
+    /// Runs the dialers in order against an acceptor that has nonce 1 and expects nonce 2. Returns
+    /// which of them connected.
     fn dial<const COUNT: usize>(dialers: [Attempt; COUNT]) -> [bool; COUNT] {
         let device = Some(Fabric::new(1).name().to_owned());
         let options = AdapterOptions { device, ..AdapterOptions::default() };

@@ -1,28 +1,41 @@
-//! Errors while an RDMA connection is set up. The link then uses TCP, and reports the message.
+//! Errors during RDMA connection setup. After one of these, the link falls back to TCP and reports
+//! the message in its status.
 
 use quorate_ffi::verbs::{PostFailure, Status, VerbsError};
 
 /// Why an RDMA connection was not established.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SetupError {
-    #[error("the driver has not destroyed the earlier connections yet")]
+    #[error(
+        "the RDMA driver is still tearing down earlier connections. If this persists, check \
+         `dmesg` for driver errors"
+    )]
     CleanupPending,
-    #[error("a test of {feature} failed: {status}")]
+    #[error("the new RDMA connection failed a test of {feature}: {status}")]
     Probe { feature: &'static str, status: Status },
     #[error(transparent)]
     Post(PostFailure),
-    #[error("the driver does not support inline data: reconnecting without it")]
+    #[error(
+        "the RDMA driver does not support inline data, so the connection is being set up again \
+         without it"
+    )]
     Inline,
-    #[error("a connection of the device to itself timed out")]
+    #[error("timed out connecting the RDMA device to itself. Check `dmesg` for driver errors")]
     SelfTestTimeout,
-    #[error("the driver has not answered {calls} earlier calls")]
+    #[error(
+        "the RDMA driver appears to hang: {calls} earlier calls have not returned. Check `dmesg` \
+         for driver errors"
+    )]
     DriverBusy { calls: usize },
-    #[error("cannot start a thread: {error}")]
+    #[error(
+        "cannot start a thread for RDMA setup: {error}. Check the process's thread and memory \
+         limits"
+    )]
     Thread { error: std::io::Error },
-    /// The device is gone, for this reason.
+    /// The device is gone. The string says why.
     #[error("{0}")]
     NoDevice(String),
-    /// An earlier connection's write access could not be revoked, for this reason.
+    /// An earlier connection's write access could not be revoked. The string says why.
     #[error("{0}")]
     Unfenced(String),
     #[error(transparent)]

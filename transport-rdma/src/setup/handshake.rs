@@ -1,5 +1,5 @@
-//! Messages that set up RDMA connections and announce grants. They travel as side messages of the
-//! data channel's TCP connection.
+//! The messages that set up RDMA connections and announce grants. They are sent as side messages on
+//! the data channel's TCP connection.
 
 use crate::control::Invitation;
 use crate::regions::Grant;
@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 const VERSION: u8 = 2;
 const GRANT_BYTES: usize = 24;
-/// Maximum number of grants in an offer: a region for each of many peers, twice.
+/// Maximum number of grants in an offer, which is enough for two regions for each of many peers.
 const GRANTS_MAX: usize = 1024;
 const REASON_BYTES_MAX: usize = 400;
 
@@ -69,11 +69,20 @@ pub(crate) struct Offer {
 /// Handshake decode error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
-    #[error("handshake version {0} is not supported; this replica supports {VERSION}")]
+    #[error(
+        "the peer uses RDMA handshake version {0}, but this replica only supports version \
+         {VERSION}. Run the same Quorate release on both"
+    )]
     Version(u8),
-    #[error("checksum mismatch in a handshake message")]
+    #[error(
+        "an RDMA handshake message from the peer is corrupt (checksum mismatch). If this recurs, \
+         check the network between the hosts"
+    )]
     Checksum,
-    #[error("malformed handshake message")]
+    #[error(
+        "the peer sent a malformed RDMA handshake message. Check that both replicas run the same \
+         Quorate release"
+    )]
     Malformed,
 }
 
@@ -209,7 +218,7 @@ fn take<'b>(bytes: &mut &'b [u8], length: usize) -> Result<&'b [u8], DecodeError
 
 fn take_attempt(bytes: &mut &[u8]) -> Result<Attempt, DecodeError> {
     let mut fields = take(bytes, 16)?;
-    // The sender's own nonce comes first, and is the peer's nonce here.
+    // The sender puts its own nonce first, which from our side is the peer's nonce.
     let yours = fields.get_u64_le();
     let mine = fields.get_u64_le();
     Ok(Attempt { mine, yours })
@@ -303,9 +312,9 @@ mod tests {
         for message in messages() {
             let bytes = message.encode();
             for bit in 0..bytes.len() * 8 {
-                let mut damaged = bytes.to_vec();
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                assert!(Message::decode(&damaged).is_err(), "{message:?}, bit {bit}");
+                let mut corrupted = bytes.to_vec();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                assert!(Message::decode(&corrupted).is_err(), "{message:?}, bit {bit}");
             }
 
             for end in 0..bytes.len() {

@@ -1,7 +1,10 @@
-//! The RDMA device of a transport. Being without one is an ordinary state. A device can be missing
-//! at the start, as after a kernel update without its driver. It can be lost by a firmware update,
-//! a driver reload, a PCI error or the removal of a virtual function. And a bond can move the
-//! address to another device. Each attempt to open one selects it anew.
+//! Tracks the transport's RDMA device, which can come and go.
+//!
+//! Running without a device is a normal state. The device may be missing at startup, for example
+//! after a kernel update that left out its driver. It can disappear because of a firmware update, a
+//! driver reload, a PCI error or the removal of a virtual function. A bond can also move our
+//! address to a different device. We therefore select the device from scratch every time we try to
+//! open one.
 
 use crate::peer::{RETRY_MAX, RETRY_MIN};
 use crate::proof::{self, FenceProof};
@@ -18,7 +21,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct Hardware {
     library: Library,
     options: AdapterOptions,
-    /// It outlives the devices, each of which registers it.
+    /// The pool outlives any one device, and is registered again with each new one.
     pub(crate) pool: Option<Arc<BufferPool>>,
     state: State,
     /// Delay before the next attempt to open the lost device.
@@ -44,8 +47,8 @@ enum State {
 }
 
 impl Open {
-    /// Opens the device, and proves its fence if this is required. If another device takes its
-    /// place meanwhile, this one reports that it was lost.
+    /// Opens the device, and runs the fence test if required. If the device is replaced in the
+    /// meantime, the open handle reports that it was lost.
     fn new(
         library: &Library,
         options: &AdapterOptions,
@@ -66,14 +69,15 @@ impl Hardware {
 
         let (state, last_error) = match Open::new(library, options, pool.as_deref()) {
             Ok(open) => (State::Open(open), String::new()),
-            Err(error) if error.is_absence() => {
-                tracing::warn!(%error, "no RDMA device: channels use TCP until there is one");
+            Err(error) if error.is_transient() => {
+                tracing::warn!(%error, "no usable RDMA device, so this replica uses TCP until one appears");
                 (State::Lost { retry_at: Instant::now() + RETRY_MIN }, error.to_string())
             }
             Err(error) => return Err(error),
         };
 
-        // What returns after a reset can be another card, or have other firmware.
+        // The device that reappears after a reset could be a different NIC or have different
+        // firmware.
         let fence_proof = match options.fence_proof {
             FenceProof::NotRequired => FenceProof::NotRequired,
             FenceProof::Required | FenceProof::StoredIn(_) => FenceProof::Required,
@@ -107,7 +111,9 @@ impl Hardware {
     /// Why there is no device.
     pub(crate) fn reason_of_loss(&self) -> String {
         match self.last_error.as_str() {
-            "" => "the RDMA device was lost and is not back yet".to_owned(),
+            "" => "the RDMA device was reset or removed and has not come back yet. Check `rdma \
+                 link` and `dmesg`"
+                .to_owned(),
             error => error.to_owned(),
         }
     }
@@ -116,7 +122,7 @@ impl Hardware {
         self.get().map(|open| open.adapter.domain())
     }
 
-    /// Closes the lost device. The caller has released the objects on it.
+    /// Closes the lost device. The caller must have released all objects on it.
     pub(crate) fn close(&mut self, reaper: &Reaper, now: Instant) {
         self.inline_failed = self.get().is_some_and(|open| open.adapter.avoid_inline_data());
         self.retry_after = RETRY_MIN;
@@ -125,7 +131,7 @@ impl Hardware {
         reaper.destroy(std::mem::replace(&mut self.state, lost));
     }
 
-    /// Tries to open the lost device when this is due. Returns whether it is open again.
+    /// Tries to reopen the lost device if a retry is due. Returns whether it is open again.
     pub(crate) fn reopen(&mut self, tasks: &Tasks, now: Instant) -> bool {
         let failure = match &self.state {
             State::Lost { retry_at } if *retry_at <= now => {
@@ -155,7 +161,7 @@ impl Hardware {
         };
 
         if failure != self.last_error {
-            tracing::warn!(reason = failure, "there is still no RDMA device");
+            tracing::warn!(reason = failure, "still no usable RDMA device; continuing over TCP");
             self.last_error = failure;
         }
         self.retry_after = (self.retry_after * 2).min(RETRY_MAX);

@@ -1,4 +1,5 @@
-//! From a device to a connection: its selection, the handshake over TCP, and the probes.
+//! Connection setup: selecting a device, the handshake over TCP, and the probes that test a new
+//! connection.
 
 pub(crate) mod adapter;
 pub(crate) mod channel_setup;

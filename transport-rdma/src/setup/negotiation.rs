@@ -1,4 +1,4 @@
-//! Setup of an RDMA connection, negotiated over the data channel's TCP connection.
+//! Negotiates an RDMA connection over the data channel's TCP connection.
 //!
 //! ```text
 //!  Offer            both ends   nonce, address, mailbox and grants of the sender
@@ -9,8 +9,9 @@
 //!  ProbeArrived     acceptor
 //! ```
 //!
-//! The manager's packets are short, and take another path through the driver than requests do.
-//! Therefore the connection is used only after both probes have arrived.
+//! A successful connect does not prove that the connection works, because the connection manager's
+//! packets are short and take a different path through the driver than our requests do. We
+//! therefore use the connection only after both probes have arrived.
 
 use crate::link::Link;
 use crate::mailbox;
@@ -27,8 +28,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The feature that one request of a probe tests. The value is the request's ID, which is above the
-/// IDs of all receives.
+/// The feature that a probe request tests. The discriminant is used as the request's ID, and is
+/// higher than all receive IDs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Feature {
     Write = 1 << 16,
@@ -61,14 +62,14 @@ pub(crate) struct Negotiation {
     nonce: u64,
     role: Role,
     adapter: Arc<Adapter>,
-    /// The task that waits for the dialer ends when this is dropped.
+    /// Dropping this stops the task that is waiting for the dialer.
     owner: Arc<()>,
     pub(crate) purpose: Purpose,
     pub(crate) deadline: Instant,
     stage: Stage,
     /// The peer's offer.
     offer: Option<Offer>,
-    /// The probe was sent, and its arrival was not announced yet.
+    /// Whether we have sent the probe but not yet told the peer that it arrived.
     probe_pending: bool,
     probe_arrived: bool,
     peer_probe_arrived: bool,
@@ -91,7 +92,7 @@ enum Stage {
 }
 
 impl Negotiation {
-    /// Starts to create this end of the connection.
+    /// Starts creating our end of the connection.
     pub(crate) fn start(
         adapter: Arc<Adapter>,
         tasks: &Tasks,
@@ -103,7 +104,8 @@ impl Negotiation {
         let deadline = now + setup_timeout(adapter.options().stall_timeout()) * 3 / 2;
         let creator = Arc::clone(&adapter);
         Ok(Self {
-            // SipHash with a random key: only the peer can learn the nonce.
+            // SipHash with a random key makes the nonce unpredictable, so only the peer will know
+            // it.
             nonce: RandomState::new().hash_one(now),
             role,
             adapter,
@@ -132,7 +134,7 @@ impl Negotiation {
         self.attempt().map(|attempt| Message::Failed(attempt, reason.to_owned()))
     }
 
-    /// Accepts the peer's offer. Returns `false` if there was another one.
+    /// Accepts the peer's offer. Returns `false` if the peer has already sent one.
     pub(crate) fn on_offer(&mut self, offer: Offer) -> bool {
         let is_first = self.offer.is_none();
         self.offer.get_or_insert(offer);
@@ -206,7 +208,7 @@ impl Negotiation {
         Ok(None)
     }
 
-    /// Sends the probe when it is the turn of this end, and checks for its completion.
+    /// Sends our probe when it is our turn, and checks whether it has completed.
     fn probe(&mut self, end: &mut End) -> Result<Option<Message>, SetupError> {
         if (self.role == Role::Dialer || self.peer_probe_arrived)
             && !self.probe_arrived
@@ -219,14 +221,14 @@ impl Negotiation {
 
         let mut completions: Vec<Completion> = Vec::new();
         end.queue.poll(&mut completions)?;
-        // Failures come first, because mana refuses new receives once the queue pair has failed.
+        // Handle failures first, because mana refuses new receives once the queue pair has failed.
         let failures = completions.iter().filter(|one| one.status != Status::SUCCESS);
         if let Some(failure) = failures.min_by_key(|one| one.status == Status::FLUSHED) {
             return Err(probe_error(end, failure));
         }
         for completion in completions {
             if completion.received {
-                // This was the peer's probe. The receive is needed again for wake-ups.
+                // This was the peer's probe. Repost the receive, which we will need for wake-ups.
                 end.pair.post_receive_into(completion.id, end.mailbox.sink(mailbox::WAKEUP, 8))?;
             } else {
                 self.probe_arrived = true;
@@ -258,7 +260,7 @@ impl Negotiation {
     /// Makes the next completion signal the completion channel.
     pub(crate) fn arm(&mut self) {
         if let Stage::Connected(end) = &mut self.stage {
-            // After an error the negotiation ends at its deadline.
+            // If arming fails, the negotiation simply times out.
             let _ = end.queue.arm(Notify::All);
         }
     }
@@ -273,8 +275,9 @@ impl Negotiation {
 
 fn probe_error(end: &End, failure: &Completion) -> SetupError {
     let (feature, status) = (Feature::from_id(failure.id), failure.status);
-    // A driver that ignores the inline flag sends from unregistered memory. It may blame another
-    // request for that, since mana derives completions from packet sequence numbers.
+    // A driver that ignores the inline flag tries to send from unregistered memory. The error may
+    // be reported for a different request, because mana derives completions from packet sequence
+    // numbers.
     let is_ignored = status == Status::LOCAL_PROTECTION && end.pair.depths().inline_bytes > 0;
     let is_network = status.is_unreachable() || status == Status::FLUSHED;
     if is_ignored || feature == Feature::Inline && !is_network {
@@ -283,7 +286,8 @@ fn probe_error(end: &End, failure: &Completion) -> SetupError {
     SetupError::Probe { feature: feature.name(), status }
 }
 
-/// Posts one request of each kind that a connection uses: a driver can fail some of them.
+/// Posts one request of each kind that a connection uses, because a driver may not support them
+/// all.
 fn post_probe(end: &mut End, peer: Remote) -> Result<(), SetupError> {
     let at = |offset: usize| Remote { address: peer.address.wrapping_add(offset as u64), ..peer };
     let pieces = end.pair.depths().pieces as usize;
@@ -328,10 +332,10 @@ fn post_probe(end: &mut End, peer: Remote) -> Result<(), SetupError> {
     })
 }
 
-/// Connects the device to itself and exchanges probes, as two replicas do.
+/// Connects the device to itself and exchanges probes, just like two replicas do.
 ///
 /// # Errors
-/// The reason for which channels would use TCP.
+/// Returns the error that would make channels fall back to TCP.
 pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), SetupError> {
     struct NoWake;
     impl Wake for NoWake {

@@ -1,7 +1,8 @@
-//! A thread that destroys objects of the device.
+//! A background thread that destroys verbs objects.
 //!
-//! Each destruction is a command to the firmware, and waits for the end of a reset. Unlike the
-//! start of a [`Task`], handing an object over cannot fail.
+//! Destroying an object sends a command to the firmware, and blocks for as long as the device is
+//! being reset. We use a dedicated thread because handing it an object cannot fail, whereas
+//! starting a [`Task`] can.
 
 use crate::setup::tasks::Task;
 use quorate_transport::Wake;
@@ -11,8 +12,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 
-/// With more jobs waiting, no connection is set up. That bounds the objects which a driver that
-/// hangs can hold.
+/// No new connections are set up while more jobs than this are waiting. That limits how many
+/// objects a hung driver can tie up.
 const BACKLOG_MAX: usize = 64;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -25,7 +26,7 @@ pub(crate) struct Reaper {
     backlog: Arc<()>,
 }
 
-/// Dropping it waits until every [`Reaper`] is dropped, and all jobs are done.
+/// Dropping this blocks until every [`Reaper`] has been dropped and all jobs are done.
 #[derive(Debug)]
 pub(crate) struct ReaperThread(Option<JoinHandle<()>>);
 
@@ -48,7 +49,8 @@ impl Reaper {
     ) -> Task<T> {
         let (sender, task) = Task::channel();
         let waiting = Arc::clone(&self.backlog);
-        // Only a panic ends the thread early. The objects of the job are then destroyed here.
+        // The send only fails if the thread has panicked. The job's objects are then destroyed
+        // right here.
         let _ = self.jobs.send(Box::new(move || {
             let _ = sender.send(work());
             drop(waiting);
@@ -73,13 +75,13 @@ impl Reaper {
 impl Drop for ReaperThread {
     fn drop(&mut self) {
         if let Some(thread) = self.0.take() {
-            // Its panic was printed.
+            // If the thread panicked, the panic has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-/// A box whose content the [`Reaper`] drops.
+/// A box whose contents are dropped on the [`Reaper`]'s thread.
 #[derive(Debug)]
 pub(crate) struct Reaped<T: Send + 'static> {
     value: Option<Box<T>>,

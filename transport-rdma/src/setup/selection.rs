@@ -1,4 +1,4 @@
-//! Automatic selection of the RDMA device, its port and its address.
+//! Selects the RDMA device, port and address automatically.
 
 use quorate_ffi::verbs::{Device, Library, PortState, VerbsError};
 use std::cmp::Reverse;
@@ -17,13 +17,14 @@ pub(crate) fn find_device(
     most_usable(library, &library.device_names()?)
 }
 
-/// Opens the first device with an active port and an IP address. If there is none, it prefers one
-/// that has either, whose error then tells the operator what is missing.
+/// Opens the first device that has both an active port and an IP address. Failing that, it prefers
+/// a device that has one of the two, so that the resulting error tells the operator what is
+/// missing.
 fn most_usable(library: &Library, names: &[String]) -> Result<Device, VerbsError> {
     let rank = |device: &Device| (has_address(library, device), active_port(device).is_some());
     let opened = names.iter().map(|name| library.open(name));
     let best = opened.min_by_key(|device| Reverse(device.as_ref().ok().map(rank)));
-    best.unwrap_or_else(|| Err(VerbsError::NoDevice { why: "the list of devices is empty".into() }))
+    best.unwrap_or_else(|| Err(VerbsError::NoDevice { why: "libibverbs lists no devices".into() }))
 }
 
 /// Whether the connection manager maps any local IP address to `device`.
@@ -32,13 +33,15 @@ pub(crate) fn has_address(library: &Library, device: &Device) -> bool {
     addresses(device, None).into_iter().filter_map(owner).any(|name| name == device.name())
 }
 
-/// The addresses that the device may have, in the order of preference. With RoCE they are among its
-/// GIDs. With InfiniBand and iWARP, only the connection manager maps an interface to its device.
+/// Returns the candidate addresses for the device, best first. On RoCE, we can read them from its
+/// GIDs. On InfiniBand and iWARP, only the connection manager knows which interface belongs to
+/// which device.
 pub(crate) fn addresses(device: &Device, preferred: Option<IpAddr>) -> Vec<IpAddr> {
     let gids = device.gids().unwrap_or_default().into_iter();
     let gids = gids.filter_map(|gid| Ipv6Addr::from(gid.bytes).to_ipv4_mapped().map(IpAddr::V4));
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
-    // A peer cannot dial a link-local address without the name of its own interface.
+    // Skip link-local addresses, which a peer can't dial without also knowing which of its
+    // interfaces to use.
     let interfaces = interfaces.filter(|one| !one.is_link_local()).map(|one| one.ip());
 
     let mut found: Vec<IpAddr> = gids.chain(interfaces).collect();
@@ -46,7 +49,7 @@ pub(crate) fn addresses(device: &Device, preferred: Option<IpAddr>) -> Vec<IpAdd
     preferred.into_iter().chain(found).collect()
 }
 
-/// The first port that carries traffic.
+/// Returns the first active port.
 pub(crate) fn active_port(device: &Device) -> Option<u8> {
     let ports = device.limits().map_or(1, |limits| limits.ports);
     let is_active =
@@ -57,7 +60,7 @@ pub(crate) fn active_port(device: &Device) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_cards::fake::Fabric;
+    use quorate_nics::fake::Fabric;
 
     #[test]
     fn the_device_with_the_address_is_selected() {

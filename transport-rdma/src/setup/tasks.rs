@@ -1,18 +1,18 @@
-//! Calls of the verbs that can block for seconds, each on a thread of its own.
+//! Runs verbs calls that can block for seconds, each on its own thread.
 //!
-//! To connect a queue pair, the kernel resolves the hardware address of the peer, and waits up to a
-//! second for it. A device that is being reset delays every call that creates an object. The thread
-//! of the replica must continue meanwhile.
+//! For example, connecting a queue pair makes the kernel resolve the peer's hardware address, which
+//! can take up to a second. And while a device is being reset, every call that creates an object
+//! stalls. The replica's thread has to keep running in the meantime.
 
 use crate::setup::error::SetupError;
 use quorate_transport::Wake;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-/// Maximum number of threads. More are only needed if calls block for minutes.
+/// Maximum number of threads. We would only need more if calls blocked for minutes.
 const TASKS_MAX: usize = 32;
 
-/// Starts tasks, and wakes the transport when they end.
+/// Starts tasks, and wakes the transport when they finish.
 pub(crate) struct Tasks {
     waker: Arc<dyn Wake>,
     /// Each thread holds a clone.
@@ -25,7 +25,8 @@ impl std::fmt::Debug for Tasks {
     }
 }
 
-/// The future result of a task. If it is dropped, the task ends by itself and drops its result.
+/// A handle to a task's result. If you drop it, the task still runs to completion and then drops
+/// its result.
 #[derive(Debug)]
 pub(crate) struct Task<T>(Receiver<T>);
 
@@ -62,15 +63,15 @@ impl<T> Task<T> {
         (sender, Self(receiver))
     }
 
-    /// Blocks until the task has ended.
+    /// Blocks until the task has finished.
     ///
     /// # Panics
-    /// If the task has panicked, or its result was taken.
+    /// Panics if the task panicked or its result has already been taken.
     pub(crate) fn wait(&self) -> T {
-        self.0.recv().expect("a task ends with a result")
+        self.0.recv().expect("the task sends a result before it exits")
     }
 
-    /// The result, once.
+    /// Takes the result if the task has finished. It is returned only once.
     pub(crate) fn take(&self) -> Option<T> {
         self.0.try_recv().ok()
     }

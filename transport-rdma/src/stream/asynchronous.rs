@@ -15,7 +15,8 @@ const WRITER: usize = 1;
 /// Maximum length of a read. The caller's buffer is zeroed up to this length first.
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// The tasks that read and write. The stream and its descriptor have one waker for both.
+/// The wakers of the reading task and the writing task. The stream and its file descriptor each
+/// hold only one waker, which has to wake both.
 #[derive(Debug, Default)]
 struct Tasks(Mutex<[Option<Waker>; 2]>);
 
@@ -26,13 +27,14 @@ impl Wake for Tasks {
     }
 }
 
-/// A [`Stream`] with tokio's `AsyncRead` and `AsyncWrite`.
+/// A [`Stream`] that implements tokio's `AsyncRead` and `AsyncWrite`.
 ///
-/// The protocol has no half-close: `shutdown` waits until the peer's device has all bytes, and the
-/// peer reads the end of the stream when this is dropped.
+/// The protocol has no half-close. `shutdown` only waits until the peer's device has received all
+/// bytes, and the peer sees EOF when you drop the stream.
 #[derive(Debug)]
 pub struct TokioStream {
-    /// It precedes `stream`, so that the endpoint's thread closes the channel.
+    /// Declared before `stream`, so that it is dropped first and the endpoint's thread is the one
+    /// that closes the channel.
     channel: AsyncFd<CompletionChannel>,
     stream: Stream,
     tasks: Arc<Tasks>,
@@ -40,16 +42,18 @@ pub struct TokioStream {
 }
 
 impl TokioStream {
-    /// Registers `stream` with the current runtime. A `poller` polls it after each read or
-    /// write, which saves the wake-up by the descriptor.
+    /// Registers `stream` with the current runtime. If you pass a `poller`, it busy-polls the
+    /// stream for a while after each read or write, which avoids being woken through the file
+    /// descriptor.
     ///
     /// # Errors
-    /// The error of the runtime's event queue.
+    /// Fails if the runtime cannot register the file descriptor.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn new(mut stream: Stream, poller: Option<Arc<Poller>>) -> io::Result<Self> {
-        // Its successor is unsafe, and requires what holds here: the channel owns its descriptor.
+        // The replacement for this deprecated call is unsafe. Its requirement does hold here, since
+        // the channel owns its file descriptor.
         #[allow(deprecated, reason = "this crate forbids unsafe code")]
         let channel = AsyncFd::with_interest(stream.channel.clone(), Interest::READABLE)?;
         let tasks = Arc::<Tasks>::default();
@@ -76,7 +80,7 @@ impl TokioStream {
             }
             let both = Waker::from(Arc::clone(&self.tasks));
             ready!(self.channel.poll_read_ready(&mut Context::from_waker(&both)))?.clear_ready();
-            // The event has woken both tasks, and taken their wakers.
+            // The event woke both tasks and consumed their wakers, so store ours again.
             self.tasks.0.lock()[task] = Some(context.waker().clone());
         }
     }

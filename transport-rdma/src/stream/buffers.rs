@@ -7,19 +7,19 @@ use quorate_ffi::verbs::{
     QueueDepths, Sink, VerbsError,
 };
 
-/// Entries of the send queue.
+/// Number of entries in the send queue.
 const SENDS: u32 = 128;
-/// The memory of all receives: one page.
+/// The memory for all receives, which adds up to one page.
 const MESSAGES_BYTES: usize = RECEIVES as usize * MESSAGE_BYTES;
 const BUFFER_BYTES_MIN: usize = 4 << 10;
 const BUFFER_BYTES_MAX: usize = 16 << 20;
 
-/// The size of a stream.
+/// Buffer sizes for a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StreamOptions {
-    /// Length of the receive buffer, and of the send buffer. It is rounded up to a power of two
-    /// between 4 KiB and 16 MiB; the default is 128 KiB. The peer waits for a round trip each time
-    /// that it has filled the receive buffer.
+    /// The size in bytes of both the receive buffer and the send buffer. It is rounded up to a
+    /// power of two between 4 KiB and 16 MiB, and defaults to 128 KiB. Each time the peer fills the
+    /// receive buffer, it has to wait for a round trip.
     pub buffer_bytes: usize,
 }
 
@@ -30,7 +30,8 @@ impl Default for StreamOptions {
 }
 
 impl StreamOptions {
-    /// The registered memory of one stream, in bytes. Nothing that the peer sends changes it.
+    /// How many bytes of registered memory one stream uses. This does not depend on anything the
+    /// peer sends.
     #[must_use]
     pub fn registered_bytes(&self) -> usize {
         2 * self.rounded_bytes() + MESSAGES_BYTES
@@ -41,15 +42,15 @@ impl StreamOptions {
     }
 }
 
-/// Everything that a stream needs, except its queue pair.
+/// Everything that a stream needs except its queue pair.
 ///
-/// Each stream has its own protection domain. Remote keys can be guessed, but a key is valid only
-/// in its domain: the peer can write no memory except the receive buffer of its own stream.
+/// Each stream has its own protection domain. Remote keys can be guessed, but a key is only valid
+/// within its domain, so a peer cannot write to anything but its own stream's receive buffer.
 #[derive(Debug)]
 pub(super) struct Buffers {
     /// The receive buffer.
     pub(super) incoming: MemoryRegion,
-    /// The send buffer, followed by the memory of the receives.
+    /// The send buffer, followed by the memory for the receives.
     pub(super) local: MemoryRegion,
     pub(super) queue: CompletionQueue,
     pub(super) channel: CompletionChannel,
@@ -60,7 +61,7 @@ impl Buffers {
     /// Allocates and registers the memory. This can block, and so can dropping the result.
     ///
     /// # Errors
-    /// [`VerbsError`], for example above the limit of locked memory.
+    /// Returns a [`VerbsError`], for example if the locked memory limit would be exceeded.
     pub(super) fn new(device: &Device, options: StreamOptions) -> Result<Self, VerbsError> {
         let domain = device.protection_domain()?;
         let channel = device.channel()?;
@@ -90,7 +91,7 @@ impl Buffers {
         QueueDepths { sends: SENDS, receives: RECEIVES, pieces: 1, inline_bytes: 0 }
     }
 
-    /// The IDs and the memory of the receives. All must be posted before the peer can send.
+    /// Returns each receive's ID and memory. All of them must be posted before the peer can send.
     pub(super) fn receives(&self) -> impl Iterator<Item = (u64, Sink<'_>)> {
         (0..RECEIVES.into()).map(|id| (id, self.receive(id)))
     }
@@ -103,7 +104,7 @@ impl Buffers {
         self.incoming.memory().len() + id as usize * MESSAGE_BYTES
     }
 
-    /// The receive buffer, as it is announced.
+    /// The receive buffer, as we announce it to the peer.
     pub(super) fn announced(&self) -> Buffer {
         let memory = self.incoming.memory();
         let key = self.incoming.remote_key();

@@ -1,11 +1,11 @@
-//! [`Connection`]: runs the protocol on a queue pair.
+//! [`Connection`] runs the stream protocol on a queue pair.
 //!
 //! # Wake-ups
 //!
-//! Reading and writing share one completion queue, so that either can take the completion that the
-//! other waits for. Every call therefore ends with [`Connection::settle`]: a direction that waits
-//! and can now proceed is woken through the waker, and for one that cannot, the queue is armed.
-//! An owner that does not block polls instead: see [`Connection::poll`].
+//! Reading and writing share one completion queue, so either of them may consume the completion
+//! that the other is waiting for. Every call therefore ends with [`Connection::settle`]. If a
+//! waiting direction can now make progress, `settle` wakes it through the waker. If it can't,
+//! `settle` arms the queue. An owner that never blocks can poll instead (see [`Connection::poll`]).
 
 use super::StreamError;
 use super::buffers::Buffers;
@@ -15,11 +15,11 @@ use quorate_ffi::verbs::{Completion, Notify, Poster, QueuePair, Remote, Status};
 use std::io;
 use std::task::Waker;
 
-/// Maximum number of polls of the completion queue in one call. A peer that floods the stream with
-/// control messages must not hold the thread.
+/// Maximum number of completion queue polls per call, so that a peer cannot monopolize the thread
+/// by flooding the stream with control messages.
 const POLLS_MAX: usize = 8;
-/// Number of consecutive probes without a completion after which the stream fails. Some devices
-/// repeat a request forever.
+/// The stream fails after this many consecutive probes without a completion. We need our own limit
+/// because some devices retry a request forever.
 pub(super) const STALLED_PROBES_MAX: u32 = 10;
 
 /// What a caller can wait for.
@@ -36,26 +36,27 @@ const INTERESTS: [Interest; 3] = [Interest::Read, Interest::Write, Interest::Del
 enum Request {
     Message,
     Write(Remote, u32),
-    /// An empty write. Its completion shows that the peer's device has all earlier requests.
+    /// An empty write. Its completion shows that the peer's device has received all earlier
+    /// requests.
     Probe,
 }
 
 #[derive(Debug)]
 pub(super) struct Connection {
-    /// It precedes `buffers`, so that it is destroyed first.
+    /// Declared before `buffers`, so that it is destroyed first.
     pair: QueuePair,
     buffers: Buffers,
     protocol: Protocol,
     ring: SendRing,
     poster: Poster,
     completions: Vec<Completion>,
-    /// Why the stream has ended. Bytes that arrived earlier can still be read.
+    /// Why the stream closed. Bytes that arrived before that can still be read.
     end: Option<StreamError>,
     /// Whether the queue was armed, and no completion was seen since.
     is_armed: bool,
     /// Whether the owner calls [`Connection::poll`], so that the queue need not be armed.
     is_polled: bool,
-    /// By [`Interest`]: whether its last call has failed with `WouldBlock`.
+    /// For each [`Interest`], whether the last call failed with `WouldBlock`.
     waits: [bool; 3],
     waker: Waker,
     stalled_probes: u32,
@@ -108,7 +109,7 @@ impl Connection {
         let mut written = 0;
 
         if self.end.is_none()
-            && let Some((to, length)) = self.protocol.write(total.min(self.ring.room()))
+            && let Some((to, length)) = self.protocol.write(total.min(self.ring.free_bytes()))
         {
             for piece in pieces {
                 let part = &piece[..piece.len().min(length as usize - written)];
@@ -142,14 +143,15 @@ impl Connection {
     }
 
     /// See [`super::Stream::poll`].
-    pub(super) fn poll(&mut self, will_repeat: bool) {
-        self.is_polled = will_repeat;
+    pub(super) fn poll(&mut self, will_poll_again: bool) {
+        self.is_polled = will_poll_again;
         self.progress();
         self.settle();
     }
 
-    /// Checks that the peer's device still responds, with an empty write that its process does not
-    /// notice. Valkey's keepalive would consume a receive of an idle client each time.
+    /// Checks that the peer's device still responds, using an empty write that the peer's process
+    /// never sees. We don't use Valkey's keepalive message, because each one would consume one of
+    /// an idle client's receives.
     pub(super) fn probe(&mut self) {
         self.progress();
         if self.ring.awaits_completion() {
@@ -163,7 +165,7 @@ impl Connection {
         self.settle();
     }
 
-    /// Ends the stream behind the bytes that have arrived.
+    /// Closes the stream. Bytes that have already arrived can still be read.
     pub(super) fn close(&mut self, reason: StreamError) {
         self.progress();
         self.fail(reason);
@@ -182,19 +184,19 @@ impl Connection {
         self.end.is_some()
             || match interest {
                 Interest::Read => self.protocol.is_readable(),
-                Interest::Write => self.protocol.is_writable() && self.ring.room() > 0,
+                Interest::Write => self.protocol.is_writable() && self.ring.free_bytes() > 0,
                 // Without a completion to wait for, the caller must post a probe.
                 Interest::Delivery => !self.ring.awaits_completion(),
             }
     }
 
-    /// Succeeds if the call can proceed. Otherwise a wake-up follows when it can.
+    /// Succeeds if the call can proceed. Otherwise, arranges a wake-up for when it can.
     fn wait_for(&mut self, interest: Interest) -> io::Result<()> {
         self.waits[interest as usize] = false;
         self.progress();
         if !self.is_ready(interest) {
-            // The event of a completion that was polled before may have used up the last arming
-            // (ibv_get_cq_event(3), "extra event").
+            // The queue may no longer be armed, because a completion that we already polled can
+            // still have triggered an event (ibv_get_cq_event(3), "extra event").
             self.is_armed = false;
             self.arm();
         }
@@ -208,7 +210,8 @@ impl Connection {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    /// Makes the next completion signal the channel, and takes those that came too early for that.
+    /// Arms the completion queue, then processes any completions that arrived just before it was
+    /// armed.
     fn arm(&mut self) {
         if self.is_armed || self.is_polled || self.end.is_some() {
             return;
@@ -281,15 +284,15 @@ impl Connection {
             }
         }
 
-        // This fails only on a queue pair that has failed, whose completions follow. They may
-        // include more of the peer's bytes, so that the stream must not end here.
+        // This only fails if the queue pair has failed, which later completions will report. Those
+        // may still include data from the peer, so we must not close the stream yet.
         let _ = self.pair.post_receive_into(done.id, self.buffers.receive(done.id));
         Ok(())
     }
 
     fn send_messages(&mut self) {
         while self.end.is_none()
-            && self.ring.room() > 0
+            && self.ring.free_bytes() > 0
             && let Some(message) = self.protocol.next_message()
         {
             self.buffers.local.memory().copy_in(self.ring.offset(), &message);
@@ -297,7 +300,8 @@ impl Connection {
         }
     }
 
-    /// Posts a request whose bytes are at the offset of the ring, which has room for it.
+    /// Posts a request whose bytes are at the ring's current offset. The ring must have space for
+    /// it.
     fn post(&mut self, request: Request) {
         if self.end.is_some() {
             return;

@@ -16,21 +16,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// Default of [`EndpointOptions::registered_bytes_max`]: 252 streams of the default size.
+/// The default for [`EndpointOptions::registered_bytes_max`], which is enough for 252 streams of
+/// the default size.
 pub const REGISTERED_BYTES_MAX: usize = 64 << 20;
 
-/// Options of an [`Endpoint`].
+/// Options for an [`Endpoint`].
 #[derive(Clone, Copy, Debug)]
 pub struct EndpointOptions {
-    /// The size of each stream.
+    /// The buffer sizes for each stream.
     pub stream: StreamOptions,
     /// Retries and traffic class.
     pub connect: ConnectOptions,
-    /// Limit of the registered memory of all streams, including those that are being opened or
-    /// closed. Further connections are refused.
+    /// The limit on registered memory across all streams, including those that are being opened or
+    /// closed. Connections that would exceed it are refused.
     pub registered_bytes_max: usize,
-    /// A connection is refused if it takes a file descriptor of this or a higher number, so that
-    /// clients leave descriptors for the log. By default there is no limit.
+    /// A connection is refused if it would use a file descriptor with this number or higher, so
+    /// that clients cannot use up the descriptors that the log needs. By default there is no limit.
     pub descriptors_max: u64,
 }
 
@@ -45,11 +46,11 @@ impl Default for EndpointOptions {
     }
 }
 
-/// Opens and accepts streams on all devices of a library. Clones share their limits.
+/// Opens and accepts streams on any of a library's devices. Clones share the same limits.
 ///
-/// Its thread, `quorate-streams`, makes the calls that can block: it accepts connections, registers
-/// memory, probes peers, and frees dropped streams. The thread ends with the last clone, acceptor
-/// and stream.
+/// A background thread named `quorate-streams` makes all the calls that can block: it accepts
+/// connections, registers memory, probes peers and frees dropped streams. The thread exits once all
+/// clones, acceptors and streams have been dropped.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     resources: Arc<Resources>,
@@ -57,10 +58,10 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Starts the thread. Devices are opened when connections need them.
+    /// Starts the background thread. Devices are opened later, when a connection needs them.
     ///
     /// # Errors
-    /// The system cannot create a thread or its event queue.
+    /// Fails if the system cannot create the thread or its event queue.
     pub fn start(library: &Library, options: EndpointOptions) -> io::Result<Self> {
         let resources = Arc::new(Resources {
             library: library.clone(),
@@ -73,11 +74,11 @@ impl Endpoint {
         Ok(Self { resources, mailbox })
     }
 
-    /// Listens on `address`; port 0 selects a free port. The call can block in the kernel. After a
-    /// reset of the device, the endpoint listens again by itself.
+    /// Listens on `address`. Port 0 picks a free port. This call can block in the kernel. If the
+    /// device is reset, the endpoint starts listening again automatically.
     ///
     /// # Errors
-    /// [`VerbsError`]: the port is in use, or no device has the address.
+    /// Returns a [`VerbsError`] if the port is in use or no device has the address.
     pub fn listen(&self, address: SocketAddr) -> Result<Acceptor, VerbsError> {
         let listener = self.resources.library.listen(address)?;
         let address = listener.local_addr();
@@ -87,9 +88,9 @@ impl Endpoint {
         Ok(Acceptor { address, inbox, _registration: registration })
     }
 
-    /// Connects to a listener, from the local address `from` or the one that the routing table
-    /// selects. `private_data` has at most 52 bytes. The attempt has a thread of its own, and fails
-    /// after `timeout`.
+    /// Connects to a listener from the local address `from`, or if that is `None`, from the address
+    /// that the routing table picks. `private_data` can be at most 52 bytes. The attempt runs on
+    /// its own thread, and fails after `timeout`.
     pub fn connect(
         &self,
         from: Option<IpAddr>,
@@ -132,14 +133,14 @@ impl Endpoint {
         Ok(stream)
     }
 
-    /// The registered memory of all streams, in bytes.
+    /// How many bytes of registered memory all streams use in total.
     #[must_use]
     pub fn registered_bytes(&self) -> usize {
         self.resources.registered_bytes.load(Ordering::Relaxed)
     }
 }
 
-/// The streams that peers have opened to one address. Dropping it closes the port.
+/// Accepts the streams that peers open to one address. Dropping it closes the port.
 #[derive(Debug)]
 pub struct Acceptor {
     address: SocketAddr,
@@ -148,7 +149,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// The address, with the actual port.
+    /// The listening address, including the port that was actually bound.
     #[must_use]
     pub const fn local_addr(&self) -> SocketAddr {
         self.address
@@ -160,7 +161,7 @@ impl Acceptor {
     }
 }
 
-/// The future result of [`Endpoint::connect`]. If it is dropped, the attempt closes its stream.
+/// The future returned by [`Endpoint::connect`]. If you drop it, the attempt closes its stream.
 #[derive(Debug)]
 #[must_use = "the stream is closed unless this is polled"]
 pub struct Connecting(Arc<Inbox<io::Result<Stream>>>);
@@ -173,7 +174,7 @@ impl Future for Connecting {
     }
 }
 
-/// Passes streams to a task. The limit of registered memory bounds its length.
+/// A queue that hands streams to a task. Its length is bounded by the limit on registered memory.
 #[derive(Debug)]
 pub(super) struct Inbox<T>(Mutex<(VecDeque<T>, Option<Waker>)>);
 
@@ -218,7 +219,8 @@ impl Drop for Share {
     fn drop(&mut self) {
         let bytes = self.0.options.stream.registered_bytes();
         if self.0.registered_bytes.fetch_sub(bytes, Ordering::Relaxed) == bytes {
-            // An open context delays the removal of its device, and has a slot of shared memory.
+            // An open context would delay the device's removal, and occupies a slot in the shared
+            // memory table.
             let devices = std::mem::take(&mut *self.0.devices.lock());
             drop(devices);
         }
@@ -233,7 +235,7 @@ impl Resources {
         init: impl FnOnce(NewQueuePair) -> Result<InitQueuePair, VerbsError>,
     ) -> io::Result<(Share, Buffers, InitQueuePair)> {
         let share = self.take_share()?;
-        // A device that was reset has the same name, and must be opened again.
+        // Retry once, because a device that was reset keeps its name but has to be reopened.
         let buffers = self.buffers(device).or_else(|_| self.buffers(device))?;
         let pair = buffers.domain().queue_pair(buffers.queue(), buffers.depths());
         let mut pair = pair.and_then(init).map_err(io::Error::other)?;
@@ -248,13 +250,17 @@ impl Resources {
         match self.registered_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add) {
             Ok(_) => Ok(Share(Arc::clone(self))),
             Err(_) => {
-                let text = format!("RDMA streams have reached their limit of {limit} bytes");
+                let text = format!(
+                    "too many RDMA connections: their buffers have reached the limit of {limit} \
+                     bytes of registered memory. Close some connections, or connect over TCP"
+                );
                 Err(io::Error::new(io::ErrorKind::QuotaExceeded, text))
             }
         }
     }
 
-    /// A failure is not remembered, since it may be that of a reset or of a port that is down.
+    /// Probes the device. Failures are not cached, because they may be due to a reset or a port
+    /// that is temporarily down.
     fn probe(&self, name: &str) -> io::Result<()> {
         // The lock makes other connections wait for the result.
         let mut probed = self.probed.lock();
@@ -265,7 +271,8 @@ impl Resources {
         Ok(())
     }
 
-    /// Allocates buffers. The device stays open until the last stream ends, or it is removed.
+    /// Allocates buffers. The device stays open until its last stream closes or the device is
+    /// removed.
     fn buffers(&self, name: &str) -> io::Result<Buffers> {
         let known = self.devices.lock().get(name).cloned();
         let device = known.map_or_else(|| self.library.open(name), Ok).map_err(io::Error::other)?;
@@ -273,7 +280,8 @@ impl Resources {
             self.probe(name)?;
         }
 
-        // Streams learn of failures from their completions. The events only must not pile up.
+        // Streams learn about failures from their completions. We only drain the events so that
+        // they don't pile up.
         while device.next_event().is_some() {}
         let buffers = Buffers::new(&device, self.options.stream);
         let replaced = match &buffers {

@@ -1,11 +1,11 @@
-//! A byte stream over a reliable connection, compatible with Valkey's RESP over RDMA.
+//! A byte stream over an RDMA reliable connection, compatible with Valkey's RESP over RDMA.
 //!
-//! An [`Endpoint`] opens and accepts streams. A [`Stream`] never blocks. [`protocol`] has the wire
-//! format and the rules, without I/O.
+//! Use an [`Endpoint`] to open and accept streams. A [`Stream`] never blocks. The wire format and
+//! protocol logic, without any I/O, are in [`protocol`].
 //!
-//! The peer is not trusted. Wrong lengths, keys or addresses end its stream and affect nothing
-//! else, since each stream has its own protection domain. The stream does not encrypt or
-//! authenticate, but TLS can run over it.
+//! The peer is not trusted. Each stream has its own protection domain, so a bad length, key or
+//! address only closes that peer's stream and affects nothing else. The stream provides no
+//! encryption or authentication, but you can run TLS over it.
 
 #[cfg(feature = "tokio")]
 mod asynchronous;
@@ -43,23 +43,26 @@ use supervisor::Registration;
 /// Interval between two checks that the peer's device still responds.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Why a stream has ended. It is the inner error of the stream's [`io::Error`]s.
+/// Why a stream closed. This is the inner error of the [`io::Error`]s that a stream returns.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StreamError {
-    /// The connection was closed. A read reports this as the end of the stream.
+    /// The connection was closed. A read reports this as EOF.
     #[error("the RDMA connection is closed")]
     Closed,
-    /// The peer has broken the protocol.
+    /// The peer violated the protocol.
     #[error(transparent)]
     Violation(#[from] Violation),
     /// A request has failed with this status.
-    #[error("the RDMA connection has failed: {0}")]
+    #[error("the RDMA connection failed: {0}")]
     Request(Status),
-    /// The peer's device has acknowledged nothing during ten probes.
-    #[error("the peer's RDMA device has stopped acknowledging requests")]
+    /// The peer's device acknowledged nothing for ten probes in a row.
+    #[error(
+        "the peer's RDMA device stopped acknowledging requests. Check that the peer's host and \
+         the network are up"
+    )]
     Stalled,
     /// The local device has failed.
-    #[error("the RDMA device has failed: {0}")]
+    #[error("the local RDMA device failed: {0}")]
     Device(String),
 }
 
@@ -75,14 +78,14 @@ impl From<StreamError> for io::Error {
     }
 }
 
-/// A reliable, ordered stream of bytes in both directions.
+/// A reliable, ordered, bidirectional byte stream.
 ///
-/// A call that cannot proceed fails with [`io::ErrorKind::WouldBlock`]. Repeat it when the
-/// descriptor ([`AsFd`]) becomes readable, edge-triggered, or when the waker is woken. Each write
-/// is posted at once, so that `flush` does nothing.
+/// A call that cannot proceed fails with [`io::ErrorKind::WouldBlock`]. Retry it when the file
+/// descriptor ([`AsFd`]) becomes readable (edge-triggered) or when the waker is woken. Each write
+/// is posted immediately, so `flush` does nothing.
 ///
-/// Dropping it does not block. The endpoint's thread waits up to a second for the written bytes to
-/// reach the peer, and disconnects.
+/// Dropping a stream does not block. The endpoint's thread waits up to a second for the written
+/// bytes to reach the peer, and then disconnects.
 #[derive(Debug)]
 pub struct Stream {
     connection: Arc<Mutex<Connection>>,
@@ -94,8 +97,9 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Starts a stream on a connected queue pair that was made for `buffers`, and has all of
-    /// [`Buffers::receives`] posted. The peer's queue pair must be ready to receive.
+    /// Starts a stream on a connected queue pair. The queue pair must have been created for
+    /// `buffers` and have all of [`Buffers::receives`] posted, and the peer's queue pair must be
+    /// ready to receive.
     fn new(buffers: Buffers, pair: QueuePair) -> Self {
         let channel = buffers.channel.clone();
         let connection = Arc::new(Mutex::new(Connection::new(buffers, pair)));
@@ -115,32 +119,34 @@ impl Stream {
         self.peer
     }
 
-    /// The private data of the dialer, at the end that has accepted. Zeros may follow it.
+    /// On the accepting end, returns the private data that the dialer sent. It may be padded with
+    /// zeros.
     #[must_use]
     pub fn private_data(&self) -> &[u8] {
         &self.private_data
     }
 
-    /// Sets the waker for progress that the descriptor does not signal.
+    /// Sets the waker that reports any progress which the file descriptor does not signal.
     pub fn set_waker(&mut self, waker: Waker) {
         self.connection.lock().set_waker(waker);
     }
 
-    /// Whether a read would not block. It makes no system call, unless another call waits.
+    /// Whether a read would return without blocking. This makes no system call unless another call
+    /// is waiting.
     pub fn has_input(&mut self) -> bool {
         self.connection.lock().has_input()
     }
 
-    /// Wakes the calls that can proceed now. While the caller promises that it `will_repeat` this,
-    /// the descriptor signals nothing.
-    pub(crate) fn poll(&self, will_repeat: bool) {
-        self.connection.lock().poll(will_repeat);
+    /// Wakes any calls that can now proceed. As long as the caller promises that it
+    /// `will_poll_again`, the file descriptor is not signaled.
+    pub(crate) fn poll(&self, will_poll_again: bool) {
+        self.connection.lock().poll(will_poll_again);
     }
 
-    /// Succeeds when the peer's device has acknowledged all written bytes.
+    /// Succeeds once the peer's device has acknowledged all written bytes.
     ///
     /// # Errors
-    /// `WouldBlock` until then, or why the stream has ended.
+    /// Returns `WouldBlock` until then, or the reason why the stream closed.
     pub fn deliver(&mut self) -> io::Result<()> {
         self.connection.lock().deliver()
     }

@@ -1,7 +1,8 @@
-//! [`Poller`] watches the completion queues of streams while they are active.
+//! [`Poller`] busy-polls streams' completion queues while the streams are active.
 //!
-//! An armed queue costs an interrupt and a system call for each message. So for a short time after
-//! each read or write, a reader waits here instead, and some thread calls [`Poller::poll`].
+//! Waiting on an armed queue costs an interrupt and a system call for every message. To avoid that,
+//! a reader registers here for a short time after each read or write, and some thread calls
+//! [`Poller::poll`] in a loop.
 
 use super::connection::Connection;
 use parking_lot::Mutex;
@@ -10,12 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-/// The streams that are polled together.
+/// A group of streams that are polled together.
 #[derive(Debug)]
 pub struct Poller {
     polling: Mutex<Polling>,
     spin: Duration,
-    /// It changes under the lock of `polling`.
+    /// Only changed while the `polling` lock is held.
     is_active: AtomicBool,
     on_active: Waker,
 }
@@ -29,15 +30,16 @@ struct Polling {
 }
 
 impl Poller {
-    /// Its streams are polled for `spin` after each read or write. `on_active` is woken when such
-    /// a period begins: its owner must poll until [`Poller::is_active`] is false.
+    /// Creates a poller whose streams are polled for `spin` after each read or write. `on_active`
+    /// is woken when such a period begins, and its owner must then keep polling until
+    /// [`Poller::is_active`] returns false.
     #[must_use]
     pub fn new(spin: Duration, on_active: Waker) -> Self {
         let polling = Mutex::new(Polling { active_at: Instant::now(), readers: Vec::new() });
         Self { polling, spin, is_active: AtomicBool::new(false), on_active }
     }
 
-    /// Whether readers may depend on [`Poller::poll`].
+    /// Whether any readers may be relying on [`Poller::poll`] being called.
     #[inline]
     #[must_use]
     pub fn is_active(&self) -> bool {
@@ -46,13 +48,14 @@ impl Poller {
 
     /// Forgets all readers without waking them.
     pub fn clear(&self) {
-        // A waker may own a task, whose stream takes the lock when it is dropped.
+        // Drop the readers outside the lock. A waker may own a task, whose stream takes the lock
+        // when it is dropped.
         let readers = std::mem::take(&mut self.polling.lock().readers);
         drop(readers);
     }
 
-    /// Wakes the readers that have input. After the spin time it wakes all, so that they arm their
-    /// queues. Returns whether it has woken any.
+    /// Wakes the readers that have input. Once the spin time is over, it wakes all readers so that
+    /// they arm their queues. Returns whether it woke any.
     pub fn poll(&self) -> bool {
         let mut polling = self.polling.lock();
         let is_over = polling.active_at.elapsed() >= self.spin;
@@ -66,7 +69,7 @@ impl Poller {
         !wakers.is_empty()
     }
 
-    /// A stream has read or written.
+    /// Records that a stream has just read or written.
     pub fn note_activity(&self) {
         if self.spin.is_zero() {
             return;
@@ -78,8 +81,8 @@ impl Poller {
         }
     }
 
-    /// Wakes `waker` when `connection` has input, or the spin time ends. Returns false instead if
-    /// that has happened already.
+    /// Arranges for `waker` to be woken when `connection` has input or the spin time is over.
+    /// Returns false if that is already the case.
     pub(super) fn watch(&self, connection: &Arc<Mutex<Connection>>, waker: &Waker) -> bool {
         let mut polling = self.polling.lock();
         if !self.is_active() || connection.lock().has_input() {
@@ -92,7 +95,8 @@ impl Poller {
         true
     }
 
-    /// The stream is being dropped. Only the endpoint's thread may free its connection.
+    /// Forgets a stream that is being dropped, because only the endpoint's thread may free its
+    /// connection.
     pub(super) fn forget(&self, connection: &Arc<Mutex<Connection>>) {
         let mut polling = self.polling.lock();
         let reader = polling.readers.extract_if(.., |(it, _)| Arc::ptr_eq(it, connection)).next();

@@ -1,9 +1,10 @@
-//! The test of whether a device can carry a stream.
+//! Tests whether a device supports streams.
 //!
-//! A stream needs writes with immediate. iWARP has them only as an extension (RFC 7306), and no
-//! attribute of a device reports it. So the device is connected to itself, and bytes must pass in
-//! both directions. A stream to a peer cannot serve as the test: it would fail only at its first
-//! write, perhaps the reply to a command that has been executed.
+//! Streams need write with immediate. On iWARP that is an optional extension (RFC 7306), and no
+//! device attribute says whether it is available. We therefore connect the device to itself and
+//! check that bytes get through in both directions. We can't just try it on a real stream, because
+//! that would only fail at the first write, which might be the reply to a command that has already
+//! been executed.
 
 use super::buffers::Buffers;
 use super::{Stream, StreamOptions};
@@ -12,13 +13,14 @@ use quorate_ffi::verbs::{ConnectOptions, Library, VerbsError};
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-/// Time limit for each read and write.
+/// Timeout for each read and write.
 const TIMEOUT: Duration = Duration::from_millis(500);
 const MESSAGE: &[u8] = b"quorate";
 
 /// Succeeds if a stream works on the device `name`. The call blocks.
 pub(crate) fn run(library: &Library, name: &str) -> io::Result<()> {
-    // The driver decides, so any port and address of the device will do, and the least buffers.
+    // Support depends only on the driver, so any port and address will do, and so will the smallest
+    // buffers.
     let options = AdapterOptions { device: Some(name.to_owned()), ..AdapterOptions::default() };
     let adapter = Adapter::open(library, &options).map_err(io::Error::other)?;
     let connect = || -> Result<_, VerbsError> {
@@ -33,8 +35,8 @@ pub(crate) fn run(library: &Library, name: &str) -> io::Result<()> {
     };
     let (mut ends, buffers) = connect().map_err(io::Error::other)?;
 
-    // A stream sends as soon as it exists, so both ends need their receives before. The
-    // connections would end if they were dropped.
+    // A stream starts sending as soon as it is created, so both ends must post their receives
+    // first. Keep the connections alive, since dropping them would disconnect.
     for ((pair, _), buffers) in ends.iter_mut().zip(&buffers) {
         buffers.receives().try_for_each(|(id, into)| pair.post_receive_into(id, into))?;
     }
@@ -43,25 +45,27 @@ pub(crate) fn run(library: &Library, name: &str) -> io::Result<()> {
     let mut other = Stream::new(second, acceptor);
 
     pass(&mut one, &mut other).and_then(|()| pass(&mut other, &mut one)).map_err(|error| {
-        let text = format!("{name} cannot carry a stream to itself: {error}");
+        let text = format!(
+            "{name} does not support RDMA message streams (a loopback test failed: {error})"
+        );
         io::Error::new(io::ErrorKind::Unsupported, text)
     })
 }
 
 /// Sends [`MESSAGE`] from one end to the other.
 fn pass(from: &mut Stream, to: &mut Stream) -> io::Result<()> {
-    repeat_while_blocked(|| {
+    retry_while_blocked(|| {
         // The reader must announce its buffer first.
         to.has_input();
         from.write(MESSAGE)
     })?;
 
     let mut arrived = [0; MESSAGE.len()];
-    repeat_while_blocked(|| to.read(&mut arrived))?;
+    retry_while_blocked(|| to.read(&mut arrived))?;
     if arrived == MESSAGE { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-fn repeat_while_blocked(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+fn retry_while_blocked(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match call() {

@@ -1,8 +1,8 @@
-//! The protocol of a stream, without I/O.
+//! The stream protocol as a state machine, without any I/O.
 //!
-//! Each end announces a receive buffer. The peer fills it from the start with writes whose
-//! immediate data is the number of new bytes. When the buffer is full and consumed, its owner
-//! announces it again. Control messages are SENDs of 32 bytes, big-endian:
+//! Each end announces a receive buffer. The peer fills the buffer from the start, using writes
+//! whose immediate data is the number of new bytes. Once the buffer is full and has been read, its
+//! owner announces it again. Control messages are 32-byte SENDs with big-endian fields:
 //!
 //! | opcode, bytes 0–1 | message | fields |
 //! | --- | --- | --- |
@@ -15,11 +15,11 @@
 //!
 //! # Credits
 //!
-//! Each write and each message consumes a receive of the peer. Valkey relies on the device to
-//! repeat a request that finds none, which shared memory does not. Quorate therefore uses
-//! bytes that Valkey sends as zeros and ignores: in messages 2 and 3, bytes 4–7 are [`CREDITS`],
-//! and bytes 8–11 count the receives that the sender has posted so far, modulo 2^32. An end limits
-//! its requests only if the peer has sent this mark.
+//! Each write and each message consumes one of the peer's receives. If none is posted, Valkey
+//! relies on the device to retry the request, but our shared memory device does not retry. Quorate
+//! therefore adds flow control, using bytes that Valkey sends as zeros and ignores: in messages 2
+//! and 3, bytes 4–7 are [`CREDITS`], and bytes 8–11 count the receives that the sender has posted
+//! so far, modulo 2^32. An end only throttles its requests if the peer has sent this marker.
 
 use quorate_ffi::verbs::Remote;
 use std::ops::Range;
@@ -31,8 +31,8 @@ pub const RECEIVES: u32 = 128;
 /// Marks a message that carries credits.
 pub const CREDITS: [u8; 4] = *b"QRT1";
 
-/// Credits that only a message with new credits may use. Otherwise both ends could spend their
-/// last one on data, and neither could grant more.
+/// Credits that are reserved for messages that grant new credits. Without a reserve, both ends
+/// could spend their last credit on data, and then neither could grant more.
 const RESERVED_CREDITS: u32 = 2;
 
 const GET_FEATURES: u16 = 0;
@@ -51,39 +51,55 @@ pub struct Buffer {
     pub key: u32,
 }
 
-/// The peer has broken the protocol. The connection must end.
+/// A protocol violation by the peer. The connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Violation {
-    /// The length of a control message, in bytes.
-    #[error("the peer sent a control message of {0} bytes instead of 32")]
+    /// A control message had this length, in bytes, which is wrong.
+    #[error(
+        "the peer violated the RDMA stream protocol: it sent a control message of {0} bytes \
+         instead of 32"
+    )]
     MessageLength(usize),
-    /// The opcode of a control message.
-    #[error("the peer sent the unknown control message {0}")]
+    /// A control message had this unknown opcode.
+    #[error(
+        "the peer violated the RDMA stream protocol: it sent a control message with the unknown \
+         opcode {0}"
+    )]
     Opcode(u16),
-    /// The features that the peer has set.
-    #[error("the peer requires the features {0:#x}, and none is supported")]
+    /// The peer tried to enable these features.
+    #[error("the peer asked for optional RDMA stream features ({0:#x}), but Quorate supports none")]
     Features(u64),
-    /// The announced buffer.
-    #[error("the peer announced a buffer that is empty or exceeds the address space: {0:?}")]
+    /// The peer announced this invalid buffer.
+    #[error(
+        "the peer violated the RDMA stream protocol: it announced a buffer that is empty or \
+         extends past the end of the address space ({0:?})"
+    )]
     Buffer(Buffer),
-    /// Writes in flight could belong to either buffer.
-    #[error("the peer announced a buffer before its last one was full")]
+    /// The peer announced a new buffer too early, so writes in flight could belong to either
+    /// buffer.
+    #[error(
+        "the peer violated the RDMA stream protocol: it announced a new buffer before the \
+         previous one was full"
+    )]
     EarlyBuffer,
-    /// The peer's immediate data exceeds the buffer.
-    #[error("the peer reported {length} new bytes, but the buffer had room for {room}")]
+    /// The peer reported writing more bytes than fit in the buffer.
+    #[error(
+        "the peer violated the RDMA stream protocol: it reported writing {length} bytes, but the \
+         buffer had only {remaining} bytes left"
+    )]
     Overflow {
-        /// The immediate data.
+        /// The number of bytes reported in the immediate data.
         length: u32,
-        /// The rest of the buffer, in bytes.
-        room: u32,
+        /// The number of bytes left in the buffer.
+        remaining: u32,
     },
 }
 
-/// One end of a stream. The caller posts a new receive for each one that it reports here.
+/// One end of a stream. For each completed receive that you report here, you must post a new one.
 #[derive(Clone, Debug)]
 pub struct Protocol {
     local: Buffer,
-    /// Bytes of the local buffer that the peer has reported.
+    /// How many bytes the peer has reported writing to the local buffer.
     arrived: u32,
     /// Bytes of the local buffer that were read.
     consumed: u32,
@@ -91,24 +107,26 @@ pub struct Protocol {
     remote: Buffer,
     /// Bytes of the remote buffer that were written.
     written: u32,
-    /// The selector of the latest request for features that has no reply yet.
+    /// The selector from the latest feature request that we have not answered yet.
     feature_request: Option<[u8; 2]>,
 
     /// Receives posted so far. This and the following counters wrap around.
     posted: u32,
-    /// The value of `posted` that the peer was sent last.
+    /// The value of `posted` that we last sent to the peer.
     granted: u32,
-    /// Receives of the peer that were consumed.
+    /// How many of the peer's receives we have consumed.
     spent: u32,
     /// Receives that the peer has posted, if it sends credits.
     limit: Option<u32>,
 }
 
 impl Protocol {
-    /// An end with the receive buffer `local`, which is not empty, and [`RECEIVES`] receives.
+    /// Creates an end with [`RECEIVES`] receives and the receive buffer `local`, which must not be
+    /// empty.
     #[must_use]
     pub fn new(local: Buffer) -> Self {
-        // Both buffers start as full and consumed: the first announcement is like any other.
+        // Both buffers start out full and consumed, so the first announcement needs no special
+        // case.
         Self {
             local,
             arrived: local.length,
@@ -176,23 +194,23 @@ impl Protocol {
     /// # Errors
     /// [`Violation::Overflow`].
     pub fn on_write(&mut self, length: u32) -> Result<(), Violation> {
-        let room = self.local.length - self.arrived;
-        if length > room {
-            return Err(Violation::Overflow { length, room });
+        let remaining = self.local.length - self.arrived;
+        if length > remaining {
+            return Err(Violation::Overflow { length, remaining });
         }
         self.arrived += length;
         self.posted = self.posted.wrapping_add(1);
         Ok(())
     }
 
-    /// Whether [`Protocol::read`] has bytes.
+    /// Whether [`Protocol::read`] would return any bytes.
     #[must_use]
     pub const fn is_readable(&self) -> bool {
         self.consumed < self.arrived
     }
 
-    /// Consumes up to `bytes_max` bytes, and returns their place in the local buffer. The caller
-    /// copies them before the next call of [`Protocol::next_message`].
+    /// Consumes up to `bytes_max` bytes, and returns their range in the local buffer. You must copy
+    /// them out before the next call to [`Protocol::next_message`].
     pub fn read(&mut self, bytes_max: usize) -> Range<usize> {
         let start = self.consumed as usize;
         let end = (self.arrived as usize).min(start.saturating_add(bytes_max));
@@ -200,7 +218,7 @@ impl Protocol {
         start..end
     }
 
-    /// The next control message, which the caller must send. Messages precede writes.
+    /// Returns the next control message, which you must send. Send all messages before any writes.
     pub fn next_message(&mut self) -> Option<[u8; MESSAGE_BYTES]> {
         let mut message = [0; MESSAGE_BYTES];
         let has_credit = self.credits() > RESERVED_CREDITS;
@@ -239,14 +257,14 @@ impl Protocol {
         self.limit.map_or(u32::MAX, |limit| limit.wrapping_sub(self.spent))
     }
 
-    /// Whether [`Protocol::write`] has room.
+    /// Whether [`Protocol::write`] would succeed.
     #[must_use]
     pub fn is_writable(&self) -> bool {
         self.written < self.remote.length && self.credits() > RESERVED_CREDITS
     }
 
     /// Reserves up to `bytes_max` bytes of the peer's buffer for one write with immediate, which
-    /// the caller must post. Returns its target and length, or `None` without room.
+    /// you must then post. Returns the write's target and length, or `None` if there is no space.
     pub fn write(&mut self, bytes_max: usize) -> Option<(Remote, u32)> {
         if !self.is_writable() || bytes_max == 0 {
             return None;

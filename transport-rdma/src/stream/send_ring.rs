@@ -1,8 +1,8 @@
-//! [`SendRing`]: which bytes of the send buffer, and how many requests, are in flight.
+//! [`SendRing`] tracks which bytes of the send buffer, and how many requests, are in flight.
 
 use super::protocol::MESSAGE_BYTES;
 
-/// A position in the sequence of all requests. It is the ID of the request that ends there.
+/// A position in the sequence of all requests. It doubles as the ID of the request that ends there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Mark {
     /// Both counters wrap around.
@@ -23,10 +23,11 @@ impl Mark {
     }
 }
 
-/// The send buffer as a ring, and the entries of the send queue.
+/// Manages the send buffer as a ring, along with the send queue's entries.
 ///
-/// Most requests are unsignaled, since a completion can cost a wake-up. One is signaled after each
-/// quarter of the ring or the queue, so that a completion is due whenever either is full.
+/// Most requests are unsignaled, since a completion can cost a wake-up. We signal one after every
+/// quarter of the ring or of the queue, which guarantees that a completion is on its way whenever
+/// either is full.
 #[derive(Debug)]
 pub(super) struct SendRing {
     /// A power of two. Space is taken in multiples of [`MESSAGE_BYTES`], so that a control message
@@ -50,7 +51,7 @@ impl SendRing {
     }
 
     /// Maximum length of the next request: 0 or at least [`MESSAGE_BYTES`].
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_bytes(&self) -> usize {
         let in_flight = self.posted.since(self.completed);
         if in_flight.requests == self.depth {
             return 0;
@@ -58,8 +59,8 @@ impl SendRing {
         ((self.bytes - in_flight.bytes) as usize).min(self.bytes as usize - self.offset())
     }
 
-    /// Adds a request of `length` bytes. Returns its ID, and whether it must be signaled. An empty
-    /// request always is.
+    /// Adds a request of `length` bytes. Returns its ID and whether it must be signaled. Empty
+    /// requests are always signaled.
     pub(super) fn push(&mut self, length: usize) -> (u64, bool) {
         let taken = length.next_multiple_of(MESSAGE_BYTES) as u32;
         self.posted.requests = self.posted.requests.wrapping_add(1);
@@ -75,7 +76,7 @@ impl SendRing {
         (self.posted.id(), is_signaled)
     }
 
-    /// The request `id` has completed, and with it all before it.
+    /// Records that request `id` has completed, along with all earlier requests.
     pub(super) const fn complete(&mut self, id: u64) {
         self.completed = Mark { requests: (id >> 32) as u32, bytes: id as u32 };
     }

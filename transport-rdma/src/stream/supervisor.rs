@@ -1,4 +1,4 @@
-//! The thread of an endpoint: it accepts connections, watches them, and frees them.
+//! An endpoint's background thread, which accepts connections, monitors them and frees them.
 
 use super::buffers::Buffers;
 use super::connection::Connection;
@@ -17,19 +17,20 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// Time for a dialer to confirm a connection that was accepted.
+/// How long a dialer has to confirm a connection that we accepted.
 const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the last bytes of a dropped stream to reach the peer.
+/// How long we wait for a dropped stream's last bytes to reach the peer.
 const LINGER: Duration = Duration::from_secs(1);
-/// Interval at which such a stream is polled.
+/// How often a lingering stream is polled.
 const LINGER_POLL: Duration = Duration::from_millis(1);
-/// Interval at which a listener whose device was removed is opened again.
+/// How often we try to reopen a listener whose device was removed.
 const LISTEN_RETRY: Duration = Duration::from_millis(100);
 /// Maximum number of requests that one listener accepts before other events are processed.
 const REQUESTS_MAX: usize = 16;
 const MAILBOX: Token = Token(0);
 
-/// Each names a [`Registration`]. There are at most two for each listener and stream.
+/// A command for the thread. Each refers to a [`Registration`], and there are at most two per
+/// listener or stream.
 #[derive(Debug)]
 pub(super) enum Command {
     Listen(Token, Listener, Arc<Inbox<Stream>>),
@@ -38,7 +39,7 @@ pub(super) enum Command {
     Stop,
 }
 
-/// Reaches the thread, which ends when this is dropped.
+/// Sends commands to the thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     commands: Sender<Command>,
@@ -113,7 +114,7 @@ pub(super) struct Supervisor {
     ports: BTreeMap<Token, Port>,
     accepted: BTreeMap<Token, Accepted>,
     open: BTreeMap<Token, Open>,
-    /// Dropped streams, with the time at which they are closed at the latest.
+    /// Dropped streams, each with the deadline for closing it.
     lingering: Vec<(Open, Instant)>,
     refused: u64,
     is_stopped: bool,
@@ -228,7 +229,8 @@ impl Supervisor {
                 None | Some(Ok(None)) => return,
                 Some(Ok(Some(request))) => request,
                 Some(Err(error)) => {
-                    tracing::warn!(%error, "an RDMA listener has lost its device; it will retry");
+                    tracing::warn!(%error, "an RDMA listener lost its device, and will listen again when the device \
+                         is back");
                     port.listener = None;
                     return;
                 }
@@ -244,7 +246,8 @@ impl Supervisor {
             }
         }
 
-        // Registering again repeats the event if requests remain. It fails for no open descriptor.
+        // Re-registering triggers the event again if more requests are pending. It cannot fail for
+        // an open file descriptor.
         if let Some(listener) = self.ports.get(&id).and_then(|port| port.listener.as_ref()) {
             let source = &mut SourceFd(&listener.as_raw_fd());
             let _ = self.poll.registry().reregister(source, id, Interest::READABLE);
@@ -256,7 +259,9 @@ impl Supervisor {
         let (share, buffers, pair) =
             self.resources.prepare(&request.device_name(), |pair| request.init(pair))?;
         if buffers.channel.as_raw_fd() as u64 >= options.descriptors_max {
-            return Err(io::Error::other("too many open files: raise their limit"));
+            return Err(io::Error::other(
+                "too many open files. Raise the file descriptor limit (`ulimit -n`)",
+            ));
         }
         let (pair, manager) =
             request.accept(pair, &[], options.connect).map_err(io::Error::other)?;
@@ -270,7 +275,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Passes on an accepted connection once it is established, or drops it if it has failed.
+    /// Hands over an accepted connection once it is established, or drops it if it has failed.
     fn confirm(&mut self, id: Token) {
         let Some(event) = self.accepted.get_mut(&id).and_then(|it| it.manager.next_event()) else {
             return;

@@ -1,10 +1,11 @@
-//! Streams on a simulated card, against each other and against a peer that sends anything.
+//! Tests streams on a simulated NIC, both against each other and against a peer that sends
+//! arbitrary data.
 
 use super::connection::STALLED_PROBES_MAX;
 use super::protocol::{Buffer, MESSAGE_BYTES};
 use super::*;
-use quorate_cards::fake::{Fabric, Partition};
 use quorate_ffi::verbs::{Chain, ConnectOptions, Poster, Remote, Source};
+use quorate_nics::fake::{Fabric, Partition};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -53,7 +54,7 @@ impl std::task::Wake for Woken {
     }
 }
 
-/// An end that repeats a blocked call only after a wake-up.
+/// An end that retries a blocked call only after a wake-up.
 struct Party {
     stream: Stream,
     woken: Arc<Woken>,
@@ -99,7 +100,7 @@ impl Party {
     }
 }
 
-/// The simulated card fails a request that finds no receive.
+/// The simulated NIC fails a request that finds no receive.
 #[test]
 #[ignore = "slow"]
 fn bytes_arrive_in_order_in_both_directions_and_no_wake_up_is_lost() {
@@ -174,15 +175,15 @@ fn probes_find_a_peer_that_has_vanished_and_spare_one_that_idles() {
     }
 }
 
-/// A peer without the protocol.
-struct Stranger {
+/// A peer that uses raw verbs instead of following the protocol.
+struct RawPeer {
     pair: QueuePair,
     buffers: Buffers,
     /// The receive buffer of the stream.
     target: Buffer,
 }
 
-impl Stranger {
+impl RawPeer {
     fn connect(fabric: &Fabric) -> (Self, Stream) {
         let [(buffers, pair), (served, served_pair)] = ends(fabric);
         let target = served.announced();
@@ -222,7 +223,7 @@ fn announcement(Buffer { address, length, key }: Buffer) -> Vec<u8> {
 
 #[test]
 fn a_peer_with_valkeys_messages_is_served() {
-    let (mut peer, mut stream) = Stranger::connect(Fabric::new(1));
+    let (mut peer, mut stream) = RawPeer::connect(Fabric::new(1));
     assert_eq!(peer.message(0)[..2], [0, 3]);
     assert_eq!(peer.message(0)[16..], announcement(peer.target)[16..]);
 
@@ -250,7 +251,7 @@ fn a_peer_with_wrong_lengths_keys_or_addresses_loses_only_its_stream() {
     let denied = StreamError::Request(Status::REMOTE_ACCESS);
     let wrapping = Buffer { address: u64::MAX, length: 2, key: 1 };
 
-    type Attack<'a> = &'a dyn Fn(&mut Stranger);
+    type Attack<'a> = &'a dyn Fn(&mut RawPeer);
     let attacks: [(Attack<'_>, StreamError); 11] = [
         (&|peer| peer.send(&[0; 31]), Violation::MessageLength(31).into()),
         (&|peer| peer.send(&[0; 33]), StreamError::Closed),
@@ -268,7 +269,7 @@ fn a_peer_with_wrong_lengths_keys_or_addresses_loses_only_its_stream() {
         (&|peer| peer.send(&announcement(foreign)), denied),
         (
             &|peer| peer.write(peer.target, b"x", 4097),
-            Violation::Overflow { length: 4097, room: 4096 }.into(),
+            Violation::Overflow { length: 4097, remaining: 4096 }.into(),
         ),
         (
             &|peer| {
@@ -279,7 +280,7 @@ fn a_peer_with_wrong_lengths_keys_or_addresses_loses_only_its_stream() {
         (&|peer| peer.write(foreign, b"x", 1), StreamError::Closed),
     ];
     for (attack, expected) in attacks {
-        let (mut peer, mut stream) = Stranger::connect(fabric);
+        let (mut peer, mut stream) = RawPeer::connect(fabric);
         others_peer.write_all(b"!").unwrap();
         attack(&mut peer);
         let error = (0..2).find_map(|_| stream.write(b"reply").err()).unwrap();

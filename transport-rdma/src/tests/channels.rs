@@ -1,18 +1,18 @@
-//! Choice between RDMA and TCP: fallback and return.
+//! Tests falling back to TCP and returning to RDMA.
 
 use super::{A, B, DEADLINE, Pair, REGION, options};
 use crate::diagnosis::diagnose_with;
 use crate::{RdmaTransport, StartError};
 use bytes::Bytes;
-use quorate_cards::fake::{Fabric, Live, Partition, Service};
-use quorate_cards::profiles::{ERDMA, PROFILES, SIW};
 use quorate_ffi::verbs::VerbsError;
+use quorate_nics::fake::{Fabric, Live, Partition, Service};
+use quorate_nics::profiles::{ERDMA, PROFILES, SIW};
 use quorate_transport::{Event, Level, PostError, RegionError, RegionId, Transport};
 use std::time::{Duration, Instant};
 
 #[test]
 fn writes_use_rdma_and_not_tcp() {
-    let mut pair = Pair::carried_by(Fabric::new(1), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(1), "rdma");
     let frames = pair.a.transport.tcp_statistics().frames_sent;
     for number in 1..100 {
         pair.exchange(number);
@@ -26,7 +26,7 @@ fn writes_use_rdma_and_not_tcp() {
 
 #[test]
 fn a_flush_costs_one_doorbell_and_one_completion() {
-    let mut pair = Pair::carried_by(Fabric::new(1), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(1), "rdma");
     let before = pair.a.transport.statistics();
     for index in 0..50 {
         let pieces = [Bytes::from(vec![7; 64]), Bytes::from(vec![8; 64])];
@@ -54,13 +54,13 @@ fn a_flush_costs_one_doorbell_and_one_completion() {
 fn a_device_without_queue_pairs_falls_back_to_tcp_until_it_has_some() {
     let fabric = Fabric::new(1);
     fabric.refuse_queue_pairs(true);
-    let mut pair = Pair::carried_by(fabric, "tcp");
+    let mut pair = Pair::with_transport(fabric, "tcp");
     assert!(pair.a.transport.status(B).last_error.contains("queue pair"));
     pair.exchange(1);
     assert_eq!(pair.fabric.counts().writes, 0);
 
     fabric.refuse_queue_pairs(false);
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     assert!(pair.b.last_down().unwrap().contains("RDMA is available again"));
     pair.exchange(2);
     assert!(pair.fabric.counts().writes > 2);
@@ -68,10 +68,10 @@ fn a_device_without_queue_pairs_falls_back_to_tcp_until_it_has_some() {
 
 #[test]
 #[ignore = "very slow"]
-fn long_a_retry_that_the_peer_rejects_is_repeated() {
+fn long_a_retry_that_the_peer_rejects_is_tried_again() {
     let fabric = Fabric::new(1);
     fabric.refuse_queue_pairs(true);
-    let mut pair = Pair::carried_by(fabric, "tcp");
+    let mut pair = Pair::with_transport(fabric, "tcp");
 
     // The end with the higher ID starts the retry, and only the other end has no queue pair.
     fabric.refuse_queue_pairs(false);
@@ -82,7 +82,7 @@ fn long_a_retry_that_the_peer_rejects_is_repeated() {
     pair.until("the retry was rejected", |_| fabric.live().pairs == 0);
 
     fabric.refuse_queue_pairs(false);
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
 }
 
 #[test]
@@ -90,18 +90,18 @@ fn long_a_retry_that_the_peer_rejects_is_repeated() {
 fn partition_of_rdma_only_falls_back_to_tcp_and_heals() {
     for partition in [Partition::Silent, Partition::RetriesExceeded] {
         let fabric = Fabric::new(1);
-        let mut pair = Pair::carried_by(fabric, "rdma");
+        let mut pair = Pair::with_transport(fabric, "rdma");
         pair.exchange(1);
 
         fabric.partition(partition);
         pair.a.transport.write(B, REGION, 0, &[Bytes::from_static(b"lost?")]).unwrap();
-        pair.until_carried_by("tcp");
+        pair.until_transport_is("tcp");
         let reason = pair.a.last_down().unwrap();
         assert!(reason.contains("no response from the peer's device"), "{reason}");
         pair.exchange(2);
 
         fabric.partition(Partition::None);
-        pair.until_carried_by("rdma");
+        pair.until_transport_is("rdma");
         pair.exchange(3);
         assert!(pair.a.transport.statistics().rdma_channels >= 2);
     }
@@ -110,45 +110,45 @@ fn partition_of_rdma_only_falls_back_to_tcp_and_heals() {
 #[test]
 fn partition_is_detected_on_an_idle_channel() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     fabric.partition(Partition::Silent);
-    pair.until_carried_by("tcp");
+    pair.until_transport_is("tcp");
     assert!(fabric.counts().reads > 0, "no read of the peer's pulse");
 }
 
 #[test]
 fn port_down_switches_channels_to_tcp_at_once() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
 
     fabric.fail_second_port();
     pair.exchange(0);
     assert_eq!(pair.a.last_down(), None, "the port of another network matters");
 
     fabric.set_port(false);
-    pair.until_carried_by("tcp");
+    pair.until_transport_is("tcp");
     let reason = pair.a.last_down().unwrap();
     assert!(!reason.contains("no response"), "the channel timed out: {reason}");
     assert!(pair.a.transport.status(B).last_error.contains("port"));
     pair.exchange(1);
 
     fabric.set_port(true);
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     pair.exchange(2);
 }
 
 #[test]
 fn failed_queue_pairs_start_a_new_epoch() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     // A third time would look like a device that always fails.
     for round in 0..2 {
         let built = pair.a.transport.statistics().rdma_channels;
         fabric.fail_queue_pairs();
         pair.until("both ends have a new connection", |pair| {
             pair.a.transport.statistics().rdma_channels > built
-                && pair.a.carrier(B) == "rdma"
-                && pair.b.carrier(A) == "rdma"
+                && pair.a.transport(B) == "rdma"
+                && pair.b.transport(A) == "rdma"
         });
         pair.exchange(round);
     }
@@ -161,7 +161,7 @@ fn failed_queue_pairs_start_a_new_epoch() {
 
 #[test]
 fn a_grant_made_after_setup_reaches_the_writer() {
-    let mut pair = Pair::carried_by(Fabric::new(1), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(1), "rdma");
     let late = RegionId(77);
     pair.b.transport.register(late, 64).unwrap();
     pair.b.transport.grant(late, A).unwrap();
@@ -174,7 +174,7 @@ fn a_grant_made_after_setup_reaches_the_writer() {
 
 #[test]
 fn a_renewed_grant_replaces_the_revoked_key() {
-    let mut pair = Pair::carried_by(Fabric::new(1), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(1), "rdma");
     pair.exchange(1);
     for number in 2..6u64 {
         pair.b.transport.revoke(REGION, A).unwrap();
@@ -188,7 +188,7 @@ fn a_renewed_grant_replaces_the_revoked_key() {
             let _ = pair.a.transport.write(B, REGION, 16, std::slice::from_ref(&bytes));
             pair.turn();
         }
-        pair.until_carried_by("rdma");
+        pair.until_transport_is("rdma");
     }
 }
 
@@ -215,7 +215,7 @@ fn a_peer_without_rdma_uses_tcp() {
         }
     }
 
-    assert_eq!(a.status(B).carrier, "tcp");
+    assert_eq!(a.status(B).transport, "tcp");
     b.write(A, REGION, 0, &[Bytes::from(9u64.to_le_bytes().to_vec())]).unwrap();
     while a.load(REGION, 0) != 9 {
         assert!(Instant::now() < deadline, "the write never arrived");
@@ -259,13 +259,13 @@ fn errors_of_bind_grant_and_write_name_the_remedy() {
 #[test]
 fn dropped_transports_leak_no_device_objects() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     pair.exchange(1);
     pair.a.transport.write(B, REGION, 0, &[Bytes::from(vec![1; 500_000])]).unwrap();
     pair.a.transport.flush();
     drop(pair);
 
-    // The thread of the streams frees them.
+    // The streams' background thread frees them, so we have to wait.
     let deadline = Instant::now() + DEADLINE;
     while fabric.live() != Live::default() {
         assert!(Instant::now() < deadline, "{:?}", fabric.live());
@@ -280,8 +280,8 @@ fn assert_few_attempts(pair: &Pair) {
     }
 }
 
-fn until_up_over(pair: &mut Pair, carrier: &str) {
-    pair.until_carried_by(carrier);
+fn until_up_over(pair: &mut Pair, transport: &str) {
+    pair.until_transport_is(transport);
     assert_few_attempts(pair);
 }
 
@@ -299,7 +299,7 @@ fn long_every_completion_error_leads_to_tcp_after_few_attempts() {
             let mut pair = Pair::new(fabric);
             let start = Instant::now();
             // The writer is eager, so that every connection fails soon.
-            while !(pair.a.carrier(B) == "tcp" && pair.b.carrier(A) == "tcp") {
+            while !(pair.a.transport(B) == "tcp" && pair.b.transport(A) == "tcp") {
                 assert_few_attempts(&pair);
                 assert!(start.elapsed() < DEADLINE, "status {status} after {successes}");
                 let _ = pair.a.transport.write(B, REGION, 0, &[Bytes::from_static(b"12345678")]);
@@ -312,7 +312,7 @@ fn long_every_completion_error_leads_to_tcp_after_few_attempts() {
 
 #[test]
 #[ignore = "slow"]
-fn each_card_replicates_by_rdma_or_tcp() {
+fn each_nic_replicates_by_rdma_or_tcp() {
     for profile in PROFILES {
         let fabric = Fabric::with_profile(1, *profile);
         let works = profile.reliable_connections;
@@ -343,7 +343,7 @@ fn each_card_replicates_by_rdma_or_tcp() {
 #[test]
 fn a_lost_device_returns() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     pair.exchange(1);
     pair.a.transport.write(B, REGION, 4096, &[Bytes::from(vec![7; 300_000])]).unwrap();
     pair.a.transport.flush();
@@ -359,7 +359,7 @@ fn a_lost_device_returns() {
     pair.b.transport.grant(late, A).unwrap();
 
     fabric.add_device();
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     pair.exchange(3);
     pair.a.transport.write(B, late, 0, &[Bytes::from(5u64.to_le_bytes().to_vec())]).unwrap();
     pair.until("it arrived", |pair| pair.b.transport.load(late, 0) == 5);
@@ -381,7 +381,7 @@ fn a_slow_connection_does_not_delay_the_transport() {
     let fabric = Fabric::new(1);
     let hang = fabric.hang_connections();
     let mut pair = Pair::new(fabric);
-    pair.until_carried_by("tcp");
+    pair.until_transport_is("tcp");
     pair.exchange(1);
     drop(hang);
 }
@@ -389,14 +389,14 @@ fn a_slow_connection_does_not_delay_the_transport() {
 #[test]
 fn connections_have_the_configured_service() {
     let fabric = Fabric::new(1);
-    let _pair = Pair::carried_by(fabric, "rdma");
-    assert_eq!(fabric.services(), [Service::default(); 4], "that of the host, for both channels");
+    let _pair = Pair::with_transport(fabric, "rdma");
+    assert_eq!(fabric.services(), [Service::default(); 4], "both channels use the host's default");
 
     let fabric = Fabric::new(1);
     let mut adapter = options(fabric, A, &[]).adapter;
     adapter.traffic_class = Some(40);
     let mut pair = Pair::of(fabric, crate::connected(&Fabric::library(), &adapter, 2).unwrap());
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     assert_eq!(fabric.services(), [Service { traffic_class: 40 }; 2]);
 }
 
@@ -408,7 +408,7 @@ fn iwarp_has_no_passive_followers() {
     let refused = RdmaTransport::bind(&Fabric::library(), passive).unwrap_err();
     assert!(refused.to_string().contains("iWARP"), "{refused}");
 
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     assert_eq!(pair.b.transport.grant_for_epoch(REGION, A), Err(RegionError::Lasting(REGION, A)));
 }
 
@@ -416,7 +416,7 @@ fn iwarp_has_no_passive_followers() {
 fn with_iwarp_messages_use_the_stream_if_the_probe_has_passed() {
     Pair::new(Fabric::with_profile(1, ERDMA)).until_messages_use("rdma");
 
-    let mut pair = Pair::carried_by(Fabric::with_profile(1, SIW), "rdma");
+    let mut pair = Pair::with_transport(Fabric::with_profile(1, SIW), "rdma");
     pair.until_messages_use("tcp");
     let reason = pair.b.transport.status(A).last_error;
     assert!(reason.contains("IBV_WR_RDMA_WRITE_WITH_IMM"), "{reason}");
@@ -429,7 +429,7 @@ fn with_iwarp_messages_use_the_stream_if_the_probe_has_passed() {
 
 #[test]
 fn with_iwarp_a_write_is_complete_after_a_read() {
-    let mut pair = Pair::carried_by(Fabric::with_profile(1, SIW), "rdma");
+    let mut pair = Pair::with_transport(Fabric::with_profile(1, SIW), "rdma");
     let reads = pair.fabric.counts().reads;
     let prompt = quorate_transport::Signaling::Prompt;
     pair.a.transport.write_inline(B, REGION, 0, &[1; 8], prompt).unwrap();
@@ -444,11 +444,11 @@ fn long_both_ends_return_to_rdma_although_one_learns_late_that_it_works() {
     for seed in 0..4 {
         let fabric = Fabric::new(seed);
         fabric.refuse_queue_pairs(true);
-        let mut pair = Pair::carried_by(fabric, "tcp");
+        let mut pair = Pair::with_transport(fabric, "tcp");
         fabric.refuse_queue_pairs(false);
 
         let deadline = Instant::now() + DEADLINE;
-        while !(pair.a.carrier(B) == "rdma" && pair.b.carrier(A) == "rdma") {
+        while !(pair.a.transport(B) == "rdma" && pair.b.transport(A) == "rdma") {
             assert!(Instant::now() < deadline, "no return to RDMA");
             for end in [&mut pair.a, &mut pair.b] {
                 let until = Instant::now() + Duration::from_millis(5);
@@ -466,7 +466,7 @@ fn long_both_ends_return_to_rdma_although_one_learns_late_that_it_works() {
 #[ignore = "slow"]
 fn a_driver_that_hangs_does_not_block_the_transport() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     let hang = fabric.hang_driver();
 
     let late = RegionId(77);
@@ -474,7 +474,7 @@ fn a_driver_that_hangs_does_not_block_the_transport() {
     pair.b.transport.grant(late, A).unwrap();
     pair.exchange(1);
     pair.a.transport.reset(B, "another epoch");
-    pair.until_carried_by("tcp");
+    pair.until_transport_is("tcp");
     pair.exchange(2);
     fabric.remove_device();
     pair.until("the device is lost", |pair| {
@@ -484,7 +484,7 @@ fn a_driver_that_hangs_does_not_block_the_transport() {
 
     drop(hang);
     fabric.add_device();
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     pair.a.transport.write(B, late, 0, &[Bytes::from(5u64.to_le_bytes().to_vec())]).unwrap();
     pair.until("it arrived", |pair| pair.b.transport.load(late, 0) == 5);
 }
@@ -492,14 +492,14 @@ fn a_driver_that_hangs_does_not_block_the_transport() {
 #[test]
 fn a_channel_uses_tcp_while_a_grant_cannot_be_registered() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     fabric.refuse_memory(true);
     pair.b.transport.register(RegionId(77), 64).unwrap();
     pair.b.transport.grant(RegionId(77), A).unwrap();
-    pair.until_carried_by("tcp");
+    pair.until_transport_is("tcp");
     assert!(pair.b.transport.status(A).last_error.contains("memlock"));
 
     fabric.refuse_memory(false);
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     assert!(pair.b.transport.regions.unregistered(A).is_empty());
 }

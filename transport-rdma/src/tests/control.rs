@@ -1,10 +1,10 @@
-//! The carrier of the control channel, and the loss of one carrier.
+//! Tests which transport the control channel uses, and what happens when RDMA or TCP fails.
 
 use super::{A, B, DEADLINE, Pair, Running};
 use crate::control::Invitation;
 use bytes::Bytes;
-use quorate_cards::fake::{Fabric, Partition};
 use quorate_consensus::NodeId;
+use quorate_nics::fake::{Fabric, Partition};
 use quorate_transport::{Channel, Event, Transport};
 use quorate_transport_tcp::PEER_TIMEOUT;
 use quorate_transport_tcp::net::TcpStream;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const DROP: SockFilter = SockFilter::new(0x06, 0, 0, 0);
 
 impl Running {
-    fn message_carrier(&self, peer: NodeId) -> &'static str {
+    fn message_transport(&self, peer: NodeId) -> &'static str {
         match self.transport.status(peer).control_up {
             false => "none",
             true if self.transport.messages_use_rdma(peer) => "rdma",
@@ -40,7 +40,7 @@ impl Running {
         self.events.iter().filter(is_end).count()
     }
 
-    /// Drops all that arrives on the TCP connections to `peer`.
+    /// Drops everything that arrives on the TCP connections to `peer`.
     fn cut_tcp(&self, peer: NodeId) -> std::io::Result<()> {
         for channel in [Channel::Control, Channel::Data] {
             let stream = self.transport.tcp.stream(peer, channel).unwrap() as &dyn Any;
@@ -59,9 +59,9 @@ impl Pair {
         pair
     }
 
-    pub(super) fn until_messages_use(&mut self, carrier: &str) {
-        self.until(&format!("{carrier} carries the messages"), |pair| {
-            pair.a.message_carrier(B) == carrier && pair.b.message_carrier(A) == carrier
+    pub(super) fn until_messages_use(&mut self, transport: &str) {
+        self.until(&format!("{transport} carries the messages"), |pair| {
+            pair.a.message_transport(B) == transport && pair.b.message_transport(A) == transport
         });
     }
 
@@ -152,7 +152,7 @@ fn long_loss_of_tcp_ends_the_data_channel_if_messages_need_tcp() {
     pair.fabric.refuse_queue_pairs(true);
     pair.a.transport.tcp.reset_channel(B, Channel::Control, "a test");
     pair.until_messages_use("tcp");
-    assert_eq!(pair.a.carrier(B), "rdma");
+    assert_eq!(pair.a.transport(B), "rdma");
 
     pair.cut_tcp().unwrap();
     pair.until("the data channel is down", |pair| pair.ended_epochs(Channel::Data) > 0);

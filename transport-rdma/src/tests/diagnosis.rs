@@ -3,7 +3,7 @@
 use crate::AdapterOptions;
 use crate::diagnosis::diagnose_with;
 use crate::fence_test::{Fence, run};
-use quorate_cards::fake::Fabric;
+use quorate_nics::fake::Fabric;
 
 fn options(fabric: &Fabric) -> AdapterOptions {
     AdapterOptions { device: Some(fabric.name().to_owned()), ..AdapterOptions::default() }
@@ -39,7 +39,7 @@ fn long_a_diagnosis_lists_devices_and_problems() {
     );
 
     let text: String = found.lines.iter().map(|line| line.text.clone() + "\n").collect();
-    for expected in ["(RoCE v2)", "path MTU 4096", "can be pinned", "inline data of 512 bytes"] {
+    for expected in ["(RoCE v2)", "path MTU 4096", "can pin", "512 bytes of inline data"] {
         assert!(text.contains(expected), "{expected}: {text}");
     }
 

@@ -1,18 +1,18 @@
-//! Behaviors in which real drivers differ. `tests/cards/README.md` has their sources.
+//! Behaviors in which real drivers differ. `tests/nics/README.md` has their sources.
 
 use super::{A, B, Pair, REGION, boxed, endpoints, options};
 use crate::Adapter;
 use crate::diagnosis::diagnose_with;
 use bytes::Bytes;
-use quorate_cards::fake::Fabric;
-use quorate_cards::profiles::{BNXT_RE, EFA, IRDMA, MANA, PROFILES, Profile};
 use quorate_ffi::verbs::{ConnectOptions, Connection, Poster, QueuePair, Remote};
+use quorate_nics::fake::Fabric;
+use quorate_nics::profiles::{BNXT_RE, EFA, IRDMA, MANA, PROFILES, Profile};
 use quorate_transport::{Signaling, Transport, conformance, row::VOTE_BYTES};
 use std::time::Duration;
 
 /// Sends short and long writes and lets both ends sleep, none of which may cause a fallback.
 fn assert_stays_on_rdma(profile: Profile) {
-    let mut pair = Pair::carried_by(Fabric::with_profile(1, profile), "rdma");
+    let mut pair = Pair::with_transport(Fabric::with_profile(1, profile), "rdma");
     for number in 1..=5 {
         let pieces = vec![Bytes::from(vec![7; 999]); 40];
         pair.a.transport.write(B, REGION, 64, &pieces).unwrap();
@@ -50,7 +50,7 @@ fn a_nic_with_random_features_stays_on_rdma_or_names_what_it_lacks() {
             }
         };
         let fabric = Fabric::with_profile(seed, profile);
-        let pair = Pair::carried_by(fabric, "tcp");
+        let pair = Pair::with_transport(fabric, "tcp");
         for link in [pair.a.transport.status(B), pair.b.transport.status(A)] {
             assert!(link.last_error.contains(missing), "{link:?} with {profile:?}");
         }
@@ -80,7 +80,7 @@ fn a_fallback_fails_the_conformance_suite() {
 #[test]
 fn votes_are_inline_on_intel_and_broadcom() {
     for profile in [IRDMA, BNXT_RE] {
-        let mut pair = Pair::carried_by(Fabric::with_profile(1, profile), "rdma");
+        let mut pair = Pair::with_transport(Fabric::with_profile(1, profile), "rdma");
         pair.exchange(1);
         let transport = &mut pair.a.transport;
         let before = transport.statistics().inline_writes;

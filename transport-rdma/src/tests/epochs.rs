@@ -1,13 +1,14 @@
-//! Grants for one epoch of a channel: their start, their end, and late writes.
+//! Tests grants that last for one epoch of a channel: how they start, how they end, and what
+//! happens to late writes.
 
 use super::{A, B, DEADLINE, Pair, REGION, Running};
 use crate::regions::{Grant, GrantState};
 use bytes::Bytes;
-use quorate_cards::fake::{Fabric, Partition};
+use quorate_nics::fake::{Fabric, Partition};
 use quorate_transport::{Channel, Event, RegionError, RegionId, Transport};
 use std::time::{Duration, Instant};
 
-/// Region of the second end, which the first one writes.
+/// The second end's region, which the first end writes to.
 const RING: RegionId = RegionId(77);
 const RING_BYTES: usize = 64 << 10;
 /// Long enough for every write in flight to land.
@@ -17,7 +18,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(50);
 fn pair_with_ring(seed: u64) -> Pair {
     let mut pair = Pair::new(Fabric::new(seed));
     pair.b.transport.register(RING, RING_BYTES).unwrap();
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     pair
 }
 
@@ -92,8 +93,8 @@ fn a_new_epoch_starts_without_a_grant_and_gets_a_new_key() {
         end.transport.reset(peer, "another epoch");
         pair.until("the next epoch is up", |pair| {
             pair.a.transport.statistics().rdma_channels > before
-                && pair.a.carrier(B) == "rdma"
-                && pair.b.carrier(A) == "rdma"
+                && pair.a.transport(B) == "rdma"
+                && pair.b.transport(A) == "rdma"
         });
 
         let downs_a = downs(&pair.a);
@@ -121,8 +122,8 @@ fn a_grant_for_an_epoch_that_has_ended_has_no_effect() {
 
     pair.until("the next epoch is up", |pair| {
         pair.a.transport.statistics().rdma_channels > before
-            && pair.a.carrier(B) == "rdma"
-            && pair.b.carrier(A) == "rdma"
+            && pair.a.transport(B) == "rdma"
+            && pair.b.transport(A) == "rdma"
     });
 
     write(&mut pair, 2);
@@ -202,8 +203,8 @@ fn write_with_old_key(pair: &mut Pair, old: Grant) -> Vec<u8> {
     pair.b.transport.reset(A, "another epoch");
     pair.until("the next epoch is up", |pair| {
         pair.a.transport.statistics().rdma_channels > before
-            && pair.a.carrier(B) == "rdma"
-            && pair.b.carrier(A) == "rdma"
+            && pair.a.transport(B) == "rdma"
+            && pair.b.transport(A) == "rdma"
     });
 
     pair.a.transport.peers[0].link_mut().unwrap().add_grant(old);
@@ -251,8 +252,8 @@ fn a_revoked_grant_cannot_be_renewed_in_the_same_epoch() {
     pair.until("the write has ended the epoch, and the next one is up", |pair| {
         downs(&pair.a) > downs_before
             && pair.a.transport.statistics().rdma_channels > built
-            && pair.a.carrier(B) == "rdma"
-            && pair.b.carrier(A) == "rdma"
+            && pair.a.transport(B) == "rdma"
+            && pair.b.transport(A) == "rdma"
     });
 
     assert_eq!(pair.b.transport.load(RING, 0), 1);
@@ -284,7 +285,7 @@ fn a_grant_for_an_epoch_replaces_a_lasting_one() {
     assert!(!pair.fabric.has_region(epoch.key));
 
     // A lasting grant that follows one for an epoch survives the epoch.
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     pair.b.transport.grant_for_epoch(RING, A).unwrap();
     let epoch = known_grant(&mut pair);
     pair.b.transport.grant(RING, A).unwrap();
@@ -298,7 +299,7 @@ fn grants_for_an_epoch_exist_over_rdma_only() {
     fabric.refuse_queue_pairs(true);
     let mut pair = Pair::new(fabric);
     pair.b.transport.register(RING, RING_BYTES).unwrap();
-    pair.until_carried_by("tcp");
+    pair.until_transport_is("tcp");
     let result = pair.b.transport.grant_for_epoch(RING, A);
     assert_eq!(result, Err(RegionError::Lasting(RING, A)));
     pair.b.transport.grant(RING, A).unwrap();
@@ -306,7 +307,7 @@ fn grants_for_an_epoch_exist_over_rdma_only() {
     pair.until("it arrived over TCP", |pair| pair.b.transport.load(RING, 0) == 1);
 
     fabric.refuse_queue_pairs(false);
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
 
     // This write is queued before the owner has granted the epoch. It must not use the lasting
     // grant.
@@ -364,7 +365,7 @@ fn long_an_eager_writer_over_tcp_succeeds_after_an_epoch_over_rdma() {
         pair.a.transport.peers[0].rdma_failed("network failure", Duration::ZERO);
         pair.a.transport.reset(B, "another epoch");
         until_an_eager_writer_succeeds(&mut pair, number);
-        pair.until_carried_by("rdma");
+        pair.until_transport_is("rdma");
         pair.b.transport.grant_for_epoch(RING, A).unwrap();
     }
 }
@@ -400,7 +401,7 @@ fn long_fault_failed_deregistration_disables_rdma_to_the_peer() {
         assert!(pair.fabric.has_region(grant.key), "the region is not registered");
         let last_error = |pair: &Pair| pair.b.transport.status(A).last_error;
         pair.until("both ends use TCP", |pair| {
-            pair.a.carrier(B) == "tcp" && pair.b.carrier(A) == "tcp"
+            pair.a.transport(B) == "tcp" && pair.b.transport(A) == "tcp"
         });
         let error = last_error(&pair);
         assert!(error.contains("cannot deregister 65536 bytes of memory"), "{error}");
@@ -415,7 +416,7 @@ fn long_fault_failed_deregistration_disables_rdma_to_the_peer() {
         let end = Instant::now() + Duration::from_millis(2500);
         while Instant::now() < end {
             pair.turn();
-            assert_ne!(pair.b.carrier(A), "rdma");
+            assert_ne!(pair.b.transport(A), "rdma");
         }
         let error = last_error(&pair);
         assert!(error.contains("until this replica restarts"), "{error}");
@@ -429,7 +430,7 @@ fn fault_failed_queue_pair_destruction_is_covered_by_deregistration() {
     pair.b.transport.reset(A, "another epoch");
     pair.fabric.fail_destruction(false);
     assert!(!pair.fabric.has_region(grant.key));
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
 }
 
 #[test]
@@ -443,7 +444,7 @@ fn fault_failure_of_both_fences_stops_the_replica() {
 
 #[test]
 fn failure_of_both_fences_does_not_stop_a_replica_whose_votes_are_rows() {
-    let mut pair = Pair::carried_by(Fabric::new(16), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(16), "rdma");
     pair.fabric.fail_destruction(true);
     pair.fabric.fail_deregistration(true);
     pair.b.transport.revoke(REGION, A).unwrap();
@@ -467,17 +468,17 @@ fn a_grant_that_is_revoked_during_its_registration_admits_no_write() {
 
 #[test]
 fn a_revocation_ends_the_connection_if_a_registration_could_revive_an_old_key() {
-    let mut pair = Pair::carried_by(Fabric::new(18), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(18), "rdma");
     pair.b.transport.revoke(REGION, A).unwrap();
     pair.b.transport.grant(REGION, A).unwrap();
-    assert_eq!(pair.b.carrier(A), "rdma");
+    assert_eq!(pair.b.transport(A), "rdma");
     pair.b.transport.revoke(REGION, A).unwrap();
-    assert_eq!(pair.b.carrier(A), "none");
+    assert_eq!(pair.b.transport(A), "none");
 }
 
 #[test]
 fn writes_wait_while_a_renewed_grant_is_registered() {
-    let mut pair = Pair::carried_by(Fabric::new(19), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(19), "rdma");
     pair.b.transport.revoke(REGION, A).unwrap();
     let hang = pair.fabric.hang_driver();
     pair.b.transport.grant(REGION, A).unwrap();

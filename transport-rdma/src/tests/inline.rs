@@ -1,8 +1,8 @@
-//! Short writes that are posted at once, most of them without a completion of their own.
+//! Tests short writes, which are posted immediately and mostly have no completion of their own.
 
 use super::{B, Pair, REGION};
 use bytes::Bytes;
-use quorate_cards::fake::{Fabric, Partition};
+use quorate_nics::fake::{Fabric, Partition};
 use quorate_transport::{Event, OpNumber, Signaling, Transport};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn is_completed(pair: &Pair, op: OpNumber) -> bool {
 
 #[test]
 fn a_lazy_write_completes_without_a_later_one() {
-    let mut pair = Pair::carried_by(Fabric::new(1), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(1), "rdma");
     let op = write(&mut pair, 7, Signaling::Lazy);
     pair.until("it completes", |pair| is_completed(pair, op));
     assert_eq!(pair.a.transport.statistics().pulse_reads, 0, "it did not wait for the pulse");
@@ -27,7 +27,7 @@ fn a_lazy_write_completes_without_a_later_one() {
 
 #[test]
 fn a_prompt_write_completes_when_it_has_landed_and_not_before() {
-    let mut pair = Pair::carried_by(Fabric::new(2), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(2), "rdma");
     pair.fabric.set_pace(0);
     let op = write(&mut pair, 7, Signaling::Prompt);
     pair.a.turn();
@@ -41,7 +41,7 @@ fn a_prompt_write_completes_when_it_has_landed_and_not_before() {
 
 #[test]
 fn writes_keep_their_order_beyond_the_send_queue_and_among_queued_ones() {
-    let mut pair = Pair::carried_by(Fabric::new(3), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(3), "rdma");
     pair.fabric.set_pace(0);
     let mut last = OpNumber(0);
     for number in 1..=2_000u64 {
@@ -70,7 +70,7 @@ fn writes_keep_their_order_beyond_the_send_queue_and_among_queued_ones() {
 
 #[test]
 fn an_unsignaled_write_wakes_a_peer_that_blocks_before_it_lands() {
-    let mut pair = Pair::carried_by(Fabric::new(4), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(4), "rdma");
     pair.fabric.set_pace(0);
     let probes = pair.fabric.counts().immediates;
     write(&mut pair, 7, Signaling::Lazy);
@@ -85,7 +85,7 @@ fn an_unsignaled_write_wakes_a_peer_that_blocks_before_it_lands() {
 
 #[test]
 fn a_silent_device_is_detected_although_no_write_is_signaled() {
-    let mut pair = Pair::carried_by(Fabric::new(5), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(5), "rdma");
     pair.fabric.partition(Partition::Silent);
     write(&mut pair, 7, Signaling::Lazy);
     while pair.a.last_down().is_none() {

@@ -3,8 +3,8 @@
 use super::{A, B, DEADLINE, Pair, REGION, Running, options};
 use crate::RdmaTransport;
 use bytes::Bytes;
-use quorate_cards::fake::{Fabric, Partition};
 use quorate_consensus::{Incarnation, NodeId};
+use quorate_nics::fake::{Fabric, Partition};
 use quorate_transport::{Channel, Event, PostError, Transport};
 use std::time::Instant;
 
@@ -25,7 +25,7 @@ impl Running {
 #[test]
 fn a_removed_peer_is_fenced_and_returns_over_rdma_when_added_again() {
     let fabric = Fabric::new(1);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     pair.exchange(1);
     let first = pair.b.epoch(A);
 
@@ -50,12 +50,12 @@ fn a_removed_peer_is_fenced_and_returns_over_rdma_when_added_again() {
     let refused = pair.b.transport.write(A, REGION, 0, &[Bytes::from_static(b"x")]);
     assert_eq!(refused, Err(PostError::Unknown(A)));
 
-    pair.until("the channel is down at the other end", |pair| pair.a.carrier(B) == "none");
+    pair.until("the channel is down at the other end", |pair| pair.a.transport(B) == "none");
 
     // The end with the higher ID dials, so it needs the address.
     let of_a = pair.a.transport.local_addr().to_string();
     pair.b.transport.add_peer(A, &of_a).unwrap();
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     assert_ne!(pair.b.epoch(A), first, "the epoch has not changed");
     pair.exchange(2);
 }
@@ -63,7 +63,7 @@ fn a_removed_peer_is_fenced_and_returns_over_rdma_when_added_again() {
 #[test]
 fn adding_and_removing_a_peer_does_not_affect_other_channels() {
     let fabric = Fabric::new(2);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     pair.exchange(1);
     let epochs = (pair.a.epoch(B), pair.b.epoch(A));
 
@@ -79,7 +79,7 @@ fn adding_and_removing_a_peer_does_not_affect_other_channels() {
     pair.a.transport.add_peer(C, &of_third).unwrap();
 
     let deadline = Instant::now() + DEADLINE;
-    while !(pair.a.carrier(C) == "rdma" && third.carrier(A) == "rdma") {
+    while !(pair.a.transport(C) == "rdma" && third.transport(A) == "rdma") {
         assert!(Instant::now() < deadline, "{:?}", pair.a.transport.status(C));
         pair.turn();
         third.turn();
@@ -116,14 +116,14 @@ fn removing_a_peer_during_setup_releases_its_queue_pair() {
     fabric.partition(Partition::None);
     pair.a.transport.add_peer(B, "").unwrap();
     pair.b.transport.add_peer(A, &pair.a.transport.local_addr().to_string()).unwrap();
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     pair.exchange(1);
 }
 
 #[test]
 fn repeated_removal_leaks_no_device_objects() {
     let fabric = Fabric::new(4);
-    let mut pair = Pair::carried_by(fabric, "rdma");
+    let mut pair = Pair::with_transport(fabric, "rdma");
     pair.exchange(1);
     let live = fabric.live();
     let of_a = pair.a.transport.local_addr().to_string();
@@ -141,8 +141,8 @@ fn repeated_removal_leaks_no_device_objects() {
 
         pair.until("the channel is idle and uses RDMA", |pair| {
             let idle = |end: &Running, peer| end.transport.status(peer).queued_bytes == 0;
-            pair.a.carrier(B) == "rdma"
-                && pair.b.carrier(A) == "rdma"
+            pair.a.transport(B) == "rdma"
+                && pair.b.transport(A) == "rdma"
                 && idle(&pair.a, B)
                 && idle(&pair.b, A)
                 && pair.fabric.live() == live

@@ -1,7 +1,7 @@
 use crate::{AdapterOptions, RdmaOptions, RdmaTransport, connected};
 use bytes::Bytes;
-use quorate_cards::fake::Fabric;
 use quorate_consensus::NodeId;
+use quorate_nics::fake::Fabric;
 use quorate_transport::{Channel, Event, RegionId, Transport, conformance};
 use quorate_transport_tcp::TcpOptions;
 use std::time::{Duration, Instant};
@@ -41,9 +41,9 @@ impl Running {
         })
     }
 
-    fn carrier(&self, peer: NodeId) -> &'static str {
+    fn transport(&self, peer: NodeId) -> &'static str {
         let status = self.transport.status(peer);
-        if status.data_up { status.carrier } else { "none" }
+        if status.data_up { status.transport } else { "none" }
     }
 }
 
@@ -71,9 +71,9 @@ impl Pair {
         Self { fabric, a, b }
     }
 
-    fn carried_by(fabric: &'static Fabric, carrier: &str) -> Self {
+    fn with_transport(fabric: &'static Fabric, transport: &str) -> Self {
         let mut pair = Self::new(fabric);
-        pair.until_carried_by(carrier);
+        pair.until_transport_is(transport);
         pair.until("the control channel is up", |pair| {
             pair.a.transport.status(B).control_up && pair.b.transport.status(A).control_up
         });
@@ -94,9 +94,9 @@ impl Pair {
         }
     }
 
-    fn until_carried_by(&mut self, carrier: &str) {
-        self.until(&format!("{carrier} carries the channel"), |pair| {
-            pair.a.carrier(B) == carrier && pair.b.carrier(A) == carrier
+    fn until_transport_is(&mut self, transport: &str) {
+        self.until(&format!("{transport} carries the channel"), |pair| {
+            pair.a.transport(B) == transport && pair.b.transport(A) == transport
         });
     }
 
@@ -145,7 +145,7 @@ fn conformance_on_a_fake_device() {
 #[test]
 #[ignore = "slow"]
 fn conformance_on_a_fake_iwarp_device() {
-    let iwarp = || Fabric::with_profile(1, quorate_cards::profiles::SIW);
+    let iwarp = || Fabric::with_profile(1, quorate_nics::profiles::SIW);
     conformance::run(&mut |count| boxed(endpoints(iwarp(), count))).assert_passed();
 }
 

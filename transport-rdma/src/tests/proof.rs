@@ -1,4 +1,4 @@
-//! Proofs of the fence: when they are made, stored, reused and rejected.
+//! Tests when fence proofs are created, saved, reused and rejected.
 
 use super::{A, Pair, REGION};
 use crate::fence_test::{Fence, Finding};
@@ -6,7 +6,7 @@ use crate::proof::{
     FenceProof, PROOF_BYTES, PROOF_FILE, PROOF_ROUNDS, ProofError, judge, prove_in,
 };
 use crate::{Adapter, AdapterOptions, connected};
-use quorate_cards::fake::Fabric;
+use quorate_nics::fake::Fabric;
 use quorate_transport::{RegionError, Transport};
 use std::path::Path;
 
@@ -40,10 +40,10 @@ fn long_a_proof_is_valid_for_one_boot_device_and_address() {
     let kept = std::fs::read_to_string(&file).unwrap();
     let address = kept.replace(&other.address().to_string(), "127.0.0.2");
     let reset = kept.replace("instance 0", "instance 1");
-    for damaged in [&kept[..kept.len() - 3], &address, &reset, ""] {
-        assert_ne!(damaged, kept);
-        std::fs::write(&file, damaged).unwrap();
-        assert_eq!(rounds(other, &home, "second").unwrap(), ALL, "{damaged:?}");
+    for corrupted in [&kept[..kept.len() - 3], &address, &reset, ""] {
+        assert_ne!(corrupted, kept);
+        std::fs::write(&file, corrupted).unwrap();
+        assert_eq!(rounds(other, &home, "second").unwrap(), ALL, "{corrupted:?}");
     }
 
     std::fs::write(&file, [0xff, 0xfe]).unwrap();
@@ -77,22 +77,22 @@ fn long_a_device_that_returns_is_used_after_its_own_test() {
     let fence_proof = FenceProof::StoredIn(home.path().to_owned());
     let adapter = AdapterOptions { fence_proof, ..options(fabric) };
     let mut pair = Pair::of(fabric, connected(&Fabric::library(), &adapter, 2).unwrap());
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     assert!(home.path().join(PROOF_FILE).exists());
 
     fabric.remove_device();
-    pair.until_carried_by("tcp");
+    pair.until_transport_is("tcp");
     fabric.break_fence(4);
     fabric.add_device();
     pair.until("the returned device failed its test", |pair| {
-        assert_eq!(pair.b.carrier(A), "tcp", "a device with a broken fence is in use");
-        pair.b.transport.status(A).last_error.contains("the fence of")
+        assert_eq!(pair.b.transport(A), "tcp", "a device with a broken fence is in use");
+        pair.b.transport.status(A).last_error.contains("failed the fence test")
     });
     let granted = pair.b.transport.grant_for_epoch(REGION, A);
     assert_eq!(granted, Err(RegionError::Lasting(REGION, A)));
 
     fabric.break_fence(0);
-    pair.until_carried_by("rdma");
+    pair.until_transport_is("rdma");
     assert_eq!(pair.b.transport.grant_for_epoch(REGION, A), Ok(()));
 }
 

@@ -3,8 +3,8 @@
 use super::{DEADLINE, REGION, Running};
 use crate::{AdapterOptions, STAGING_BYTES, connected};
 use bytes::Bytes;
-use quorate_cards::fake::Fabric;
 use quorate_consensus::NodeId;
+use quorate_nics::fake::Fabric;
 use quorate_transport::Transport;
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,7 @@ impl Group {
 
         let mut group = Self { writer: ends.next().unwrap(), readers: ends.collect() };
         group.until("the channels are up", |Self { writer, .. }| {
-            writer.transport.peers().iter().all(|peer| writer.carrier(*peer) == "rdma")
+            writer.transport.peers().iter().all(|peer| writer.transport(*peer) == "rdma")
         });
         group
     }
@@ -46,7 +46,7 @@ impl Group {
         }
     }
 
-    /// Writes `value` to a peer, behind a header of its own, as a ring does.
+    /// Writes `value` to a peer with its own header in front, as a ring does.
     fn write(&mut self, peer: NodeId, value: &Bytes) {
         let pieces = [Bytes::from(vec![0; 40]), value.clone()];
         self.writer.transport.write(peer, REGION, 0, &pieces).unwrap();

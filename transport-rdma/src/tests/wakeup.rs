@@ -1,10 +1,11 @@
-//! Wake-ups: every write ends `park` of its receiver, although a one-sided write causes no event.
+//! Tests that every write makes the receiver's `park` return, even though one-sided writes cause no
+//! event.
 
 use super::{A, B, Pair, REGION, Running};
 use crate::Statistics;
 use bytes::Bytes;
-use quorate_cards::fake::Fabric;
 use quorate_consensus::NodeId;
+use quorate_nics::fake::Fabric;
 use quorate_transport::{Event, Signaling, Transport};
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 const COINCIDENCES_MAX: u32 = 3;
 const ROUNDS: u64 = 300;
 
-/// Parks, and returns whether a timer of the transport had to end that, for lack of an event.
+/// Parks, and returns whether `park` only returned because one of the transport's timers expired.
 fn times_out(end: &mut Running) -> bool {
     let before = end.transport.tcp.statistics().timeouts;
     end.transport.park(Duration::from_secs(60));
@@ -59,7 +60,7 @@ fn play(mut end: Running, peer: NodeId, first: bool) -> (u32, Statistics) {
 
 #[test]
 fn no_wakeup_is_missed_when_both_ends_block() {
-    let mut pair = Pair::carried_by(Fabric::new(5), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(5), "rdma");
     pair.exchange(ROUNDS + 1);
     let Pair { a, b, .. } = pair;
 
@@ -76,7 +77,7 @@ fn no_wakeup_is_missed_when_both_ends_block() {
 
 #[test]
 fn an_end_that_does_not_block_gets_no_wakeups() {
-    let mut pair = Pair::carried_by(Fabric::new(6), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(6), "rdma");
     let probes = pair.fabric.counts().immediates;
     for number in 1..200 {
         pair.exchange(number);
@@ -88,7 +89,7 @@ fn an_end_that_does_not_block_gets_no_wakeups() {
 
 /// A pair whose packets move only by [`Fabric::step`], to test the cases of `wakeup` one by one.
 fn manual_pair() -> Pair {
-    let mut pair = Pair::carried_by(Fabric::new(7), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(7), "rdma");
     pair.exchange(1);
     pair.fabric.set_pace(0);
     pair
@@ -131,7 +132,7 @@ fn park_ends_once_when_the_peer_has_the_state() {
 
     assert!(!times_out(&mut pair.b), "the completion ended `park`");
 
-    // A timer of the transport may be due, and end one call.
+    // One of the transport's timers may be due and cut one call short.
     assert!((0..2).any(|_| times_out(&mut pair.b)), "the next `park` blocks");
     assert_eq!(pair.fabric.counts().immediates, probes);
 }
@@ -213,7 +214,7 @@ fn a_completion_that_the_caller_waits_for_ends_park() {
 
 #[test]
 fn messages_interrupt_no_end_that_polls_and_wake_one_that_blocks() {
-    let mut pair = Pair::carried_by(Fabric::new(9), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(9), "rdma");
     pair.until_messages_use("rdma");
     let exchange = |pair: &mut Pair| {
         pair.b.events.clear();
@@ -242,7 +243,7 @@ fn messages_interrupt_no_end_that_polls_and_wake_one_that_blocks() {
 
 #[test]
 fn a_slow_poller_receives_a_message_within_a_few_polls() {
-    let mut pair = Pair::carried_by(Fabric::new(8), "rdma");
+    let mut pair = Pair::with_transport(Fabric::new(8), "rdma");
     // Long enough for the sockets to count as quiet.
     for number in 1..2_000 {
         pair.exchange(number);
@@ -252,7 +253,7 @@ fn a_slow_poller_receives_a_message_within_a_few_polls() {
     pair.a.transport.flush();
     let mut events = Vec::new();
     for _ in 0..5 {
-        // The turns of a replica with a slow state machine.
+        // Simulate the event loop of a replica with a slow state machine.
         std::thread::sleep(Duration::from_millis(10));
         pair.b.transport.poll(&mut events);
     }

@@ -1,13 +1,14 @@
-//! A deposed leader continues to write: does the next leader learn of every record that it counts?
+//! Tests that when a deposed leader keeps writing, the next leader learns about every record that
+//! the old one counted as accepted.
 //!
-//! With passive followers the completion of a write counts as a vote
-//! (`docs/decisions/0023-what-a-write-completion-may-count-for.md`). Then a record whose write has
-//! completed must be in the promise that the ring's owner sends to the next leader.
+//! With passive followers, a completed write counts as a vote
+//! (`docs/internals/decisions/0023-passive-followers.md`). Every record whose write completed must
+//! therefore be included in the promise that the ring's owner sends to the next leader.
 //!
-//! In each round a writer ships records into the owner's ring without pause and counts the
-//! completions. At a random time the owner revokes the grant for this epoch, reads the ring to its
-//! end and reports the records. Then the channel starts another epoch. Two control experiments,
-//! with a late fence and with none, must show records that completed and were not reported.
+//! In each round, a writer continuously ships records into the owner's ring and counts the
+//! completions. At a random moment, the owner revokes the grant for the epoch, reads the ring to
+//! its end and reports the records it found. The channel then starts a new epoch. Two control runs,
+//! one with a late fence and one with none, must show records that completed but were not reported.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -30,11 +31,11 @@ const RING_BYTES: usize = 256 << 10;
 const PAYLOAD_BYTES_MAX: u64 = 24 << 10;
 /// The owner makes its promise after at most this many records.
 const RECORDS_MAX: u64 = 60;
-/// Duration of the check for late records after the report. The writer continues meanwhile.
+/// How long we watch for late records after the report, while the writer keeps going.
 const AFTERWARDS: Duration = Duration::from_millis(5);
 /// Epochs per pair of transports. The delay of a connection grows with each epoch.
 const EPOCHS: u32 = 5;
-/// Time limit of a round.
+/// Timeout for one round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How the owner makes its promise.
@@ -364,7 +365,7 @@ impl Owner {
         }
     }
 
-    /// Runs one turn of the event loop. Returns the epoch that has started, if any.
+    /// Runs one event loop iteration. Returns the epoch that started, if any.
     fn turn(&mut self) -> Option<Incarnation> {
         self.transport.flush();
         self.transport.poll(&mut self.events);

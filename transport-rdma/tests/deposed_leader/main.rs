@@ -5,7 +5,7 @@
 mod harness;
 
 use harness::{Finding, Promise, run};
-use quorate_cards::fake::Fabric;
+use quorate_nics::fake::Fabric;
 use quorate_transport_rdma::AdapterOptions;
 
 const ROUNDS: u32 = 40;

@@ -52,16 +52,16 @@ fn invalid_frames_end_the_epoch_with_a_reason() {
             "limit is 65536",
         ),
         (Channel::Data, |_| vec![0xff; 100], "lost its framing"),
-        (Channel::Data, |_| header(Kind::Write, 8, 1).encode(Incarnation(1)).to_vec(), "damaged"),
+        (Channel::Data, |_| header(Kind::Write, 8, 1).encode(Incarnation(1)).to_vec(), "corrupt"),
         (
             Channel::Data,
             |epoch| header(Kind::Write, u32::MAX, 1).encode(epoch).to_vec(),
-            "which has 4096",
+            "which only has 4096",
         ),
         (
             Channel::Data,
             |epoch| header(Kind::Write, 8, 2).encode(epoch).to_vec(),
-            "frame 2 where 1",
+            "expected frame 1, but received frame 2",
         ),
         (
             Channel::Data,
@@ -83,7 +83,7 @@ fn invalid_frames_end_the_epoch_with_a_reason() {
             |epoch| {
                 Header { region: RegionId(9), ..header(Kind::Write, 8, 1) }.encode(epoch).to_vec()
             },
-            "does not exist here",
+            "does not exist on this replica",
         ),
         (
             Channel::Data,
@@ -138,7 +138,7 @@ fn invalid_greetings_are_rejected_with_a_reason() {
     };
     let cases = [
         (Hello { cluster: 8, ..good }, "wrong cluster"),
-        (Hello { to: NodeId(5), ..good }, "this is replica 1, not 5"),
+        (Hello { to: NodeId(5), ..good }, "reached replica 1, but was meant for replica 5"),
         (Hello { from: NodeId(9), ..good }, "replica 9 is not a peer"),
     ];
     for (hello, expected) in cases {
@@ -220,7 +220,7 @@ fn the_writer_receives_the_reason_of_a_rejected_write() {
         a.last_down(Channel::Data).is_some()
     });
     let reason = a.last_down(Channel::Data).unwrap();
-    assert!(reason.contains("not granted"), "{reason}");
+    assert!(reason.contains("without having write access"), "{reason}");
 }
 
 fn connected() -> (Running, Running) {
@@ -374,8 +374,8 @@ fn many_writes_share_system_calls_and_acknowledgements() {
     let calls = b.transport.statistics().read_calls - before.1.read_calls;
     assert!(calls <= 3, "200 frames took {calls} reads");
 
-    // One cumulative acknowledgement instead of one per write. The last one is sent although B is
-    // blocked and has nothing else to send.
+    // Expect one cumulative acknowledgement instead of one per write. B sends the last one even
+    // though it is parked and has nothing else to send.
     until("all writes completed", || {
         b.transport.park(std::time::Duration::from_millis(1));
         a.turn();

@@ -1,5 +1,5 @@
-//! Functions for a transport that is built on this one: lent memory, side messages, watched
-//! descriptors and the reset of a single channel.
+//! Tests the hooks for transports built on top of this one: lent memory, side messages, watched
+//! descriptors and resetting a single channel.
 
 use super::{A, B, Running, endpoints, until};
 use bytes::Bytes;
@@ -86,7 +86,7 @@ fn writes_land_in_lent_memory_and_stay_within_it() {
         b.turn();
         b.last_down(Channel::Data).is_some()
     });
-    assert!(b.last_down(Channel::Data).unwrap().contains("which has 300000"));
+    assert!(b.last_down(Channel::Data).unwrap().contains("which only has 300000"));
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Network partitions on real sockets.
+//! Tests network partitions on real sockets.
 //!
-//! A socket filter drops every segment that arrives, so the kernel sees the silence of a cut link.
-//! Connection attempts get no answer either. Some kernels demand `CAP_NET_ADMIN` for such a filter.
+//! A socket filter drops every incoming segment, so to the kernel it looks as if the cable was cut.
+//! Connection attempts go unanswered too. Some kernels require `CAP_NET_ADMIN` for such a filter.
 
 use super::{A, B, Running, endpoints, until};
 use crate::{BACK_OFF_MAX, CONNECT_TIMEOUT};

@@ -42,12 +42,12 @@ fn a_peer_that_moved_is_found_at_its_configured_address() {
 
 #[test]
 fn a_second_process_with_the_same_id_is_rejected_while_the_first_is_connected() {
-    reject_second_process(None, "another process uses the replica ID 2, at 127.0.0.1:");
+    reject_second_process(None, "another process already uses replica ID 2, at 127.0.0.1:");
 }
 
 #[test]
 fn a_rejection_before_the_proof_of_the_secret_contains_no_address() {
-    reject_second_process(Some("secret"), "another process uses the replica ID 2: stop");
+    reject_second_process(Some("secret"), "another process already uses replica ID 2: stop");
 }
 
 fn reject_second_process(secret: Option<&str>, expected: &str) {
@@ -107,16 +107,16 @@ fn peers_connect_only_if_both_prove_the_same_secret() {
         if is_up(&b, A) { "up".into() } else { b.transport.status(A).last_error }
     };
     assert_eq!(connect(Some("secret"), Some("secret")), "up");
-    // The neighbouring steps of a change of the secret connect, whichever end dials.
+    // Replicas at adjacent steps of a secret rotation can connect, whichever end dials.
     for pair in ["old", "old new", "new", "newer new", "new newest"].windows(2) {
         assert_eq!(connect(Some(pair[0]), Some(pair[1])), "up");
         assert_eq!(connect(Some(pair[1]), Some(pair[0])), "up");
     }
     assert_ne!(connect(Some("old new"), Some("another")), "up");
     let error = connect(Some("secret"), Some("another"));
-    assert!(error.contains("replica 1: it has another secret"), "{error}");
+    assert!(error.contains("replica 1: it has a different secret"), "{error}");
     let error = connect(Some("secret"), None);
-    assert!(error.contains("replica 1 has a secret and this one has none"), "{error}");
+    assert!(error.contains("replica 1 requires a secret"), "{error}");
     let error = connect(None, Some("secret"));
     assert!(error.contains("replica 1 has no secret"), "{error}");
 }
@@ -135,7 +135,7 @@ fn greeting_without_a_proof_has_no_effect() {
         is_up(&a, B) && is_up(&b, A)
     });
 
-    // The process number of the member, as if an attacker had recorded it, and any proof.
+    // Use the member's process number, as if an attacker had recorded it, with a made-up proof.
     let process = b.transport.process;
     for proof in [NO_PROOF, [9; PROOF_BYTES]] {
         let channel = Channel::Control;

@@ -1,7 +1,7 @@
-//! Streams without a descriptor: pipes in memory.
+//! Tests streams that have no file descriptor, using in-memory pipes.
 //!
-//! They use every liberty of [`ByteStream`]: short reads and writes, bytes that are held until
-//! `flush`, and a wake-up only after `WouldBlock`.
+//! The pipes do everything that [`ByteStream`] permits: they make short reads and writes, buffer
+//! bytes until `flush`, and only send a wake-up after `WouldBlock`.
 
 use super::{A, B, until};
 use crate::{ByteStream, Connector, Readiness, Secret, StreamOptions, StreamTransport, Target};
@@ -74,13 +74,13 @@ impl Write for Pipe {
         if output.is_closed {
             return Err(ErrorKind::BrokenPipe.into());
         }
-        let room = self.capacity - output.flushed.len() - output.held.len();
-        if room == 0 {
+        let space = self.capacity - output.flushed.len() - output.held.len();
+        if space == 0 {
             output.publish();
             output.blocked.push(self.waker.clone().unwrap());
             return Err(ErrorKind::WouldBlock.into());
         }
-        output.held.write(&bytes[..bytes.len().min(room)])
+        output.held.write(&bytes[..bytes.len().min(space)])
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -163,7 +163,7 @@ fn options(count: u16, capacity: usize) -> impl Iterator<Item = StreamOptions<Bo
     let listeners = Listeners::default();
     (1..=count).map(NodeId).map(move |local| {
         let others = (1..=count).map(NodeId).filter(|peer| *peer != local);
-        // The host that the certificate of the tests names.
+        // The test certificate is valid for this host.
         let peers = others.map(|peer| (peer, "127.0.0.1".to_owned())).collect();
         let pipes = Pipes { local, listeners: Arc::clone(&listeners), capacity };
         StreamOptions::new(local, Box::new(pipes), peers, 7)
@@ -222,7 +222,7 @@ fn tls_rejects_an_address_that_no_certificate_can_name() {
     options.tls = Some(super::tls::tls(super::tls::REPLICA));
     options.peers = vec![(B, "/run/2.sock".into())];
     let error = StreamTransport::new(options).err().unwrap().to_string();
-    assert!(error.contains("replica 2: a certificate cannot name \"/run/2.sock\""), "{error}");
+    assert!(error.contains("replica 2: \"/run/2.sock\" is not a host name"), "{error}");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn a_wake_up_repeats_a_connect_that_would_have_blocked() {
     ends[1].poll(&mut Vec::new());
     assert_eq!(ends[1].status(A).last_error, "");
 
-    // These turns end long before the timer would repeat the call.
+    // This loop finishes long before the timer would retry the call.
     for _ in 0..20 {
         for end in &mut ends {
             end.park(Duration::ZERO);

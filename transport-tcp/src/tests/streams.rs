@@ -180,11 +180,11 @@ proptest! {
     fn corruption_causes_no_panic_and_no_access_to_other_regions(
         payloads in payloads(),
         lengths in lengths(),
-        damage in prop::collection::vec((any::<prop::sample::Index>(), 1u8..=255), 1..10),
+        corruption in prop::collection::vec((any::<prop::sample::Index>(), 1u8..=255), 1..10),
         channel in prop_oneof![Just(Channel::Data), Just(Channel::Control)],
     ) {
         let (mut stream, ..) = frames(channel, &payloads);
-        for (at, flip) in damage {
+        for (at, flip) in corruption {
             let at = at.index(stream.len());
             stream[at] ^= flip;
         }

@@ -52,8 +52,8 @@ fn long_conformance_of_encrypted_connections() {
         for local in &ids {
             let others: Vec<NodeId> = ids.iter().copied().filter(|peer| peer != local).collect();
             let mut options = options(*local, &others, 7);
-            // A replica dials those with lower IDs. The certificates of the others must name their
-            // host.
+            // A replica dials its peers with lower IDs, but also checks the others' certificates
+            // against their addresses.
             options.peers.iter_mut().for_each(|(_, address)| *address = "127.0.0.1:1".into());
             for ((_, address), end) in options.peers.iter_mut().zip(&ends) {
                 *address = end.local_addr().to_string();
@@ -69,7 +69,7 @@ fn long_conformance_of_encrypted_connections() {
 #[test]
 fn peers_without_a_certificate_of_the_ca_for_their_host_are_rejected() {
     let connect = |a: Option<Tls>, b: Option<Tls>| {
-        // The certificate of the CA names another host.
+        // The certificate is signed by the right CA, but for a different host.
         let options_a =
             TcpOptions { tls: a, peers: vec![(B, "127.0.0.9:1".into())], ..options(A, &[], 7) };
         let mut a = Running::new(TcpTransport::bind(options_a).unwrap());

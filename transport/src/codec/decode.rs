@@ -1,4 +1,5 @@
-//! Decoding of [`Message`]s. Invalid input causes no panic, and no allocation beyond its own size.
+//! Decodes [`Message`]s. Invalid input never causes a panic, or an allocation larger than the input
+//! itself.
 
 use super::{
     ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, VERSION, kind,
@@ -14,31 +15,50 @@ use quorate_consensus::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The message is longer than [`MESSAGE_BYTES_MAX`].
-    #[error("a message of {0} bytes is too long: at most {MESSAGE_BYTES_MAX}")]
+    #[error(
+        "the peer sent a message of {0} bytes, but the limit is {MESSAGE_BYTES_MAX}; the peer is \
+         faulty"
+    )]
     TooLong(usize),
     /// The message ends too early.
-    #[error("the message is cut short")]
+    #[error("the peer sent a truncated message; the peer or the connection is faulty")]
     Truncated,
-    /// There are bytes behind the end of the message.
-    #[error("{0} bytes follow the end of the message")]
+    /// There are extra bytes after the end of the message.
+    #[error(
+        "the peer sent a message with {0} unexpected bytes at the end; the peer or the connection \
+         is faulty"
+    )]
     Trailing(usize),
     /// The magic number does not match.
-    #[error("not a message of this protocol")]
+    #[error("received data that is not a Quorate message; the peer or the connection is faulty")]
     Magic,
-    /// An incompatible version wrote the message.
-    #[error("message version {0} is not supported: this program reads version {VERSION}")]
+    /// An incompatible release wrote the message.
+    #[error(
+        "the peer uses message version {0}, but this release only reads version {VERSION}; run \
+         compatible releases on all replicas"
+    )]
     Version(u8),
     /// The message type is unknown.
-    #[error("unknown message type {0}")]
+    #[error(
+        "the peer sent the unknown message type {0}; it may be running an incompatible release"
+    )]
     Kind(u8),
-    /// The message is damaged.
-    #[error("the checksum of the message does not match")]
+    /// The message is corrupt.
+    #[error(
+        "received a corrupt message (checksum mismatch); if this keeps happening, check the \
+         network and both hosts' memory"
+    )]
     Checksum,
-    /// A value is damaged, in transit or where it was stored.
-    #[error("the checksum of the value for slot {0} does not match")]
+    /// A value was corrupted, either in transit or where it was stored.
+    #[error(
+        "received a corrupt value for slot {0} (checksum mismatch); if this keeps happening, \
+         check the network and the peer's disk and memory"
+    )]
     ValueChecksum(Slot),
     /// A field has an invalid value.
-    #[error("malformed message: {0}")]
+    #[error(
+        "the peer sent a malformed message ({0}); it is faulty or running an incompatible release"
+    )]
     Malformed(&'static str),
 }
 
@@ -90,7 +110,7 @@ pub(super) fn checksum(bytes: &[u8]) -> u64 {
     checksum::seeded(word64(bytes, 0), &bytes[PREFIX_BYTES..])
 }
 
-/// A position in the fixed part, and one in the payloads behind it.
+/// Tracks our position in the fixed part and in the payloads that follow it.
 struct Cursor {
     message: Bytes,
     at: usize,
@@ -106,7 +126,7 @@ impl Cursor {
         match u16::try_from(self.u64()?) {
             Ok(0) if slot == Slot::ZERO && digest == 0 => Ok(None),
             Ok(protocol) if slot > Slot::ZERO => Ok(Some(Origin { slot, digest, protocol })),
-            _ => Err(DecodeError::Malformed("an invalid origin")),
+            _ => Err(DecodeError::Malformed("invalid backup origin")),
         }
     }
 
@@ -216,7 +236,8 @@ impl Cursor {
 
     fn member_change(&mut self) -> Result<MemberChange, DecodeError> {
         let text = |bytes: &[u8]| {
-            String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Malformed("an address"))
+            String::from_utf8(bytes.to_vec())
+                .map_err(|_| DecodeError::Malformed("an address is not valid UTF-8"))
         };
         let kind = self.take(1)?[0];
         let old = self.node()?;
@@ -232,7 +253,7 @@ impl Cursor {
             (3, _) => Ok(MemberChange::Replace { old, new: address }),
             (4, 0) => Ok(MemberChange::Move(address)),
             (5, _) if !has_address => Ok(MemberChange::Remove(old)),
-            _ => Err(DecodeError::Malformed("a change of a member")),
+            _ => Err(DecodeError::Malformed("invalid membership change")),
         }
     }
 
@@ -270,7 +291,7 @@ impl Cursor {
         match self.take(1)?[0] {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(DecodeError::Malformed("a flag that is neither 0 nor 1")),
+            _ => Err(DecodeError::Malformed("a flag is neither 0 nor 1")),
         }
     }
 
@@ -280,7 +301,8 @@ impl Cursor {
         rest
     }
 
-    /// The number of items of `each` bytes that follow. It is checked before anything is allocated.
+    /// Reads the number of `each`-byte items that follow, and validates it before anything is
+    /// allocated.
     fn count(&mut self, each: usize) -> Result<usize, DecodeError> {
         let count = self.u32()? as usize;
         if (self.end - self.at) / each < count {
@@ -305,7 +327,7 @@ impl Cursor {
             let slot = self.slot()?;
             let ballot = self.ballot()?;
             let kind = u8::try_from(self.u32()?).ok().and_then(ValueKind::from_u8);
-            let kind = kind.ok_or(DecodeError::Malformed("a value of an unknown kind"))?;
+            let kind = kind.ok_or(DecodeError::Malformed("unknown kind of value"))?;
             let length = self.u32()? as usize;
             let checksum = self.u64()?;
             let bytes = self.payload(length)?;
@@ -313,8 +335,8 @@ impl Cursor {
                 return Err(DecodeError::ValueChecksum(slot));
             }
 
-            // A state machine may keep a large value for good (`Value::LARGE_BYTES`), which must
-            // not keep the whole message in memory. It copies a small one.
+            // A state machine may keep a large value indefinitely (`Value::LARGE_BYTES`), and that
+            // must not pin the whole message in memory. State machines copy small values anyway.
             let needs_copy = length >= Value::LARGE_BYTES && self.message.len() > 2 * length;
             let bytes = if needs_copy { Bytes::copy_from_slice(&bytes) } else { bytes };
             entries.push(Entry {

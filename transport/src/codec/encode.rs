@@ -1,4 +1,4 @@
-//! Encoding of [`Message`]s.
+//! Encodes [`Message`]s.
 
 use super::{
     ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, VERSION, kind,
@@ -6,10 +6,11 @@ use super::{
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::{Ballot, Entry, MemberChange, Message, Origin, Run};
 
-/// The message is too long to be decoded: an error of the caller.
+/// The message is too long for the receiver to decode. This is a bug in the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "a message of {length} bytes is longer than {MESSAGE_BYTES_MAX}: make it from fewer entries"
+    "cannot send a message of {length} bytes, because the limit is {MESSAGE_BYTES_MAX}; this is a \
+     bug in the sender, which must put fewer entries into each message"
 )]
 pub struct EncodeError {
     /// The length of the message.
@@ -19,7 +20,7 @@ pub struct EncodeError {
 /// Appends the encoding of `message` to `into`.
 ///
 /// # Errors
-/// [`EncodeError`] if it is longer than [`MESSAGE_BYTES_MAX`]: nothing was appended.
+/// [`EncodeError`] if it is longer than [`MESSAGE_BYTES_MAX`]. Nothing is appended in that case.
 pub fn encode(message: &Message, into: &mut BytesMut) -> Result<(), EncodeError> {
     let length = encoded_len(message);
     if length > MESSAGE_BYTES_MAX {
@@ -250,8 +251,8 @@ fn put_table(into: &mut BytesMut, entries: &[Entry]) {
     }
 }
 
-/// The kind, the member that leaves, the one that stays, the length of its peer address, and both
-/// addresses. What a kind does not have is 0 or empty.
+/// Writes the kind of change, the member that leaves, the member that stays, the length of its peer
+/// address, and both addresses. Fields that do not apply to a kind are 0 or empty.
 fn put_member_change(change: &MemberChange, into: &mut BytesMut) {
     into.put_u8(match change {
         MemberChange::Learner(_) => 1,

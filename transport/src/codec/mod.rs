@@ -1,6 +1,6 @@
-//! The encoding of [`Message`](quorate_consensus::Message)s on the control channel.
+//! The wire format for [`Message`](quorate_consensus::Message)s on the control channel.
 //!
-//! Little endian. Every message is
+//! All numbers are little endian. Every message has this layout:
 //!
 //! | at | field |
 //! | --- | --- |
@@ -11,8 +11,8 @@
 //! | … | the payloads of the values in the table, one after the other |
 //!
 //! The checksum covers everything except the payloads. Each payload has its own checksum, which its
-//! proposer computed. Decoding verifies all checksums and copies nothing: values are slices of the
-//! message.
+//! proposer computed. Decoding verifies all checksums and avoids copying, so most values are slices
+//! of the message.
 
 mod decode;
 mod encode;

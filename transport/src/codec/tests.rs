@@ -268,7 +268,7 @@ fn invalid_counts_are_rejected_before_an_allocation() {
 }
 
 #[test]
-fn the_error_of_a_damaged_value_contains_its_slot() {
+fn the_error_of_a_corrupt_value_contains_its_slot() {
     let bytes = Bytes::from_static(b"hello");
     let value = Value::new(ValueKind::Commands, bytes);
     let entry = Entry { slot: Slot(9), ballot: Ballot::ZERO, value };

@@ -12,37 +12,45 @@ pub(super) type Scenario = fn(&mut Network<'_>) -> Outcome;
 
 pub(super) const ALL: &[(&str, Scenario)] = &[
     ("messages arrive complete and in order", messages_in_order),
-    ("messages: the empty one and 8 MiB", messages_of_extreme_sizes),
-    ("writes take effect in post order", writes_in_order),
+    ("messages: an empty message and an 8 MiB message both arrive", messages_of_extreme_sizes),
+    ("writes take effect in the order in which they were posted", writes_in_order),
     ("writes: pieces are joined without a gap", pieces_are_joined),
     ("writes: 8 MiB in one piece", large_write),
-    ("writes: three replicas at each other at once", three_at_once),
+    ("writes: three replicas write to each other concurrently", three_at_once),
     ("completions are cumulative and never early", completions_are_honest),
-    ("both ends agree on the incarnation, and a rebuilt channel has another", incarnations_agree),
-    ("after a reset nothing old takes effect", nothing_old_after_reset),
-    ("half-open: one end resets, the other learns of it", half_open),
+    (
+        "both ends agree on the incarnation, and a rebuilt channel gets a new one",
+        incarnations_agree,
+    ),
+    ("operations from before a reset do not take effect after it", nothing_old_after_reset),
+    ("half-open: when one end resets, the other notices", half_open),
     ("a single flush sends all posted operations", flushed_once),
-    ("a channel that is down refuses, and an unknown peer too", down_and_unknown),
-    ("back-pressure: Full, bounded, and nothing is lost", back_pressure),
-    ("too large is refused, not queued", too_large),
+    ("posting fails if the channel is down or the peer is unknown", down_and_unknown),
+    ("backpressure: the queue is bounded, reports Full, and loses nothing", back_pressure),
+    ("an oversized operation is refused, not queued", too_large),
     ("a write without a grant fails the channel and changes nothing", no_grant),
     ("a write beyond the region fails the channel and changes nothing", out_of_range),
-    ("regions: registered once, missing ones named", regions),
+    ("regions: duplicate and missing regions are reported", regions),
     ("fence: no byte changes after revoke, under a stream of writes", streams::fence),
-    ("fence: what was acknowledged is visible", streams::fence_keeps_promises),
-    ("ring: laps under resets deliver complete records in order", streams::ring_under_resets),
-    ("row: the newest arrives, older ones never after it", streams::rows),
+    ("fence: every acknowledged write is visible", streams::fence_keeps_promises),
+    (
+        "ring: records arrive complete and in order across wraparounds and resets",
+        streams::ring_under_resets,
+    ),
+    ("row: the newest row arrives, and is never followed by an older one", streams::rows),
     ("park: woken by data and by the waker", streams::park),
 ];
 
 /// Scenarios for transports that add and remove peers.
-pub(super) const CHANGING_PEERS: &[(&str, Scenario)] =
-    &[("peers: one that is removed is gone, and comes back as another", peers_come_and_go)];
+pub(super) const CHANGING_PEERS: &[(&str, Scenario)] = &[(
+    "peers: a removed peer is disconnected, and gets a new epoch when it is added again",
+    peers_come_and_go,
+)];
 
 /// Scenarios for grants that are limited to one epoch.
 pub(super) const FOR_EPOCH: &[(&str, Scenario)] = &[
     (
-        "for epoch: the right ends with its epoch, and writes wait for the next",
+        "for epoch: a grant ends with its epoch, and writes wait for the next one",
         epochs::ends_with_its_epoch,
     ),
     (
@@ -50,10 +58,13 @@ pub(super) const FOR_EPOCH: &[(&str, Scenario)] = &[
         epochs::no_byte_after_its_epoch,
     ),
     ("for epoch: acknowledged writes are visible at its end", epochs::end_keeps_promises),
-    ("for epoch: nothing of another epoch comes in by it", epochs::nothing_of_another_epoch),
-    ("for epoch: fenced, it comes back in another epoch only", epochs::fenced_until_another_epoch),
+    ("for epoch: a grant admits no writes from another epoch", epochs::nothing_of_another_epoch),
+    (
+        "for epoch: a revoked grant can only be renewed in a new epoch",
+        epochs::fenced_until_another_epoch,
+    ),
     ("for epoch: a fence lets no byte change, under a stream of writes", epochs::fence),
-    ("for epoch: it replaces a lasting grant", epochs::replaces_a_lasting_grant),
+    ("for epoch: a grant replaces a lasting grant", epochs::replaces_a_lasting_grant),
 ];
 
 fn number(bytes: &[u8]) -> u64 {
@@ -90,7 +101,7 @@ fn messages_in_order(network: &mut Network<'_>) -> Outcome {
 
     for (end, from) in [(&rig.ends[1], 0), (&rig.ends[0], 1_000_000)] {
         let order = end.messages().map(|message| number(message)).eq(from..from + 5000);
-        check(order, || "messages were reordered or damaged".into())?;
+        check(order, || "messages were reordered or corrupted".into())?;
     }
 
     Ok(())
@@ -103,7 +114,7 @@ fn messages_of_extreme_sizes(network: &mut Network<'_>) -> Outcome {
         insist(&mut rig, |rig| rig.a().transport.send(B, message.clone()))?;
     }
     rig.until("all messages arrived", |rig| rig.ends[1].messages().count() == sent.len())?;
-    check(rig.b().messages().eq(&sent), || "a message was damaged".into())
+    check(rig.b().messages().eq(&sent), || "a message was corrupted".into())
 }
 
 fn writes_in_order(network: &mut Network<'_>) -> Outcome {
@@ -119,7 +130,9 @@ fn writes_in_order(network: &mut Network<'_>) -> Outcome {
         let mut words: Vec<u64> =
             (0..128).rev().map(|word| rig.ends[1].transport.load(REGION, word * 8)).collect();
         words.reverse();
-        check(words.is_sorted_by(|a, b| a >= b), || format!("out of order: {words:?}"))?;
+        check(words.is_sorted_by(|a, b| a >= b), || {
+            format!("writes became visible out of order: {words:?}")
+        })?;
     }
     rig.until("the last write arrived", |rig| rig.ends[1].transport.load(REGION, 1016) == 499)
 }
@@ -135,9 +148,15 @@ fn pieces_are_joined(network: &mut Network<'_>) -> Outcome {
     rig.until("all three writes completed", |rig| rig.ends[0].completed() == 3)?;
     rig.settle();
     let region = rig.b().region(1 << 20);
-    check(region[77..300_077] == whole, || "the pieces were not joined".into())?;
-    check(region[..77].iter().all(|byte| *byte == 0), || "bytes before the write changed".into())?;
-    check(region[500_000..500_064] == whole[..64], || "a later write went astray".into())
+    check(region[77..300_077] == whole, || {
+        "the pieces of a write did not arrive as one contiguous range".into()
+    })?;
+    check(region[..77].iter().all(|byte| *byte == 0), || {
+        "a write changed bytes before its offset".into()
+    })?;
+    check(region[500_000..500_064] == whole[..64], || {
+        "a later write did not arrive at its offset".into()
+    })
 }
 
 fn large_write(network: &mut Network<'_>) -> Outcome {
@@ -168,7 +187,7 @@ fn three_at_once(network: &mut Network<'_>) -> Outcome {
         }
     }
 
-    rig.until("every replica has everything of the others", |rig| {
+    rig.until("every replica has received all of the others' writes", |rig| {
         (0..3).all(|at| {
             let others = (0..3).filter(|from| *from != at);
             let end = &rig.ends[at];
@@ -183,7 +202,12 @@ fn completions_are_honest(network: &mut Network<'_>) -> Outcome {
     let mut last = 0;
     for i in 1..=1000u64 {
         last = insist(&mut rig, |rig| rig.a().write(B, (i % 1024) as usize * 8, text(i)))?;
-        check(last == i, || format!("write {i} got number {last}"))?;
+        check(last == i, || {
+            format!(
+                "write {i} was given the operation number {last}; writes must be numbered \
+                 consecutively"
+            )
+        })?;
         rig.a().turn();
         let told = rig.a().events.iter().filter_map(|event| match event {
             Event::Completed { through, level, .. } if *level > crate::Level::Accepted => {
@@ -194,7 +218,9 @@ fn completions_are_honest(network: &mut Network<'_>) -> Outcome {
         let visible = told.max().unwrap_or(0);
         if visible > 0 {
             let word = rig.b().transport.load(REGION, (visible % 1024) as usize * 8);
-            check(word == visible, || format!("{visible} completed and is not visible"))?;
+            check(word == visible, || {
+                format!("write {visible} was reported as complete, but its data is not visible")
+            })?;
         }
         if i % 3 == 0 {
             rig.b().turn();
@@ -209,7 +235,7 @@ fn completions_are_honest(network: &mut Network<'_>) -> Outcome {
         }
     }
 
-    check(told.is_sorted(), || "completions went backwards".into())
+    check(told.is_sorted(), || "completions were reported out of order".into())
 }
 
 fn incarnations_agree(network: &mut Network<'_>) -> Outcome {
@@ -221,7 +247,9 @@ fn incarnations_agree(network: &mut Network<'_>) -> Outcome {
             check(epochs.0.is_some() && epochs.0 == epochs.1, || {
                 format!("{channel:?}: {epochs:?}")
             })?;
-            check(!seen.contains(&epochs.0), || "an incarnation was used twice".into())?;
+            check(!seen.contains(&epochs.0), || {
+                "a rebuilt channel reused an earlier incarnation".into()
+            })?;
             seen.push(epochs.0);
         }
         reset_and_rebuild(&mut rig)?;
@@ -233,7 +261,8 @@ fn nothing_old_after_reset(network: &mut Network<'_>) -> Outcome {
     const LENGTH: usize = 1 << 20;
     let mut rig = Rig::connected(network, 2, LENGTH)?;
     for epoch in 0..10u64 {
-        // In flight when the channel ends, and too large to have arrived completely.
+        // These are still in flight when the channel closes, and too large to have arrived
+        // completely.
         for _ in 0..40 {
             let under_way = Bytes::from(vec![0xee; LENGTH]);
             posted(rig.a().write(B, 0, under_way))?;
@@ -245,16 +274,23 @@ fn nothing_old_after_reset(network: &mut Network<'_>) -> Outcome {
         reset_and_rebuild_from_events(&mut rig)?;
         let fresh = Bytes::from(vec![epoch as u8; LENGTH]);
         let op = insist(&mut rig, |rig| rig.a().write(B, 0, fresh.clone()))?;
-        check(op == 1, || format!("numbers start at 1 in a new epoch, got {op}"))?;
+        check(op == 1, || {
+            format!(
+                "operation numbers must restart at 1 in a new epoch, but the first write got {op}"
+            )
+        })?;
         rig.until("the new write completed", |rig| rig.ends[1].region(LENGTH) == fresh)?;
         rig.settle();
-        check(rig.b().region(LENGTH) == fresh, || "an old write landed in a new epoch".into())?;
+        check(rig.b().region(LENGTH) == fresh, || {
+            "a write from the old epoch took effect in the new one".into()
+        })?;
     }
 
     Ok(())
 }
 
-/// As [`reset_and_rebuild`]. Also checks that no message of the old epoch arrives in the new one.
+/// Like [`reset_and_rebuild`], but also checks that no message from the old epoch arrives in the
+/// new one.
 fn reset_and_rebuild_from_events(rig: &mut Rig) -> Outcome {
     let old = rig.ends[0].epoch(B, Channel::Control);
     rig.a().transport.reset(B, "the test starts a new epoch");
@@ -269,7 +305,7 @@ fn reset_and_rebuild_from_events(rig: &mut Rig) -> Outcome {
         .iter()
         .rposition(|event| matches!(event, Event::LinkUp { channel: Channel::Control, .. }));
     let late = events[up.unwrap_or(0)..].iter().any(|event| matches!(event, Event::Control { .. }));
-    check(!late, || "a message of the old epoch arrived in the new one".into())
+    check(!late, || "a message from the old epoch arrived in the new one".into())
 }
 
 fn half_open(network: &mut Network<'_>) -> Outcome {
@@ -283,7 +319,9 @@ fn half_open(network: &mut Network<'_>) -> Outcome {
             // The other end has not polled, and still sees the link as up.
             let me = rig.ends[from].transport.local();
             let believed = rig.ends[other].transport.send(me, text(1));
-            check(believed.is_ok(), || "the end of the link was visible without a poll".into())?;
+            check(believed.is_ok(), || {
+                "the link was reported as down before the transport was polled".into()
+            })?;
         }
         let me = rig.ends[from].transport.local();
         rig.until("the other end detected the failure, and the link was rebuilt", |rig| {
@@ -308,15 +346,23 @@ pub(super) fn adds_peers(network: &mut Network<'_>) -> Result<bool, String> {
 fn peers_come_and_go(network: &mut Network<'_>) -> Outcome {
     let mut rig = Rig::connected(network, 2, 64)?;
     let own = rig.a().transport.add_peer(A, "");
-    check(matches!(own, Err(PeerError::Unusable(..))), || "a replica became its own peer".into())?;
+    check(matches!(own, Err(PeerError::Unusable(..))), || {
+        "the transport accepted its own replica as a peer".into()
+    })?;
     for round in 0..3 {
         let before = rig.ends[1].epoch(A, Channel::Data);
         let downs = rig.ends[1].downs(A, Channel::Data);
         posted(rig.a().transport.send(B, text(round)))?;
         rig.a().transport.remove_peer(B);
         let refused = rig.a().transport.send(B, text(round));
-        check(refused == Err(PostError::Unknown(B)), || format!("still a peer: {refused:?}"))?;
-        check(!rig.a().transport.peers().contains(&B), || "still in the list of peers".into())?;
+        check(refused == Err(PostError::Unknown(B)), || {
+            format!(
+                "posting to a removed peer should fail with `Unknown`, but returned {refused:?}"
+            )
+        })?;
+        check(!rig.a().transport.peers().contains(&B), || {
+            "a removed peer is still in the list of peers".into()
+        })?;
         rig.until("the other end detected the failure", |rig| {
             rig.ends[1].downs(A, Channel::Data) > downs
         })?;
@@ -324,13 +370,15 @@ fn peers_come_and_go(network: &mut Network<'_>) -> Outcome {
         rig.a().events.clear();
         rig.settle();
         let told = rig.a().events.len();
-        check(told == 0, || format!("{told} events of one that is no peer"))?;
-        check(rig.ends[1].epoch(A, Channel::Data).is_none(), || "the link is still up".into())?;
+        check(told == 0, || format!("the transport reported {told} events for a removed peer"))?;
+        check(rig.ends[1].epoch(A, Channel::Data).is_none(), || {
+            "the link to a removed peer is still up".into()
+        })?;
         let again = rig.a().transport.add_peer(B, "");
         check(again.is_ok(), || format!("the peer cannot be added again: {again:?}"))?;
         rig.until("the channels are up again", |rig| rig.ends[0].up(B) && rig.ends[1].up(A))?;
         let after = rig.ends[1].epoch(A, Channel::Data);
-        check(after != before, || "the new link has the old epoch".into())?;
+        check(after != before, || "the link to a re-added peer reused the old epoch".into())?;
         let op = posted(rig.a().write(B, 0, text(100 + round)))?;
         rig.until("the new link works", |rig| {
             rig.ends[0].completed() >= op && rig.ends[1].region(8) == text(100 + round)
@@ -356,7 +404,9 @@ fn flushed_once(network: &mut Network<'_>) -> Outcome {
     rig.a().transport.flush();
     let deadline = Instant::now() + super::rig::DEADLINE;
     while rig.b().messages().count() < 24 || rig.a().completed() < 24 {
-        check(Instant::now() < deadline, || "some operations were not sent".into())?;
+        check(Instant::now() < deadline, || {
+            "a single flush did not send all posted operations".into()
+        })?;
         for end in &mut rig.ends {
             end.transport.poll(&mut end.events);
         }
@@ -370,14 +420,21 @@ fn down_and_unknown(network: &mut Network<'_>) -> Outcome {
     let unknown = NodeId(999);
     let errors = (rig.a().write(unknown, 0, text(1)), rig.a().transport.send(unknown, text(1)));
     check(errors == (Err(PostError::Unknown(unknown)), Err(PostError::Unknown(unknown))), || {
-        format!("an unknown peer: {errors:?}")
+        format!("operations on an unknown peer should fail with `Unknown`, but returned {errors:?}")
     })?;
     rig.a().transport.reset(B, "the test closes the channels");
     rig.a().turn();
     if rig.a().epoch(B, Channel::Data).is_none() {
         let refused = rig.a().write(B, 0, text(1));
-        check(refused == Err(PostError::Down(B)), || format!("while down: {refused:?}"))?;
-        check(!rig.a().transport.status(B).data_up, || "the status is still up".into())?;
+        check(refused == Err(PostError::Down(B)), || {
+            format!(
+                "posting to a channel that is down should fail with `Down`, but returned \
+                 {refused:?}"
+            )
+        })?;
+        check(!rig.a().transport.status(B).data_up, || {
+            "the link status still shows a closed channel as up".into()
+        })?;
     }
     rig.until("the channels are rebuilt", |rig| rig.ends[0].up(B) && rig.ends[1].up(A))
 }
@@ -409,18 +466,27 @@ fn back_pressure(network: &mut Network<'_>) -> Outcome {
                 Err(error) => return Err(error.to_string()),
             }
         }
-        check(full, || format!("{channel:?}: a queue without a reader accepted 2000 MiB"))?;
+        check(full, || {
+            format!(
+                "the {channel:?} channel accepted 2000 MiB while nobody was reading; it should \
+                 have reported `Full`"
+            )
+        })?;
     }
 
     let queued = rig.a().transport.status(B).queued_bytes;
-    check(queued > 0, || "a full queue reports no bytes".into())?;
-    rig.until("everything accepted arrived", |rig| {
+    check(queued > 0, || {
+        "the link status shows no queued bytes although the queue is full".into()
+    })?;
+    rig.until("all accepted operations arrived", |rig| {
         rig.ends[1].messages().count() == messages && rig.ends[0].completed() == writes
     })?;
 
-    check(rig.b().messages().all(|got| *got == message), || "a message was damaged".into())?;
+    check(rig.b().messages().all(|got| *got == message), || "a message was corrupted".into())?;
     let queued = rig.a().transport.status(B).queued_bytes;
-    check(queued == 0, || format!("{queued} bytes are left in an idle queue"))
+    check(queued == 0, || {
+        format!("the link status shows {queued} queued bytes although the queue is idle")
+    })
 }
 
 fn too_large(network: &mut Network<'_>) -> Outcome {
@@ -429,7 +495,7 @@ fn too_large(network: &mut Network<'_>) -> Outcome {
     let refused = rig.a().transport.send(B, huge);
     check(matches!(refused, Err(PostError::TooLarge { .. })), || format!("{refused:?}"))?;
     posted(rig.a().transport.send(B, text(1)))?;
-    rig.until("the next one arrives", |rig| rig.ends[1].messages().count() == 1)
+    rig.until("the next operation arrived", |rig| rig.ends[1].messages().count() == 1)
 }
 
 fn no_grant(network: &mut Network<'_>) -> Outcome {
@@ -464,7 +530,9 @@ fn refused_write(rig: &mut Rig, offset: usize) -> Outcome {
         rig.ends[0].downs(B, Channel::Data) > downs.0
             && rig.ends[1].downs(A, Channel::Data) > downs.1
     })?;
-    check(rig.b().region(64) == before, || format!("a refused write at {offset} landed"))
+    check(rig.b().region(64) == before, || {
+        format!("a write at offset {offset} should have been refused, but it changed the region")
+    })
 }
 
 fn regions(network: &mut Network<'_>) -> Outcome {

@@ -34,7 +34,7 @@ fn granted(network: &mut Network<'_>, length: usize) -> Result<Rig, String> {
 
 fn grant(rig: &mut Rig) -> Outcome {
     let granted = rig.b().transport.grant_for_epoch(EPOCH, A);
-    granted.map_err(|error| format!("not granted: {error}"))
+    granted.map_err(|error| format!("cannot grant the region for one epoch: {error}"))
 }
 
 fn write(rig: &mut Rig, offset: usize, bytes: Bytes) -> Result<u64, String> {
@@ -83,10 +83,18 @@ pub(super) fn ends_with_its_epoch(network: &mut Network<'_>) -> Outcome {
         let downs = rig.ends[0].downs(B, Channel::Data);
         rig.settle();
         let word = rig.ends[1].transport.load(EPOCH, 8);
-        check(word == round - 1, || "a write arrived in an epoch without a grant".into())?;
-        check(completed(&rig.ends[0]) < op, || "a write without a grant completed".into())?;
+        check(word == round - 1, || {
+            "a write took effect in an epoch for which there was no grant".into()
+        })?;
+        check(completed(&rig.ends[0]) < op, || {
+            "a write was reported as complete although there was no grant".into()
+        })?;
         let kept = rig.ends[0].downs(B, Channel::Data) == downs;
-        check(kept, || "a write before its grant failed the channel".into())?;
+        check(kept, || {
+            "a write that was posted before its grant made the channel fail; it should have \
+                 waited"
+                .into()
+        })?;
         grant(&mut rig)?;
         rig.until("the write that waited completed and is visible", |rig| {
             completed(&rig.ends[0]) >= op && rig.ends[1].transport.load(EPOCH, 8) == round
@@ -102,17 +110,20 @@ fn end_epoch(reader: &mut End) -> Result<Vec<u8>, String> {
     reader.transport.reset(A, "the test starts a new epoch");
     let deadline = Instant::now() + DEADLINE;
     while reader.downs(A, Channel::Data) == downs {
-        check(Instant::now() < deadline, || "the end of the epoch was not polled".into())?;
+        check(Instant::now() < deadline, || {
+            "the transport never reported the end of the epoch".into()
+        })?;
         reader.turn();
     }
     Ok(memory(reader, FENCED_BYTES))
 }
 
-/// TC4: no byte changes after the end of an epoch, also if the writer writes in the next one.
+/// TC4: no byte changes after an epoch has ended, even if the writer keeps writing in the next one.
 ///
-/// The writer may notice that its writes fail before it learns that the epoch has ended. It then
-/// falls back to a carrier with lasting grants, on which the transport may grant the region by
-/// itself: see [`crate::Transport::grant_for_epoch`]. Such a round shows nothing, and is repeated.
+/// The writer may notice that its writes are failing before it learns that the epoch has ended. It
+/// then falls back to a transport with lasting grants, where the region may be granted
+/// automatically (see [`crate::Transport::grant_for_epoch`]). Such a round proves nothing, so we
+/// repeat it.
 pub(super) fn no_byte_after_its_epoch(network: &mut Network<'_>) -> Outcome {
     const ROUNDS: u32 = 5;
     const ATTEMPTS_MAX: u32 = 50;
@@ -121,16 +132,18 @@ pub(super) fn no_byte_after_its_epoch(network: &mut Network<'_>) -> Outcome {
     for _ in 0..ATTEMPTS_MAX {
         let rig = granted(network, FENCED_BYTES)?;
         under_a_stream(rig, EPOCH, |reader| {
-            let carrier = reader.transport.status(A).carrier;
+            let transport = reader.transport.status(A).transport;
             let left = end_epoch(reader)?;
             for _ in 0..20 {
                 turn_for(reader, 20, Duration::from_millis(1));
                 let is_up = reader.epoch(A, Channel::Data).is_some();
-                if is_up && reader.transport.status(A).carrier != carrier {
+                if is_up && reader.transport.status(A).transport != transport {
                     return Ok(());
                 }
                 let now = memory(reader, FENCED_BYTES);
-                check(now == left, || "bytes changed after the end of the epoch".into())?;
+                check(now == left, || {
+                    "the region changed after the epoch had ended (violates TC4)".into()
+                })?;
             }
 
             rounds += 1;
@@ -140,7 +153,10 @@ pub(super) fn no_byte_after_its_epoch(network: &mut Network<'_>) -> Outcome {
             return Ok(());
         }
     }
-    Err(format!("only {rounds} of {ATTEMPTS_MAX} new epochs used the carrier of the old one"))
+    Err(format!(
+        "only {rounds} of {ATTEMPTS_MAX} new epochs stayed on the same transport; the others \
+             fell back"
+    ))
 }
 
 /// TC4: at the end of an epoch all acknowledged writes are visible.
@@ -158,7 +174,10 @@ pub(super) fn end_keeps_promises(network: &mut Network<'_>) -> Outcome {
         let at = (counter % 512) as usize * 8;
         let word = left[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
         check(word >= counter, || {
-            format!("write {op} of {counter} was acknowledged, as {promised} were; there is {word}")
+            format!(
+                "all writes up to {promised} were acknowledged, but write {op} (to counter \
+                     {counter}) is not visible: found {word} (violates TC4)"
+            )
         })?;
     }
 
@@ -183,7 +202,7 @@ pub(super) fn nothing_of_another_epoch(network: &mut Network<'_>) -> Outcome {
         let left = memory(&rig.ends[1], LENGTH);
         rig.settle();
         let now = memory(&rig.ends[1], LENGTH);
-        check(now == left, || "a write of an earlier epoch landed in a later one".into())?;
+        check(now == left, || "a write from an earlier epoch took effect in a later one".into())?;
     }
 
     Ok(())
@@ -192,17 +211,19 @@ pub(super) fn nothing_of_another_epoch(network: &mut Network<'_>) -> Outcome {
 /// Revoking works as for lasting grants, and the grant can only be renewed in another epoch.
 ///
 /// The writer may see its last write time out instead of being rejected, and then falls back to a
-/// carrier with lasting grants for a while. The next round waits until it has returned.
+/// transport with lasting grants for a while. The next round waits until it has switched back.
 pub(super) fn fenced_until_another_epoch(network: &mut Network<'_>) -> Outcome {
     let mut rig = granted(network, 64)?;
-    let carrier = rig.ends[1].transport.status(A).carrier;
+    let transport = rig.ends[1].transport.status(A).transport;
     for round in 1..=3u64 {
         let op = write(&mut rig, 0, text(round))?;
         rig.until("a granted write completed", |rig| completed(&rig.ends[0]) >= op)?;
         let revoked = rig.b().transport.revoke(EPOCH, A);
         check(revoked.is_ok(), || format!("{revoked:?}"))?;
         let word = rig.ends[1].transport.load(EPOCH, 0);
-        check(word == round, || format!("{word} is visible, {round} was acknowledged"))?;
+        check(word == round, || {
+            format!("write {round} was acknowledged, but the region contains {word} (violates TC4)")
+        })?;
         let again = rig.b().transport.grant_for_epoch(EPOCH, A);
         check(again == Err(RegionError::Fenced(EPOCH, A)), || format!("renewed: {again:?}"))?;
         let downs = rig.ends[0].downs(B, Channel::Data);
@@ -210,20 +231,22 @@ pub(super) fn fenced_until_another_epoch(network: &mut Network<'_>) -> Outcome {
         rig.until("a write after the fence failed the channel", |rig| {
             rig.ends[0].downs(B, Channel::Data) > downs
         })?;
-        rig.until("the channels are rebuilt on the same carrier", |rig| {
+        rig.until("the channels are rebuilt on the same transport", |rig| {
             let epochs = (rig.ends[0].epoch(B, Channel::Data), rig.ends[1].epoch(A, Channel::Data));
-            let has_returned = rig.ends[1].transport.status(A).carrier == carrier;
+            let has_returned = rig.ends[1].transport.status(A).transport == transport;
             rig.ends[0].up(B) && rig.ends[1].up(A) && epochs.0 == epochs.1 && has_returned
         })?;
         let word = rig.ends[1].transport.load(EPOCH, 0);
-        check(word == round, || format!("{word} landed after the fence"))?;
+        check(word == round, || {
+            format!("write {word} took effect after the fence (violates TC4)")
+        })?;
         grant(&mut rig)?;
     }
 
     Ok(())
 }
 
-/// As the scenario for lasting grants.
+/// The same scenario as for lasting grants.
 pub(super) fn fence(network: &mut Network<'_>) -> Outcome {
     for _ in 0..5 {
         let rig = granted(network, FENCED_BYTES)?;
@@ -257,13 +280,15 @@ pub(super) fn replaces_a_lasting_grant(network: &mut Network<'_>) -> Outcome {
     let op = posted(rig.a().write(B, 0, text(2)))?;
     rig.settle();
     let word = rig.ends[1].transport.load(REGION, 0);
-    check(word == 1, || "the lasting grant is still valid".into())?;
+    check(word == 1, || {
+        "the lasting grant is still valid although a grant for one epoch replaced it".into()
+    })?;
     let lasting = rig.b().transport.grant(REGION, A);
     check(lasting.is_ok(), || format!("{lasting:?}"))?;
     rig.until("the write that waited completed", |rig| completed(&rig.ends[0]) >= op)?;
     next_epoch(&mut rig, 1)?;
     let op = posted(rig.a().write(B, 0, text(3)))?;
-    rig.until("the lasting grant lasts", |rig| {
+    rig.until("the lasting grant works in a later epoch", |rig| {
         completed(&rig.ends[0]) >= op && rig.ends[1].transport.load(REGION, 0) == 3
     })
 }

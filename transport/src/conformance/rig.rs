@@ -1,4 +1,4 @@
-//! The test rig of the scenarios: endpoints that are polled until a condition holds.
+//! The test rig for the scenarios. It polls a set of endpoints until a condition holds.
 
 use super::Network;
 use crate::{Channel, Event, PostError, RegionId, Transport};
@@ -7,7 +7,7 @@ use quorate_consensus::{Incarnation, NodeId};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// The time limit of a condition.
+/// How long to wait for a condition.
 pub(super) const DEADLINE: Duration = Duration::from_secs(90);
 pub(super) const A: NodeId = NodeId(1);
 pub(super) const B: NodeId = NodeId(2);
@@ -84,7 +84,7 @@ impl Rig {
             self.ends.iter().for_each(End::record_fallback);
             self.ends[0].fallback.get().cloned().map_or(Ok(()), Err)?;
             if Instant::now() > deadline {
-                return Err(format!("timeout while waiting until {what}"));
+                return Err(format!("timed out waiting until {what}"));
             }
             self.turn();
         }
@@ -107,8 +107,10 @@ impl End {
     fn record_fallback(&self) {
         for link in self.transport.peers().into_iter().map(|peer| self.transport.status(peer)) {
             if link.fallbacks > 0 || link.is_fallback() {
-                let (wanted, reason) = (link.configured_carrier, link.last_error);
-                self.fallback.get_or_init(|| format!("traffic fell back from {wanted}: {reason}"));
+                let (wanted, reason) = (link.configured_transport, link.last_error);
+                self.fallback.get_or_init(|| {
+                    format!("the connection fell back from {wanted} to another transport: {reason}")
+                });
             }
         }
     }

@@ -23,7 +23,7 @@ pub(super) fn under_a_stream(
 ) -> Result<(End, End, Sent), String> {
     let mut ends = rig.ends.into_iter();
     let (Some(mut writer), Some(mut reader)) = (ends.next(), ends.next()) else {
-        return Err("two endpoints were asked for".into());
+        return Err("the build function did not return the two requested endpoints".into());
     };
     let large = [1, 2, 3].map(|salt| pattern(60_000, salt));
     let stop = AtomicBool::new(false);
@@ -83,7 +83,7 @@ pub(super) fn fence(network: &mut Network<'_>) -> Outcome {
         let rig = Rig::connected(network, 2, FENCED_BYTES)?;
         under_a_stream(rig, REGION, |reader| {
             let streaming = reader.transport.load(REGION, 8 * 20) != 0;
-            check(streaming, || "the stream never arrived".into())?;
+            check(streaming, || "none of the continuous writes arrived".into())?;
             let revoked = reader.transport.revoke(REGION, A);
             check(revoked.is_ok(), || format!("{revoked:?}"))?;
             let fenced = reader.region(FENCED_BYTES);
@@ -110,7 +110,7 @@ pub(super) fn promised_in_first_epoch(writer: &End) -> Result<u64, String> {
         _ => None,
     });
     let promised = promised.max().unwrap_or(0);
-    check(promised > 0, || "nothing was acknowledged".into())?;
+    check(promised > 0, || "no write was acknowledged before the channel failed".into())?;
     Ok(promised)
 }
 
@@ -127,7 +127,10 @@ pub(super) fn fence_keeps_promises(network: &mut Network<'_>) -> Outcome {
     for (op, counter) in sent.into_iter().filter(|(op, _)| *op <= promised) {
         let word = reader.transport.load(REGION, (counter % 512) as usize * 8);
         check(word >= counter, || {
-            format!("write {op} of {counter} was acknowledged, as {promised} were; there is {word}")
+            format!(
+                "all writes up to {promised} were acknowledged, but write {op} (to counter \
+                     {counter}) is not visible: found {word} (violates TC4)"
+            )
         })?;
     }
 
@@ -144,7 +147,7 @@ pub(super) fn ring_under_resets(network: &mut Network<'_>) -> Outcome {
         let (Some(at_a), Some(at_b)) =
             (rig.ends[0].epoch(B, Channel::Data), rig.ends[1].epoch(A, Channel::Data))
         else {
-            return Err("the channel is down".into());
+            return Err("the data channel is unexpectedly down".into());
         };
         writer.reset(at_a);
         reader.reset(at_b);
@@ -154,7 +157,9 @@ pub(super) fn ring_under_resets(network: &mut Network<'_>) -> Outcome {
         let mut taken = 0u64;
         let deadline = Instant::now() + super::rig::DEADLINE;
         while taken < 2000 {
-            check(Instant::now() < deadline, || format!("stuck at {taken} in epoch {round}"))?;
+            check(Instant::now() < deadline, || {
+                format!("the ring stopped delivering after {taken} records in epoch {round}")
+            })?;
             let bytes = pattern((shipped * 911 % 9000) as usize, base + shipped);
             let value = Value::new(ValueKind::Commands, bytes);
             let slot = Slot(base + shipped);
@@ -174,7 +179,10 @@ pub(super) fn ring_under_resets(network: &mut Network<'_>) -> Outcome {
             {
                 let expected = Slot(base + taken);
                 check(accept.first == expected && accept.ballot.round == round, || {
-                    format!("expected {expected:?} of epoch {round}, got {accept:?}")
+                    format!(
+                        "the ring delivered the wrong record in epoch {round}: expected \
+                             {expected:?}, got {accept:?}"
+                    )
                 })?;
                 taken += 1;
             }
@@ -199,7 +207,10 @@ pub(super) fn rows(network: &mut Network<'_>) -> Outcome {
         let mut newest = 0;
         let mut take = |rig: &Rig| match reader.poll(&*rig.ends[1].transport) {
             Some((row, consumed)) if row.heartbeat != consumed || consumed <= newest => {
-                Err(format!("epoch {epoch}: {consumed} after {newest}, {row:?}"))
+                Err(format!(
+                    "received a stale or inconsistent row in epoch {epoch}: number \
+                         {consumed} after {newest}, {row:?}"
+                ))
             }
             Some((_, consumed)) => {
                 newest = consumed;
@@ -236,7 +247,7 @@ pub(super) fn park(network: &mut Network<'_>) -> Outcome {
     rig.b().transport.park(LONG);
     let mut ends = rig.ends.into_iter();
     let (Some(mut a), Some(mut b)) = (ends.next(), ends.next()) else {
-        return Err("two endpoints were asked for".into());
+        return Err("the build function did not return the two requested endpoints".into());
     };
     let waker = b.transport.waker();
     let rounds = std::thread::scope(|scope| {
@@ -258,5 +269,7 @@ pub(super) fn park(network: &mut Network<'_>) -> Outcome {
         sleeper.join().unwrap_or(0)
     });
 
-    check(rounds > 0 && start.elapsed() < LONG, || "messages did not wake the thread".into())
+    check(rounds > 0 && start.elapsed() < LONG, || {
+        "incoming messages did not wake the parked thread".into()
+    })
 }

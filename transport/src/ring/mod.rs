@@ -1,13 +1,14 @@
-//! Log shipping: a ring of self-validating records, filled by one remote writer.
+//! The ring buffer that ships the log to a follower. One remote writer fills it with
+//! self-validating records.
 //!
 //! The leader owns a ring in each follower ([`crate::RegionId::inbox`]) and appends records with
-//! one-sided writes. The follower polls the ring and validates each record. It returns space by
-//! publishing a *credit* in its row: the absolute position up to which it has copied everything,
-//! plus the length of its ring. The first credit of an epoch therefore tells the writer that
-//! length, and replicas need not agree on it.
+//! one-sided writes. The follower polls the ring and validates each record. It frees space by
+//! publishing a *credit* in its row. The credit is the absolute position up to which it has copied
+//! everything, plus the length of its ring. An epoch's first credit therefore tells the writer how
+//! long the ring is, so replicas can use different lengths.
 //!
 //! # Record format
-//! Little endian. A record starts at a multiple of [`ALIGNMENT`].
+//! All numbers are little endian. A record starts at a multiple of [`ALIGNMENT`].
 //!
 //! | at | field |
 //! | --- | --- |
@@ -30,21 +31,22 @@
 //! up to the end of the ring. No record extends beyond that end.
 //!
 //! # Fragments
-//! A value that does not fit the ring travels in consecutive *fragments*: records with one part of
-//! it each. A fragment's checksum covers its own part, except that the last fragment carries the
+//! A value that does not fit into the ring is split into *fragments*, which are sent as consecutive
+//! records. A fragment's checksum covers its own part, except that the last fragment carries the
 //! proposer's checksum of the whole value. The reader returns the value when it is complete. The
-//! writer may abandon a value, since its leadership may end: any record that does not continue the
-//! value makes the reader drop its parts.
+//! writer may abandon a value if it loses leadership, so the reader drops the fragments when it
+//! sees a record that does not continue them.
 //!
 //! # Validation
-//! Space is not zeroed before it is reused. Bytes of an earlier lap have an earlier sequence, and
-//! bytes of an earlier epoch another incarnation, so that neither the header's checksum nor the
-//! trailer matches. Each payload has the checksum that its proposer computed. The parts of a record
-//! can arrive in any order (contract TC2): the record is "not there yet" until all of them match.
+//! Space is not zeroed before it is reused. Leftovers from an earlier lap have an older sequence
+//! number, and leftovers from an earlier epoch have a different incarnation, so neither the
+//! header's checksum nor the trailer matches. Each payload has the checksum that its proposer
+//! computed. The parts of a record can arrive in any order (contract TC2), so the reader treats it
+//! as "not there yet" until all of them match.
 //!
-//! A late write of an earlier epoch can destroy a record. For the reader, the record is then never
-//! there. The writer detects it: the reader acknowledges later writes, but returns no credit. The
-//! writer then resets the channel.
+//! A late write from an earlier epoch can overwrite a record. To the reader, it then looks as if
+//! the record never arrived. The writer notices that the reader acknowledges later writes but
+//! returns no credit, and resets the channel.
 
 mod reader;
 mod writer;
@@ -58,11 +60,11 @@ pub use writer::{RingWriter, ShipError, Shipped};
 pub const ALIGNMENT: usize = 64;
 /// The largest number of values in a record. [`RingWriter::ship`] splits longer runs.
 pub const RECORD_VALUES_MAX: usize = 4096;
-/// A record with at least one value does not grow beyond this payload size. The reader can then
-/// process the first megabyte while the second one is in flight.
+/// Once a record has one value, it does not grow beyond this payload size. This lets the reader
+/// process the first megabyte while the second is still in flight.
 pub const RECORD_BYTES_SOFT_MAX: usize = 1 << 20;
 
-/// The largest value. Catch-up and elections carry a value in one message.
+/// The largest value. Catch-up and elections must be able to send a value in a single message.
 const VALUE_BYTES_MAX: usize = crate::codec::MESSAGE_BYTES_MAX;
 
 const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"QR\x02A");
@@ -94,8 +96,8 @@ const fn record_bytes(count: usize, payload: usize) -> usize {
     (trailer_at(count, payload) + TRAILER_BYTES).next_multiple_of(ALIGNMENT)
 }
 
-/// Whether a ring may have this length: a multiple of 64 from 1 KiB, which holds a pad and a small
-/// record, to less than 4 GiB.
+/// Whether this is a valid ring length. It must be a multiple of 64, at least 1 KiB (enough for a
+/// pad and a small record), and less than 4 GiB.
 #[must_use]
 pub const fn is_ring_length(length: usize) -> bool {
     length >= 16 * ALIGNMENT && length.is_multiple_of(ALIGNMENT) && length <= u32::MAX as usize
@@ -104,6 +106,7 @@ pub const fn is_ring_length(length: usize) -> bool {
 fn check_ring_length(ring_length: usize) {
     assert!(
         is_ring_length(ring_length),
-        "a ring has 1 KiB to 4 GiB, a multiple of {ALIGNMENT} bytes; got {ring_length}"
+        "invalid ring length {ring_length}: it must be at least 1 KiB, less than 4 GiB, and a \
+         multiple of {ALIGNMENT} bytes"
     );
 }

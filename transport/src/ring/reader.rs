@@ -11,9 +11,9 @@ use quorate_consensus::{
     Accept, Ballot, Incarnation, Nanos, Payload, Slot, Value, ValueKind, checksum,
 };
 
-/// A record whose trailer is valid and whose checksums are not is corrupt after this time. Until
-/// then its middle may still arrive: fabrics with adaptive routing deliver packets out of order,
-/// and devices repeat lost ones.
+/// How long a record may have a valid trailer but invalid checksums before we declare it corrupt.
+/// Until then its middle may still be on its way, because fabrics with adaptive routing deliver
+/// packets out of order, and devices retransmit lost packets.
 pub const MISMATCH_TIMEOUT: Nanos = Nanos::from_millis(1000);
 /// The size of buffers for payloads. A buffer is freed when all values in it are dropped.
 const ARENA_CHUNK_BYTES: usize = 256 << 10;
@@ -44,16 +44,22 @@ pub struct RingReader {
 /// The writer violated the format. The caller must reset the link.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RingError {
-    /// The trailer is valid, and the checksums are not, for [`MISMATCH_TIMEOUT`].
-    #[error("record {sequence} at {position} is complete and its checksum does not match")]
+    /// The record's trailer is valid, but its checksums have been wrong for [`MISMATCH_TIMEOUT`].
+    #[error(
+        "replication record {sequence} at ring position {position} is corrupt (checksum \
+         mismatch); if this keeps happening, check the network and both hosts' memory"
+    )]
     Corrupt {
         /// Channel sequence of the record.
         sequence: u64,
         /// Absolute position of the record.
         position: u64,
     },
-    /// The checksum is valid, and the contents are not: an error of the writer.
-    #[error("record {sequence} at {position} is malformed: {what}")]
+    /// The checksum is valid but the contents are not, which means that the writer has a bug.
+    #[error(
+        "replication record {sequence} at ring position {position} is malformed ({what}); the \
+         peer is faulty or running an incompatible release"
+    )]
     Malformed {
         /// Channel sequence of the record.
         sequence: u64,
@@ -67,7 +73,7 @@ pub enum RingError {
 enum Step {
     /// There is no complete record.
     Nothing,
-    /// A pad was skipped, or a fragment was kept that does not complete its value.
+    /// We skipped a pad, or stored a fragment that does not complete its value yet.
     Continue,
     /// A record was read.
     Record,
@@ -145,7 +151,7 @@ impl RingReader {
         now: Nanos,
         into: &mut Accept,
     ) -> Result<bool, RingError> {
-        // A writer that ignores its credit must not keep this thread here.
+        // Don't let a writer that ignores its credit keep this thread in the loop.
         let credit = self.credit();
         while self.position < credit && self.is_ready(transport) {
             match self.step(transport, now, into)? {
@@ -283,18 +289,18 @@ impl RingReader {
         RingError::Malformed { sequence: self.sequence, position: self.position, what }
     }
 
-    /// Checks the table, whose checksum is valid. Errors are those of the writer.
+    /// Checks a table whose checksum is valid, so any error is the writer's fault.
     fn check_table(&self, payload: usize) -> Result<(), RingError> {
         let malformed = |what| Err(self.malformed(what));
 
         if self.table.is_empty() {
-            return malformed("it carries no value");
+            return malformed("it contains no values");
         }
 
         let mut sum = 0u64;
         for entry in self.table.chunks_exact(TABLE_ENTRY_BYTES) {
             if ValueKind::from_u8(entry[0]).is_none() || entry[1..4] != [0; 3] {
-                return malformed("it carries a value of an unknown kind");
+                return malformed("it contains an unknown kind of value");
             }
             sum += u64::from(word32(entry, 4));
         }

@@ -15,10 +15,10 @@ use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Slot, Value, check
 const ARENA_CHUNK_BYTES: usize = 64 << 10;
 /// A record up to this length is written in one piece.
 const INLINE_BYTES_MAX: usize = 512;
-/// A shorter payload is copied, which is cheaper than a piece of its own.
+/// Shorter payloads are copied, which is cheaper than sending them as separate pieces.
 const SHARED_BYTES_MIN: usize = 256;
 
-/// Writes records to the ring of this replica at one peer.
+/// Writes records into the ring that one peer keeps for this replica.
 ///
 /// Call [`RingWriter::reset`] at each [`crate::Event::LinkUp`] of the data channel.
 #[derive(Debug)]
@@ -45,7 +45,8 @@ pub struct RingWriter {
     buggify: Buggify,
 }
 
-/// A value of which a part was sent. A ballot proposes one value for a slot.
+/// A value that has been sent in part. A ballot proposes only one value per slot, so those two
+/// identify it.
 #[derive(Clone, Copy, Debug)]
 struct Fragmented {
     ballot: Ballot,
@@ -62,25 +63,31 @@ pub struct Shipped {
     pub count: usize,
 }
 
-/// An error of [`RingWriter::ship`].
+/// Why [`RingWriter::ship`] shipped nothing.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ShipError {
     /// The reader has not returned enough space yet. Retry after its next row.
-    #[error("the ring is full: a record of {needed} bytes, {free} free")]
+    #[error(
+        "the follower's ring buffer is full: the record needs {needed} bytes, but only {free} are \
+         free; retry when the follower has read more"
+    )]
     NoCredit {
         /// The size of the record, and of the pad before it.
         needed: usize,
         /// The free space.
         free: usize,
     },
-    /// The value is larger than any replica admits.
-    #[error("a value of {length} bytes is above the limit of {VALUE_BYTES_MAX}")]
+    /// The value is larger than any replica accepts.
+    #[error(
+        "a value of {length} bytes is too large to replicate (the limit is {VALUE_BYTES_MAX} \
+         bytes)"
+    )]
     TooLarge {
         /// The size of the value.
         length: usize,
     },
     /// There was no value.
-    #[error("a record carries at least one value")]
+    #[error("cannot send a record without values; this is a bug in the caller")]
     Empty,
     /// The transport rejected the write.
     #[error(transparent)]
@@ -114,7 +121,7 @@ impl Size {
 }
 
 impl RingWriter {
-    /// For `region` of a peer, which the peer has registered with `ring_length` bytes. Requires a
+    /// Creates a writer for a `region` that the peer has registered with `ring_length` bytes. Call
     /// [`RingWriter::reset`] before the first record.
     ///
     /// # Panics
@@ -164,7 +171,8 @@ impl RingWriter {
     /// Changes the length of the ring to the one that the reader has announced in this epoch.
     ///
     /// # Panics
-    /// After the first record of the epoch, or as [`RingWriter::new`].
+    /// If a record was already shipped in this epoch, or if [`RingWriter::new`] would reject the
+    /// length.
     pub fn set_ring_length(&mut self, ring_length: usize) {
         check_ring_length(ring_length);
         assert_eq!(self.tail, 0, "the length of a ring is set before its first record");
@@ -181,14 +189,14 @@ impl RingWriter {
         contiguous.saturating_sub(HEADER_BYTES + TABLE_ENTRY_BYTES + TRAILER_BYTES)
     }
 
-    /// Bytes that were shipped and not returned yet.
+    /// The bytes that were shipped and whose space the reader has not returned yet.
     #[must_use]
     pub fn in_flight(&self) -> u64 {
         self.tail - self.consumed
     }
 
-    /// Updates the credit from the peer's row. Returns `false`, and ignores the position, if it is
-    /// not possible in this epoch: lower than before, or beyond the last record.
+    /// Updates the credit from the peer's row. Returns `false` and ignores the position if it is
+    /// impossible in this epoch, because it is lower than before or beyond the last record.
     pub fn set_consumed(&mut self, position: u64) -> bool {
         let sane = position >= self.consumed && position <= self.tail;
         if sane {
@@ -250,8 +258,8 @@ impl RingWriter {
         Ok(Shipped { op, count: size.count })
     }
 
-    /// Ships the next part of `value`. A part takes a quarter of the ring, so that several are in
-    /// flight while the reader copies one.
+    /// Ships the next part of `value`. Each part uses a quarter of the ring, so that several can be
+    /// in flight while the reader copies one.
     #[cold]
     fn ship_fragment(
         &mut self,
@@ -313,7 +321,7 @@ impl RingWriter {
         transport.write_inline(peer, self.region, self.offset, record, self.signaling)
     }
 
-    /// Writes a record in pieces: long payloads, and what lies between them.
+    /// Writes a record in pieces: the long payloads, and the bytes between them.
     #[inline(never)]
     fn write_long<'v>(
         &mut self,
@@ -448,7 +456,7 @@ fn table_entry(value: &Value) -> [u8; TABLE_ENTRY_BYTES] {
     entry
 }
 
-/// Stores the checksum of a header and the table behind it.
+/// Stores the checksum of a header and the table that follows it.
 #[inline]
 fn seal(incarnation: Incarnation, head: &mut [u8]) {
     let (header, table) = head.split_at_mut(HEADER_BYTES);

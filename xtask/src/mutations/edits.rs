@@ -1,4 +1,5 @@
-//! Text edits that ignore line breaks, and that can be combined at one place.
+//! Applies text edits to source files. Matching ignores line breaks, and several edits can target
+//! the same place.
 
 use std::ops::Range;
 
@@ -25,9 +26,12 @@ impl Change {
         }
 
         let mut places = positions(&source_words, &old_words);
-        let at = places.next().ok_or("not found")?;
+        let at =
+            places.next().ok_or("the `find` text was not found; update it to match the source")?;
         if places.next().is_some() {
-            return Err("found more than once, add some of the text around it");
+            return Err(
+                "the `find` text occurs more than once; include more of the surrounding text",
+            );
         }
         let there = &there[at..at + old_words.len()];
         let found = there[0].start..there[there.len() - 1].end;
@@ -55,7 +59,11 @@ impl Change {
             });
         }
         let kept = positions(&new_words[head..new_words.len() - tail], rest).last();
-        let kept = head + kept.ok_or("the replacement lacks some of this text, split the edit")?;
+        let kept = head
+            + kept.ok_or(
+                "a replacement can only add to the `find` text, in at most two places; split the \
+             edit",
+            )?;
         let part = there[head].start..there[old_words.len() - tail - 1].end;
         let before = replace[begin..new[kept].start].to_owned();
         let after = replace[new[kept + rest.len() - 1].end..end].to_owned();
@@ -142,8 +150,8 @@ mod tests {
     #[test]
     fn a_text_is_found_once_and_as_whole_words() {
         let error = |find| Change::of("a < b; a < bc; d; d", find, "x").unwrap_err();
-        assert_eq!(error("a < c"), "not found");
-        assert!(error("d").starts_with("found more than once"));
+        assert!(error("a < c").contains("was not found"));
+        assert!(error("d").contains("occurs more than once"));
         assert_eq!(change("a < b; a < bc", &[("a < b", "a < b && M")]), "a < b && M; a < bc");
     }
 
@@ -171,6 +179,6 @@ mod tests {
     #[test]
     fn a_replacement_keeps_what_it_replaces() {
         let error = Change::of("a + b", "a + b", "a - b").unwrap_err();
-        assert!(error.contains("lacks some of this text"));
+        assert!(error.contains("can only add to the `find` text"));
     }
 }

@@ -1,14 +1,14 @@
-//! `cargo xtask mutations`: the tests detect each deliberate defect of the catalogue
+//! `cargo xtask mutations` checks that the tests catch each deliberate bug in the catalogue in
 //! `tests/mutations/`.
 //!
-//! A mutation is a text edit of the product or of the simulated network. The product names none of
-//! them: the edits are applied to a copy of the sources, all at once, and `MUTATED` in a
-//! replacement becomes a run-time test of whether this mutation is active. The copy is built once.
-//! Each mutation then runs in processes of its own.
+//! A mutation is a text edit to the production code or the simulated network. The real sources
+//! contain no trace of them. Instead, all edits are applied together to a copy of the sources, and
+//! `MUTATED` in a replacement becomes a run-time check for whether that mutation is active. This
+//! way the copy is built only once, and each mutation then runs in its own processes.
 //!
-//! The text to find must occur exactly once in its file. It is compared token by token, so that
-//! line breaks, comments and trailing commas do not matter. Only what the replacement adds is
-//! inserted; several mutations may therefore edit the same place.
+//! The text to find must occur exactly once in its file. It is matched token by token, so line
+//! breaks, comments and trailing commas do not matter. Only the text that the replacement adds is
+//! inserted, which lets several mutations edit the same place.
 
 mod edits;
 mod running;
@@ -36,14 +36,14 @@ struct Subject {
     mutation: Vec<Mutation>,
 }
 
-/// A deliberate defect.
+/// A deliberate bug.
 #[derive(Deserialize, Clone, Debug)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct Mutation {
     name: String,
-    /// What the defect is, in one sentence.
+    /// A one-sentence description of the bug.
     about: String,
-    /// The rules of `docs/spec` that it breaks.
+    /// The rules of `docs/internals/spec` that it breaks.
     #[serde(default)]
     rules: Vec<String>,
     /// The suites that must detect it, each with its options.
@@ -83,8 +83,8 @@ pub(crate) fn check() -> Result<Report> {
     Ok(report)
 }
 
-/// The rules that mutations break, each with whether a random run of the simulator must find one of
-/// these mutations.
+/// The rules that mutations break, each with whether a random simulator run must catch one of those
+/// mutations.
 pub(crate) fn broken_rules() -> Result<BTreeMap<String, bool>> {
     let mut broken = BTreeMap::new();
     for Mutation { rules, found_by, .. } in catalogue()? {

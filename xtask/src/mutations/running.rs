@@ -21,7 +21,7 @@ const COPY: &str = "target/mutations";
 /// Environment variable with the name of the active mutation.
 const VARIABLE: &str = "QUORATE_MUTATION";
 
-/// Suites, with the package and the program of each.
+/// The suites, each with its package and binary.
 const SUITES: [(&str, &str, &str); 8] = [
     ("crash", "quorate-crash", "quorate-crash"),
     ("contracts", "quorate-tests", "contracts"),
@@ -38,10 +38,11 @@ const SEED_MAX: u64 = 3_000;
 /// The same for the simulator of Redis clients, whose runs are ten times as long.
 const REDIS_SEED_MAX: u64 = 100;
 
-/// Time limit of a test with a mutation, which may make it hang. It then counts as failed.
+/// Timeout for a test under a mutation, which may make it hang. A test that times out counts as
+/// failed.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// The limit for searches, and for all runs without a mutation. They end by themselves, and a busy
-/// machine must not make them look like a failure.
+/// Timeout for searches, and for all runs without a mutation. These always terminate, and a busy
+/// machine must not make them look like failures.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Which mutations to run.
@@ -194,7 +195,7 @@ pub fn active(name: &str) -> bool {{
     )
 }
 
-/// Builds the `needed` suites in the copy, and returns the program of each.
+/// Builds the `needed` suites in the copy, and returns each suite's binary.
 fn build(needed: &[&str]) -> Result<BTreeMap<&'static str, PathBuf>> {
     let directory = root().join(COPY);
     let command = |verb| {
@@ -225,7 +226,7 @@ fn build(needed: &[&str]) -> Result<BTreeMap<&'static str, PathBuf>> {
         printed += &output(&mut build)?;
     }
 
-    // Unit tests need a command of their own: `--lib` would build those of all packages above.
+    // Unit tests need a separate command, because `--lib` would build them for all packages above.
     if needed.contains(&"rdma") {
         let mut test = command("test");
         printed += &output(test.args(["--no-run", "--lib", "-p", "quorate-transport-rdma"]))?;
@@ -256,7 +257,8 @@ impl Suites {
         let mut program = self.programs[suite].as_path();
         let replay = root().join("tests/proof/conform.py");
         if suite == "conform" {
-            // Random runs only: a script finds the fault for which it was written.
+            // Use only random runs, because a script would trivially catch the bug that it was
+            // written for.
             let directory = program.parent().and_then(Path::to_str).context("no directory")?;
             options.extend(["--no-scripts", "--fail-fast", "--programs", directory]);
             program = &replay;
@@ -276,7 +278,7 @@ impl Suites {
             passed.insert(command.to_owned(), failure.is_none());
         }
         if !passed[command] {
-            bail!("fails without a mutation, too");
+            bail!("it also fails without a mutation");
         }
         drop(passed);
         let timeout = if suite == "conform" { SEARCH_TIMEOUT } else { TIMEOUT };
@@ -300,16 +302,18 @@ fn simulate(program: &Path, options: &[&str], name: &str, last: u64) -> Result<S
             let (seed, what) = line.strip_prefix("seed ")?.split_once(" FAILED: ")?;
             Some((seed.parse::<u64>().ok()?, what))
         });
-        let Some((seed, what)) = failure else { bail!("no seed in: {printed}") };
+        let Some((seed, what)) = failure else {
+            bail!("cannot find a seed in this output: {printed}")
+        };
         if run(seed, seed + 1, None)?.is_none() {
             return Ok(format!("seed {seed}: {what}"));
         }
         first = seed + 1;
     }
-    Err(anyhow!("each failing seed fails without the mutation, too"))
+    Err(anyhow!("every failing seed also fails without the mutation"))
 }
 
-/// Runs a program with the mutation `name`, or with none. Returns its output if it fails.
+/// Runs a binary with the mutation `name`, or with none. Returns its output if it fails.
 fn fails(
     program: &Path,
     options: &[&str],
@@ -346,11 +350,12 @@ fn fails(
     Ok(match status {
         Some(status) if status.success() => None,
         Some(_) => Some(String::from_utf8_lossy(&printed).into_owned()),
-        None => Some(format!("no end after {} s", timeout.as_secs())),
+        None => Some(format!("timed out after {} s", timeout.as_secs())),
     })
 }
 
-/// The first rejection of the model, script or test, or else the last line, that reports a failure.
+/// Picks the line that best describes a failure: the first error from the model, a script or a
+/// test, or else the last line.
 fn what_failed(printed: &str) -> String {
     if let Some(rejection) = printed.lines().find_map(|line| line.strip_prefix("REFUSED: ")) {
         return rejection.to_owned();

@@ -1,6 +1,7 @@
-//! Runs one workload on Quorate or on openraft: three replicas in this process, with logs in memory
-//! and a state machine that counts. Each client task awaits one write at the leader before it sends
-//! the next. `compare.py` runs both libraries in turns.
+//! Runs the same workload on either Quorate or openraft. Three replicas run in this process, with
+//! in-memory logs and a state machine that only counts commands. Each client task sends a write to
+//! the leader and waits for it before sending the next. `compare.py` alternates between the two
+//! libraries.
 //!
 //! ```text
 //! quorate-compare-libraries LIBRARY NETWORK CLIENTS [NAME=NUMBER ...]
@@ -84,7 +85,7 @@ async fn measure(writer: impl Writer, clients: u64) {
         task.await.expect("a write has failed");
     }
 
-    // Every replica must have applied each answered command, and none by a snapshot.
+    // Every replica must have applied each acknowledged command itself, without using a snapshot.
     let end = Instant::now();
     while APPLIED.iter().any(|count| count.get() != ANSWERED.get()) {
         assert!(end.elapsed().as_secs() < 10, "a replica has not applied every command");

@@ -1,6 +1,9 @@
-//! openraft 0.10. Networks: `call`, function calls without encoding, as in its own benchmark;
-//! `tcp`, postcard frames with one request in flight; `pipe`, the same with its pipelined streams.
-//! The log is a deque of entries, which are neither encoded nor checksummed.
+//! The openraft 0.10 side of the comparison. Its log is a deque of entries that are neither encoded
+//! nor checksummed. There are three networks to choose from:
+//!
+//! - `call`: direct function calls without encoding, as in openraft's own benchmark.
+//! - `tcp`: postcard frames over TCP, with one request in flight.
+//! - `pipe`: like `tcp`, but using openraft's pipelined streams.
 use crate::{APPLIED, Writer, address};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
@@ -52,7 +55,7 @@ impl Writer for &'static Raft {
 
 pub async fn start(network: &str) -> &'static Raft {
     let network = Network(network.to_owned().leak());
-    // Enough of the log stays that no follower ever needs a snapshot.
+    // Keep enough of the log that no follower ever needs a snapshot.
     let kept = ((64 << 20) / (crate::setting("bytes", 0) + 1)).min(100_000);
     let config = Arc::new(Config {
         election_timeout_min: 2000,
@@ -156,7 +159,7 @@ impl RaftNetworkFactory<C> for Network {
         Link { network: *self, peer, socket: None }
     }
 
-    /// Heartbeats and votes are function calls with every network, in openraft's favour.
+    /// Heartbeats and votes are always plain function calls, which favours openraft.
     async fn new_heartbeat_client(&mut self, peer: u64, (): &()) -> Link {
         Link { network: Network("call"), peer, socket: None }
     }
@@ -175,7 +178,7 @@ impl RaftNetworkV2<C> for Link {
         if self.network.0 == "call" {
             return Ok(node(self.peer).append_entries(request).await.unwrap());
         }
-        // A cancelled call drops its socket, so that no later one reads its reply.
+        // A cancelled call drops its socket, so that a later call cannot read the stale reply.
         let mut socket = match self.socket.take() {
             Some(socket) => socket,
             None => connect(self.peer).await,

@@ -1,4 +1,4 @@
-//! Quorate through its public interface. Networks: `tcp`, `shm`.
+//! The Quorate side of the comparison, using only the public API. The network is `tcp` or `shm`.
 use crate::{APPLIED, Writer, address, setting};
 use quorate::options::MediumKind;
 use quorate::{BytesMut, CheckpointView, Context, Handle, Replica, StateMachine};
@@ -53,7 +53,10 @@ pub fn start(network: &str) -> (Vec<Replica>, Handle) {
     std::thread::sleep(Duration::from_millis(200));
     let leader = replicas[usize::from(replicas[0].handle().leader().unwrap().0) - 1].handle();
     let peers = leader.status().peers;
-    assert!(peers.iter().all(|peer| peer.link.carrier == network), "a link fell back: {peers:?}");
+    assert!(
+        peers.iter().all(|peer| peer.link.transport == network),
+        "a link fell back to another transport: {peers:?}"
+    );
     let _ = std::fs::remove_file(&file);
     (replicas, leader)
 }

@@ -1,4 +1,4 @@
-//! Baseline: writes the same bytes and makes them durable, without a log.
+//! Baselines that write the same bytes as the log and make them durable, but do nothing else.
 
 use super::{CYCLE_BYTES, Candidate};
 use quorate_ffi::cache;

@@ -1,8 +1,8 @@
-//! The durable log compared with a baseline that only writes the same bytes and makes them durable,
-//! and with raft-engine.
+//! Compares the durable log with raft-engine, and with a baseline that only writes the same bytes
+//! and makes them durable.
 //!
-//! The candidates run in rounds of a few milliseconds each. Ratios are taken within a round, so
-//! that changes in the machine's speed affect all candidates alike.
+//! The candidates run in rounds of a few milliseconds each. We compute ratios within a round, so
+//! that changes in the machine's speed affect all candidates equally.
 
 mod baseline;
 mod peers;
@@ -145,7 +145,7 @@ impl Comparison {
             let log = left.min(self.commits_per_round[LOG]);
             let whole = log == self.commits_per_round[LOG];
             left -= log;
-            // Start each round with another candidate.
+            // Rotate which candidate goes first in each round.
             let count = self.candidates.len();
             let first = self.rounds.len() % count;
             let mut round = vec![0.0; count];
@@ -189,7 +189,7 @@ impl Comparison {
         median(self.rounds.iter().filter_map(|round| round.get(candidate).copied()).collect())
     }
 
-    /// Median over all rounds of the log's time divided by that of another candidate.
+    /// The log's time divided by another candidate's time, as the median over all rounds.
     #[must_use]
     pub fn ratio(&self, candidate: usize) -> Option<f64> {
         median(

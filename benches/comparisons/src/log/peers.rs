@@ -1,4 +1,4 @@
-//! raft-engine, the log of TiKV, on the same workload.
+//! Runs the log workload on raft-engine, TiKV's log.
 
 use super::{Candidate, SEGMENT_BYTES};
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! Quorate's log.
+//! Runs the log workload on Quorate's log.
 
 use super::{CYCLE_BYTES, Candidate, Clock, SEGMENT_BYTES};
 use bytes::Bytes;
@@ -20,7 +20,7 @@ fn open(medium: MediumKind, directory: &Path) -> Log {
         segment_bytes: SEGMENT_BYTES,
     };
     let opened = Log::open(&options, Incarnation(1), Arc::new(|| {}));
-    opened.unwrap_or_else(|error| panic!("the log does not open: {error}")).0
+    opened.unwrap_or_else(|error| panic!("cannot open the log: {error}")).0
 }
 
 fn values(values: &[Bytes]) -> Vec<Value> {
@@ -55,8 +55,8 @@ impl QuorateLog {
             trimmed: 0,
         };
 
-        // Fill all segments once, independent of the commit size. Later ones are recycled, as in a
-        // replica that has run for a while.
+        // Fill all segments once, whatever the commit size. From then on segments are recycled, as
+        // in a replica that has been running for a while.
 
         for _ in 0..CYCLE_BYTES.div_ceil(WARM_UP_ENTRY_BYTES) + 1 {
             this.commit();
@@ -124,7 +124,7 @@ impl Recovery {
     /// time.
     ///
     /// # Panics
-    /// If an entry is missing or damaged.
+    /// If an entry is missing or corrupt.
     #[must_use]
     pub fn open(&self) -> (Duration, Duration) {
         let begin = [Clock::Wall, Clock::Thread].map(Clock::now);
@@ -139,7 +139,7 @@ impl Recovery {
 
         let spent = (Clock::Wall.now() - begin[0], Clock::Thread.now() - begin[1]);
         assert_eq!(recovered.last_slot, Slot(self.entries));
-        assert!(recovered.damaged.is_empty());
+        assert!(recovered.corrupted.is_empty());
         spent
     }
 }

@@ -1,4 +1,5 @@
-//! Programs that perform only the I/O of replication.
+//! Baselines that perform only the I/O that replication requires. They show how fast a replicated
+//! server could possibly be on this machine.
 
 use super::{Comparison, Helper};
 use crate::load::Server;
@@ -70,7 +71,7 @@ pub(super) fn lead(directory: &Path, listen: &str, followers: &[String]) -> Resu
 }
 
 struct Followers {
-    /// Each with its number of unacknowledged bytes.
+    /// Each stream, with its number of unacknowledged bytes.
     streams: Vec<(TcpStream, usize)>,
     poll: Poll,
     events: Events,

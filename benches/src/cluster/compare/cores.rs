@@ -1,4 +1,4 @@
-//! Row 13: CPU time of consensus libraries, as measured by `benches/comparisons`.
+//! Row 13: compares the CPU time of consensus libraries by running `benches/comparisons`.
 
 use super::Comparison;
 use anyhow::{Context, Result, ensure};

@@ -1,4 +1,4 @@
-//! Child processes that run this program.
+//! Hidden subcommands that `compare` runs as child processes of this same binary.
 
 use super::{baselines, one_sided};
 use crate::process::Process;
@@ -9,15 +9,15 @@ use std::process::{Command, Stdio};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Helper {
-    /// Lead the minimal replication.
+    /// Run the leader of the minimal replication baseline.
     Leader { directory: PathBuf, listen: String, followers: Vec<String> },
-    /// Follow in the minimal replication.
+    /// Run a follower of the minimal replication baseline.
     Follower { directory: PathBuf, listen: String },
     /// Discard a TCP stream.
     Sink { listen: String },
-    /// Lead over shared memory.
+    /// Run the leader of the shared-memory benchmark.
     OneSidedLeader { mode: String, nanos: u64, rate: u32 },
-    /// Follow over shared memory.
+    /// Run the follower of the shared-memory benchmark.
     OneSided { cluster: Vec<String> },
 }
 
@@ -33,7 +33,7 @@ impl Helper {
     }
 
     pub(crate) fn run(&self) -> Result<()> {
-        // The standard input closes when the parent ends.
+        // Standard input closes when the parent exits.
         std::thread::spawn(|| {
             let _ = std::io::read_to_string(std::io::stdin());
             std::process::exit(0);

@@ -1,4 +1,4 @@
-//! Rows 7, 8 and 14: speed, memory and restart with many keys.
+//! Rows 7, 8 and 14: measure throughput, memory use and restart time with many keys.
 
 use super::redis::{Durability, Redis, call, first_write};
 use super::servers::{fill, rate, sets};
@@ -8,13 +8,13 @@ use crate::machine::{resident_bytes, settle};
 use crate::process::{Process, ids};
 use crate::scratch::Scratch;
 use anyhow::Result;
-use quorate_benches::{Sample, Turn, Unit, Work};
+use quorate_benches::{Round, Sample, Unit, Work};
 use quorate_cli::admin::checkpoint;
 use std::time::{Duration, Instant};
 
-/// Keys of a small state, which fits the caches of a processor.
+/// Number of keys in a state that is small enough to fit in the CPU caches.
 const FEW_KEYS: u64 = 10_000;
-/// A restart takes much longer than other turns.
+/// Restarts take much longer than other rounds, so we run fewer of them.
 const RESTARTS_MAX: u32 = 3;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,25 +33,25 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
         Sample::from(growth as f64 / (keys - FEW_KEYS) as f64)
     });
     let work = Work::new(8, &name("memory per key"), "Redis", Unit::Bytes);
-    run.record(work, vec![Turn { ours, peer: Some(peer) }], conditions);
+    run.record(work, vec![Round { ours, peer: Some(peer) }], conditions);
 
     if run.includes(14) {
         call(&redis.address, "SAVE", "+OK")?;
         checkpoint::take(&cluster.manifest.client_addresses(), Duration::from_secs(300))?;
         let ours = || restart(&mut cluster.replicas, &cluster.leader, keys);
         let peer = || restart(&mut redis.processes, &redis.address, keys);
-        let (turns, conditions) =
-            run.observe(|| interleave(run.args.turns.min(RESTARTS_MAX), ours, peer))?;
+        let (rounds, conditions) =
+            run.observe(|| interleave(run.args.rounds.min(RESTARTS_MAX), ours, peer))?;
         let work = Work::new(14, &name("restart"), "Redis", Unit::Seconds);
-        run.record(work, turns, conditions);
+        run.record(work, rounds, conditions);
     }
     Ok(())
 }
 
-/// Both sides with one number of keys.
+/// The measurements of both sides for a given number of keys.
 struct Phase {
-    rates: Vec<Turn>,
-    /// Of the largest replica and of Redis, after the load.
+    rates: Vec<Round>,
+    /// Resident memory of the largest replica and of Redis, after loading the keys.
     resident_bytes: [u64; 2],
 }
 
@@ -65,18 +65,18 @@ impl Phase {
 
         let load = Load { keys: Keys::Random(keys), ..sets(50, 64, run.args.time) };
         let peer = || {
-            // A checkpoint of a large state outlasts the turn that caused it.
+            // Checkpointing a large state takes longer than the round that triggered it.
             settle(&ids(&cluster.replicas), SETTLE_TIMEOUT);
             load.run(&redis.server()).map(rate)
         };
-        let rates = interleave(run.args.turns, || load.run(&cluster.server()?).map(rate), peer)?;
+        let rates = interleave(run.args.rounds, || load.run(&cluster.server()?).map(rate), peer)?;
         Ok(Self { rates, resident_bytes: servers.map(|server| resident_bytes(&server.processes)) })
     }
 }
 
-fn slowdown((few, many): (&Turn, &Turn)) -> Turn {
+fn slowdown((few, many): (&Round, &Round)) -> Round {
     let factor = |(few, many): (Sample, Sample)| Sample { value: few.value / many.value, ..many };
-    Turn { ours: factor((few.ours, many.ours)), peer: few.peer.zip(many.peer).map(factor) }
+    Round { ours: factor((few.ours, many.ours)), peer: few.peer.zip(many.peer).map(factor) }
 }
 
 /// Kills all processes, and returns the seconds from their start to the first write.

@@ -1,5 +1,6 @@
-//! Quorate beside its peers. Both sides take turns, so that a drift of the machine affects both
-//! alike. `benches/README.md` describes the rows.
+//! Compares Quorate with other systems, called peers here. The two sides alternate in rounds, so
+//! that any drift in the machine's speed affects both equally. `benches/README.md` describes the
+//! rows.
 
 mod baselines;
 mod cores;
@@ -22,7 +23,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
 use programs::{Program, ProgramArgs};
 use publish::Publisher;
-use quorate_benches::{Conditions, Figure, Sample, Turn, Work};
+use quorate_benches::{Conditions, Figure, Round, Sample, Work};
 use redis::Durability::{File, Memory};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
@@ -32,24 +33,25 @@ use tempfile::TempDir;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CompareArgs {
-    /// Sections of the page to measure, comma separated [default: all].
+    /// Comma-separated sections of the benchmarks page to measure [default: all].
     #[arg(long, value_delimiter = ',', conflicts_with = "tune")]
     #[arg(value_parser = PossibleValuesParser::new(SECTIONS.iter().map(|(name, _)| *name)))]
     sections: Vec<String>,
-    /// Rows to measure, comma separated [default: all].
+    /// Comma-separated rows to measure [default: all].
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["tune", "sections"])]
     #[arg(value_parser = value_parser!(u8).range(1..=18))]
     rows: Vec<u8>,
-    /// Write the measured sections to docs/benchmarks.md and its plot, and keep the others.
+    /// Update the measured sections in docs/reference/benchmarks.md and its plot. Other sections
+    /// are left unchanged.
     #[arg(long, conflicts_with_all = ["tune", "rows", "settings", "program", "timers"])]
     publish: bool,
-    /// Turns of each side per figure.
+    /// Number of rounds per result. Each side runs once per round.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
-    turns: u32,
-    /// Seconds per turn.
+    rounds: u32,
+    /// How long each side runs in a round, in seconds.
     #[arg(long = "seconds", default_value = "1.2", value_parser = seconds, value_name = "N")]
     time: Duration,
-    /// Keys of the large state.
+    /// Number of keys for the large-state benchmarks.
     #[arg(long, default_value_t = 5_000_000, value_parser = value_parser!(u64).range(20_000..))]
     keys: u64,
     /// Write all samples as JSON to this directory.
@@ -65,14 +67,15 @@ pub(crate) struct CompareArgs {
 
 fn seconds(text: &str) -> Result<Duration> {
     let time = Duration::try_from_secs_f64(text.parse()?)?;
-    ensure!(!time.is_zero(), "the time must be above 0");
+    ensure!(!time.is_zero(), "--time must be greater than 0");
     Ok(time)
 }
 
 /// Row numbers, and the function that measures them.
 type Rows = (&'static [u8], fn(&mut Comparison) -> Result<()>);
 
-/// The sections of the page, in its order: the peers that do the same job, then the limits.
+/// The sections of the page, in order: first the peers that do the same job, then the baselines
+/// that show what is possible at best.
 const SECTIONS: &[(&str, &[Rows])] = &[
     (
         "valkey",
@@ -99,7 +102,8 @@ const SECTIONS: &[(&str, &[Rows])] = &[
     ("idle", &[(&[16], servers::idle)]),
 ];
 
-/// A peer that is not installed. It fails only a run that publishes, or that selects its rows.
+/// A peer is not installed. This fails the run only if it publishes results or explicitly selects
+/// the peer's rows.
 #[derive(Debug, thiserror::Error)]
 #[error("needs {peer}: {remedy}")]
 struct Missing {
@@ -118,7 +122,10 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
     let mut publisher = args.publish.then(Publisher::new).transpose()?;
     let directory = scratch::directory(&args.cluster)?;
     let mut run = Comparison { args: args.clone(), directory, results: Results::default() };
-    println!("Medians of {} turns of {:?}; other work and steal in cores", args.turns, args.time);
+    println!(
+        "Medians of {} rounds of {:?}. Other work and steal time are given in CPU cores.",
+        args.rounds, args.time
+    );
     println!("{}", Figure::header());
 
     let may_omit = args.sections.is_empty() && args.rows.is_empty() && !args.publish;
@@ -156,7 +163,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Starts three replicas with the defaults of `quorate serve`, not those of `quorate cluster`.
+/// Starts three replicas with the defaults of `quorate serve`, which differ from `quorate cluster`.
 fn start_cluster(args: &ClusterArgs, durability: &str) -> Result<Scratch> {
     let mut manifest = manifest(args, durability);
     manifest.quiesce = false;
@@ -167,7 +174,7 @@ fn start_cluster(args: &ClusterArgs, durability: &str) -> Result<Scratch> {
 #[derive(Default, Serialize)]
 struct Results {
     section: &'static str,
-    /// Names and versions of the peers' programs.
+    /// Names and versions of the peers' binaries.
     versions: Vec<String>,
     figures: Vec<Figure>,
 }
@@ -175,9 +182,9 @@ struct Results {
 /// A run in progress.
 struct Comparison {
     args: CompareArgs,
-    /// On the disk under test.
+    /// A scratch directory on the disk under test.
     directory: TempDir,
-    /// Of the current section.
+    /// The results of the current section.
     results: Results,
 }
 
@@ -200,12 +207,12 @@ impl Comparison {
         start_cluster(&self.args.cluster, durability)
     }
 
-    /// A port above those of the cluster.
+    /// Returns a port above the cluster's port range.
     fn port(&self, index: u16) -> u16 {
         self.args.cluster.base_port + 300 + index
     }
 
-    /// Returns the path of a peer's program, and records its version.
+    /// Returns the path of a peer's binary, and records its version.
     fn require(&mut self, program: Program) -> Result<PathBuf> {
         let (path, version) = self.args.programs.find(program)?;
         if !self.results.versions.contains(&version) {
@@ -218,21 +225,21 @@ impl Comparison {
         observe(self.directory.path(), measure)
     }
 
-    /// Measures both sides in turns, and records the figure.
+    /// Measures the two sides alternately, and records the figure.
     fn compare(
         &mut self,
         work: Work,
         ours: impl FnMut() -> Result<Sample>,
         peer: impl FnMut() -> Result<Sample>,
     ) -> Result<()> {
-        let (turns, conditions) = self.observe(|| interleave(self.args.turns, ours, peer))?;
-        self.record(work, turns, conditions);
+        let (rounds, conditions) = self.observe(|| interleave(self.args.rounds, ours, peer))?;
+        self.record(work, rounds, conditions);
         Ok(())
     }
 
-    fn record(&mut self, work: Work, turns: Vec<Turn>, conditions: Conditions) {
+    fn record(&mut self, work: Work, rounds: Vec<Round>, conditions: Conditions) {
         if self.includes(work.row) {
-            let figure = Figure::new(work, turns, conditions);
+            let figure = Figure::new(work, rounds, conditions);
             println!("{figure}");
             self.results.figures.push(figure);
         }
@@ -240,11 +247,11 @@ impl Comparison {
 }
 
 fn interleave(
-    turns: u32,
+    rounds: u32,
     mut ours: impl FnMut() -> Result<Sample>,
     mut peer: impl FnMut() -> Result<Sample>,
-) -> Result<Vec<Turn>> {
-    let turn =
-        |_| Ok(Turn { ours: ours().context("Quorate")?, peer: Some(peer().context("peer")?) });
-    (0..turns).map(turn).collect()
+) -> Result<Vec<Round>> {
+    let round =
+        |_| Ok(Round { ours: ours().context("Quorate")?, peer: Some(peer().context("peer")?) });
+    (0..rounds).map(round).collect()
 }

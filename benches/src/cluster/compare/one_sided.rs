@@ -1,10 +1,11 @@
-//! Row 15: commits by one-sided writes between two processes with a core each, beside a program
-//! that does only the necessary work. The replicas are in `benches/commit`.
+//! Row 15: measures commits over one-sided writes between two processes with a CPU core each, and
+//! compares them with a C program that does only the minimum work. The replicas are implemented in
+//! `benches/commit`.
 
 use super::{Comparison, Helper, Missing};
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
-use quorate_benches::{Sample, Turn, Unit, Work, median};
+use quorate_benches::{Round, Sample, Unit, Work, median};
 use quorate_benches_commit::{Latency, Load, Mode, two_cores};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -17,11 +18,11 @@ const LOW_RATE: u32 = 1_000;
 
 pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     let floor = Floor::compile(run.directory.path())?;
-    // Commits are short, and the log is not trimmed.
+    // Use shorter rounds, because commits are fast and the log is never trimmed.
     let time = run.args.time / 3;
     let closed_loop = |mode| commit_latency(mode, Load::ClosedLoop, time);
     let work = |variant: &str, against| {
-        Work::new(ROW, &format!("median time of a commit, {variant}"), against, Unit::Microseconds)
+        Work::new(ROW, &format!("median commit latency, {variant}"), against, Unit::Microseconds)
     };
 
     let mut rates = Vec::new();
@@ -42,20 +43,20 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     )?;
 
     measure_tail(run, "1,000 commits/s", LOW_RATE)?;
-    measure_tail(run, "half of the highest rate", (median(rates) / 2.0) as u32)
+    measure_tail(run, "half the peak rate", (median(rates) / 2.0) as u32)
 }
 
 /// Records quantiles of the latency at a fixed rate.
 fn measure_tail(run: &mut Comparison, name: &str, rate: u32) -> Result<()> {
     let load = Load::FixedRate(NonZeroU32::new(rate).context("the peak rate is 0")?);
-    let turn = |_| commit_latency(Mode::Memory, load, run.args.time);
+    let round = |_| commit_latency(Mode::Memory, load, run.args.time);
     let (latencies, conditions) =
-        run.observe(|| (0..run.args.turns).map(turn).collect::<Result<Vec<_>>>())?;
+        run.observe(|| (0..run.args.rounds).map(round).collect::<Result<Vec<_>>>())?;
 
     let mut record = |quantile: &str, tail_us: fn(&Latency) -> f64| {
-        let turn = |it: &Latency| Turn { ours: tail_us(it).into(), peer: None };
+        let round = |it: &Latency| Round { ours: tail_us(it).into(), peer: None };
         let work = Work::new(ROW, &format!("{quantile} at {name}"), "", Unit::Microseconds);
-        run.record(work, latencies.iter().map(turn).collect(), conditions);
+        run.record(work, latencies.iter().map(round).collect(), conditions);
     };
     record("median", |latency| latency.p50_us);
     record("95th percentile", |latency| latency.p95_us);
@@ -64,8 +65,8 @@ fn measure_tail(run: &mut Comparison, name: &str, rate: u32) -> Result<()> {
     Ok(())
 }
 
-/// Starts new processes for each turn: spinning replicas would disturb the turn of the peer, and a
-/// process can use only one device over shared memory.
+/// Starts new processes for each round, because spinning replicas would disturb the peer's
+/// measurement, and a process can use only one shared-memory device.
 fn commit_latency(mode: Mode, load: Load, time: Duration) -> Result<Latency> {
     let rate = match load {
         Load::ClosedLoop => 0,
@@ -75,11 +76,11 @@ fn commit_latency(mode: Mode, load: Load, time: Duration) -> Result<Latency> {
     let leader = Helper::command(&["one-sided-leader", mode.name(), &nanos, &rate.to_string()])?;
     let output = Process::start(leader)?.output()?;
     let [p50_us, p95_us, p99_us, p999_us, commands_per_second] =
-        serde_json::from_str(&output).context("the leader has no result")?;
+        serde_json::from_str(&output).context("the leader process did not print a valid result")?;
     Ok(Latency { p50_us, p95_us, p99_us, p999_us, commands_per_second })
 }
 
-/// Runs the leader of one turn, and prints its result. A `rate` of 0 means a closed loop.
+/// Runs the leader for one round, and prints its result. A `rate` of 0 means a closed loop.
 pub(super) fn lead(mode: &str, nanos: u64, rate: u32) -> Result<()> {
     let load = NonZeroU32::new(rate).map_or(Load::ClosedLoop, Load::FixedRate);
     let follower = Helper::command(&["one-sided"])?;
@@ -95,15 +96,15 @@ pub(super) fn lead(mode: &str, nanos: u64, rate: u32) -> Result<()> {
 }
 
 fn p50(latency: Latency) -> Sample {
-    // Both replicas occupy their core all the time.
+    // Both replicas keep their cores busy all the time.
     let cpu_us = 2e6 / latency.commands_per_second;
     Sample { value: latency.p50_us, cpu_us: Some(cpu_us), leader_cpu_us: None }
 }
 
-/// The program of `benches/commit/floor.c`.
+/// The compiled `benches/commit/floor.c`.
 struct Floor {
     program: PathBuf,
-    /// The same as those of the replicas.
+    /// The same cores that the replicas use.
     cores: [usize; 2],
 }
 
@@ -121,7 +122,7 @@ impl Floor {
         let mut compiler = Command::new("cc");
         compiler.args(["-O2", "-msse4.2", "-mclwb", "-mprfchw", "-o"]).args([&program, &source]);
         let status = compiler.status().map_err(|_| missing("cc", "install a C compiler"))?;
-        ensure!(status.success(), "cc failed for floor.c: {status}");
+        ensure!(status.success(), "cannot compile floor.c: cc failed with {status}");
         Ok(Self { program, cores })
     }
 
@@ -129,7 +130,7 @@ impl Floor {
     fn run(&self, words: &[&str]) -> Result<Sample> {
         let cores = self.cores.map(|core| core.to_string());
         let output = Command::new(&self.program).args(cores).args(words).output()?;
-        ensure!(output.status.success(), "the floor failed: {}", output.status);
+        ensure!(output.status.success(), "the baseline in floor.c failed: {}", output.status);
         let p50_nanos: f64 = String::from_utf8(output.stdout)?.trim().parse()?;
         Ok((p50_nanos / 1e3).into())
     }

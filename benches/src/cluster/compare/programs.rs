@@ -1,4 +1,4 @@
-//! The programs of the peers.
+//! Finds the Valkey and Redis binaries to compare with.
 
 use super::Missing;
 use anyhow::Result;
@@ -15,16 +15,16 @@ pub(super) enum Program {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Peers")]
 pub(super) struct ProgramArgs {
-    /// Run this program as the replicated Valkey. It must support `WAITAOF`.
+    /// The Valkey binary for the replicated comparisons. It must support `WAITAOF`.
     #[arg(long, default_value = "valkey-server", value_name = "PATH")]
     valkey: PathBuf,
-    /// Run this program as the unreplicated Redis.
+    /// The Redis binary for the unreplicated comparisons.
     #[arg(long, default_value = "redis-server", value_name = "PATH")]
     redis: PathBuf,
 }
 
 impl ProgramArgs {
-    /// Returns the path of a program, and its name with its version.
+    /// Returns a binary's path, and its name and version.
     pub(super) fn find(&self, program: Program) -> Result<(PathBuf, String)> {
         let (path, peer, option, package) = match program {
             Program::Valkey => {
@@ -32,7 +32,8 @@ impl ProgramArgs {
             }
             Program::Redis => (&self.redis, "redis-server", "redis", "Debian's `redis-server`"),
         };
-        // The peers start in other directories. A bare name is for the search in `PATH`.
+        // Peers run in other directories, so make the path absolute. A bare name is left alone, to
+        // be looked up in `PATH`.
         let is_bare = path.components().count() == 1;
         let path = if is_bare { path.clone() } else { std::path::absolute(path)? };
 
@@ -44,7 +45,7 @@ impl ProgramArgs {
             Missing { peer, remedy }
         })?;
 
-        // The name comes from the output too: Valkey also installs itself as `redis-server`.
+        // Take the name from the output too, because Valkey also installs itself as `redis-server`.
         let text = String::from_utf8_lossy(&output.stdout);
         let mut words = text.split([' ', '=', '\n']);
         let name = words.next().unwrap_or(peer);

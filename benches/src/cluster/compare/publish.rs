@@ -7,33 +7,39 @@ use quorate_benches::{Figure, Page};
 use std::path::Path;
 use std::process::Command;
 
-const PAGE_PATH: &str = "docs/benchmarks.md";
+const PAGE_PATH: &str = "docs/reference/benchmarks.md";
 const PLOT_PATH: &str = "docs/images/benchmarks.svg";
 
 pub(super) struct Publisher {
     page: Page,
-    /// The commit and the machine.
+    /// Describes the commit and the machine that were measured.
     source: String,
 }
 
 impl Publisher {
-    /// Checks that this program may publish, before a run takes its minutes.
+    /// Checks up front that the results can be published, since a run takes minutes.
     pub(super) fn new() -> Result<Self> {
         let program = std::env::current_exe()?;
         ensure!(
             program.parent().is_some_and(|directory| directory.ends_with("dist")),
-            "{} is not a build for publication: pass `--profile dist` to cargo",
+            "{} was not built with the `dist` profile, which published results require; pass \
+             `--profile dist` to cargo",
             program.display()
         );
-        let page = std::fs::read_to_string(PAGE_PATH)
-            .with_context(|| format!("cannot read {PAGE_PATH}: run in the repository's root"))?;
+        let page = std::fs::read_to_string(PAGE_PATH).with_context(|| {
+            format!("cannot read {PAGE_PATH}; run this from the repository root")
+        })?;
 
         let changed = git(&["diff", "--name-only", "HEAD", "--", "*.rs", "*.toml", "Cargo.lock"])?;
-        ensure!(changed.is_empty(), "the page names a commit, so commit these first:\n{changed}");
+        ensure!(
+            changed.is_empty(),
+            "published results cite a commit, so commit your changes to these files first:\n\
+             {changed}"
+        );
         let commit = git(&["log", "-1", "--format=%h (%cs)"])?;
 
-        let (cores, processors) = (std::thread::available_parallelism()?, CpuInfo::current()?);
-        let model = processors.model_name(0).unwrap_or("an unknown processor");
+        let (cores, cpus) = (std::thread::available_parallelism()?, CpuInfo::current()?);
+        let model = cpus.model_name(0).unwrap_or("an unknown CPU");
         Ok(Self {
             page: Page(page),
             source: format!("commit {commit} on {cores} cores of {model}"),
@@ -45,12 +51,13 @@ impl Publisher {
         let Results { section, figures, versions } = results;
         ensure!(
             figures.iter().all(Figure::is_valid),
-            "not published, because a figure is invalid: repeat it on a quiet machine"
+            "the section was not published because a measurement is invalid; rerun it on a quiet \
+             machine"
         );
 
         let source = [std::slice::from_ref(&self.source), versions].concat().join("; ");
         let is_replaced = self.page.replace(section, figures, &source);
-        ensure!(is_replaced, "{PAGE_PATH} lacks the markers of the section `{section}`");
+        ensure!(is_replaced, "{PAGE_PATH} has no markers for the section `{section}`");
         write(Path::new(PAGE_PATH), &self.page.0)?;
         write(Path::new(PLOT_PATH), &self.page.plot())
     }

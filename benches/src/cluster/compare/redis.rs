@@ -1,4 +1,4 @@
-//! Redis and Valkey servers to compare with.
+//! Starts the Redis and Valkey servers that we compare with.
 
 use super::Comparison;
 use super::programs::Program;
@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// What each server of both sides does with a write before it acknowledges it.
+/// What the servers on both sides do with a write before acknowledging it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Durability {
     /// Nothing: Redis runs without persistence.
@@ -34,7 +34,7 @@ impl Durability {
 /// Dropping it kills the processes and deletes the data.
 pub(super) struct Redis {
     pub(super) address: String,
-    /// The primary is the first.
+    /// The primary comes first.
     pub(super) processes: Vec<Process>,
     program: PathBuf,
     durability: Durability,
@@ -49,7 +49,7 @@ impl Redis {
 
     /// Starts a Valkey primary with two replicas.
     pub(super) fn replicated(run: &mut Comparison, durability: Durability) -> Result<Self> {
-        // A rewrite of the append-only file would take a core from a short turn.
+        // Rewriting the append-only file would occupy a core during a short round.
         let options = ["--auto-aof-rewrite-percentage", "0"];
         let mut valkey = Self::primary(run, Program::Valkey, durability, &options)?;
 
@@ -110,6 +110,9 @@ pub(super) fn call(address: &str, command: &str, expected: &str) -> Result<()> {
     stream.write_all(format!("{command}\r\n").as_bytes())?;
     let mut reply = String::new();
     BufReader::new(stream).read_line(&mut reply)?;
-    ensure!(reply.trim() == expected, "{command} at {address}: {reply:?} instead of {expected}");
+    ensure!(
+        reply.trim() == expected,
+        "{command} at {address} returned {reply:?}, expected {expected}"
+    );
     Ok(())
 }

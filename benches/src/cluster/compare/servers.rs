@@ -1,4 +1,4 @@
-//! Rows that measure servers with a small state.
+//! The rows that compare servers holding a small data set.
 
 use super::baselines::{LARGE_VALUE_BYTES, MinimalCluster, Streams};
 use super::redis::{Durability, Redis, first_write};
@@ -7,11 +7,11 @@ use crate::load::{Keys, Load, LoadResult, Operation, Server};
 use crate::machine::used_cores;
 use crate::process::ids;
 use anyhow::Result;
-use quorate_benches::{Sample, Turn, Unit, Work};
+use quorate_benches::{Round, Sample, Unit, Work};
 use std::time::Duration;
 
 pub(super) const KEYS: u64 = 100_000;
-/// Time after the last write in which a cluster can quiesce.
+/// How long to wait after the last write for a cluster to become quiescent.
 const QUIESCE_TIME: Duration = Duration::from_secs(2);
 
 /// `SET` of 64 bytes to random keys.
@@ -153,11 +153,11 @@ pub(super) fn idle(run: &mut Comparison) -> Result<()> {
         first_write(&cluster.leader)?;
         std::thread::sleep(QUIESCE_TIME);
 
-        // One long turn: a median would hide periodic work.
-        let time = run.args.time * run.args.turns;
+        // Use one long round, because a median would hide periodic work.
+        let time = run.args.time * run.args.rounds;
         let (cores, conditions) = run.observe(|| Ok(used_cores(&ids(&cluster.replicas), time)))?;
         let work = Work::new(16, name, "", Unit::PercentOfCore);
-        run.record(work, vec![Turn { ours: (cores * 100.0).into(), peer: None }], conditions);
+        run.record(work, vec![Round { ours: (cores * 100.0).into(), peer: None }], conditions);
     }
     Ok(())
 }

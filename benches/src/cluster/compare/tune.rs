@@ -1,4 +1,5 @@
-//! A random search over configuration keys and build settings, under one load.
+//! Runs a random search over configuration keys and build settings under a fixed load, to find the
+//! best trade-offs.
 
 use super::servers::{KEYS, fill, sets};
 use super::{CompareArgs, seconds, start_cluster, write};
@@ -13,32 +14,33 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Configuration keys, each with the values to try besides its default.
+/// The configuration keys to vary, each with its non-default values to try.
 const DIMENSIONS: [(&str, &[&str]); 4] = [
     ("unstable.batch_bytes_max", &["4KiB", "32KiB", "1MiB"]),
     ("unstable.window_bytes_max", &["64KiB", "1MiB"]),
     ("unstable.spin", &["0", "30us", "300us"]),
     ("client.threads", &["1", "2", "4"]),
 ];
-/// Fewer turns than for a row leave time for more configurations.
-const TURNS_MAX: u32 = 3;
+/// Fewer rounds than a row gets, which leaves time for more configurations.
+const ROUNDS_MAX: u32 = 3;
 
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Tuning")]
 pub(super) struct TuneArgs {
-    /// Search for the Pareto front of throughput, p99 and CPU time instead of comparing.
+    /// Instead of comparing, search for the settings with the best trade-offs (Pareto front)
+    /// between throughput, p99 latency and CPU time.
     #[arg(long)]
     pub(super) tune: bool,
-    /// Start no further configuration after N seconds. Builds do not count.
+    /// Stop trying new configurations after N seconds, not counting build time.
     #[arg(long, requires = "tune", default_value = "300", value_parser = seconds, value_name = "N")]
     budget: Duration,
-    /// Also build and try these variants of the server, comma separated. Each takes minutes.
+    /// Comma-separated variants of the server to build and try as well. Each build takes minutes.
     #[arg(long, requires = "tune", value_enum, value_delimiter = ',')]
     builds: Vec<Build>,
-    /// Durability of the cluster.
+    /// The cluster's durability setting.
     #[arg(long, requires = "tune", default_value = "file", value_name = "MEDIUM")]
     durability: String,
-    /// Client connections.
+    /// Number of client connections.
     #[arg(long, requires = "tune", default_value = "50", value_name = "N")]
     connections: NonZeroUsize,
     /// Commands in flight per connection.
@@ -50,7 +52,7 @@ pub(super) struct TuneArgs {
 enum Build {
     /// Fat link-time optimization with one code generation unit.
     FatLto,
-    /// The same, for the processor of this machine.
+    /// Like fat-lto, but optimized for this machine's CPU.
     Native,
 }
 
@@ -93,7 +95,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
             Err(error) => println!("failed: {error:#}\n    {}", options(candidate)),
         }
     }
-    ensure!(!points.is_empty(), "no configuration has a result");
+    ensure!(!points.is_empty(), "no configuration produced a result");
 
     let front = pareto_front(&points);
     println!("\nPareto front after {} of {} configurations:", points.len(), candidates.len());
@@ -102,8 +104,8 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
     write(&args.out.join("tune.json"), &format!("{json:#}"))
 }
 
-/// All combinations: first the defaults, then single changes, then the others in random order.
-/// A key of `--set` does not vary.
+/// All combinations: first the defaults, then single changes, then the others in random order. Keys
+/// given with `--set` stay fixed.
 fn candidates(mut candidates: Vec<ClusterArgs>) -> Vec<ClusterArgs> {
     let base = candidates[0].clone();
     for (key, values) in DIMENSIONS {
@@ -140,8 +142,10 @@ fn measure(args: &CompareArgs, candidate: &ClusterArgs) -> Result<Point> {
     fill(&cluster.server()?, KEYS)?;
 
     let load = sets(args.tuning.connections.get(), args.tuning.depth.get(), args.time);
-    let turns = || (0..args.turns.min(TURNS_MAX)).map(|_| load.run(&cluster.server()?)).collect();
-    let (results, conditions): (Vec<_>, _) = observe(scratch::directory(candidate)?.path(), turns)?;
+    let rounds =
+        || (0..args.rounds.min(ROUNDS_MAX)).map(|_| load.run(&cluster.server()?)).collect();
+    let (results, conditions): (Vec<_>, _) =
+        observe(scratch::directory(candidate)?.path(), rounds)?;
     Ok(Point {
         configuration: options(candidate),
         rate: median(results.iter().map(LoadResult::rate)),

@@ -1,4 +1,5 @@
-//! Goodput and latency while clients offer up to ten times the capacity, and afterwards.
+//! Measures goodput and latency while clients offer up to ten times the cluster's capacity, and how
+//! quickly the cluster recovers afterwards.
 
 mod offer;
 mod plot;
@@ -21,10 +22,10 @@ const FACTORS: [f64; 4] = [0.5, 1.0, 2.0, 10.0];
 const AFTERWARDS: (f64, u64) = (0.1, 15);
 const SLOW_DISK_MB_PER_SECOND: u32 = 20;
 
-/// The samples of one size of values on one kind of disk.
+/// The samples for one value size on one kind of disk.
 struct Run {
     title: String,
-    /// Commands per second of a closed loop.
+    /// Commands per second achieved in a closed loop.
     capacity: f64,
     phase_seconds: f64,
     samples: Vec<Sample>,
@@ -59,7 +60,7 @@ pub(crate) fn run(args: &OverloadArgs) -> Result<()> {
     Ok(())
 }
 
-/// Writes a program that runs a replica with a slow disk.
+/// Writes a wrapper script that runs a replica with a slow disk.
 fn with_slow_disk(args: &OverloadArgs, directory: &Path) -> Result<PathBuf> {
     let source = directory.join("slow_disk.c");
     let library = directory.join("slow_disk.so");
@@ -130,8 +131,9 @@ impl Run {
             .fold(self.capacity, f64::max)
     }
 
-    /// Seconds from the end of the overload until the last of its commands was acknowledged, and
-    /// until a request was due that is as fast as 99 % of those at half of the capacity.
+    /// Returns two recovery times, in seconds from the end of the overload. The first lasts until
+    /// the overload's last command was acknowledged. The second lasts until the due time of a
+    /// request that was back within the p99 latency measured at half capacity.
     fn recovery(&self) -> (f64, Option<f64>) {
         let end = self.phase(FACTORS.len()).start;
         let acknowledged = || self.samples.iter().filter(|sample| sample.acknowledged > 0);

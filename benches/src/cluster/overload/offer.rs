@@ -1,4 +1,5 @@
-//! An open loop: requests are due at a fixed rate, whether or not earlier ones have a reply.
+//! An open-loop load generator: it sends requests at a fixed rate, whether or not earlier ones have
+//! been answered.
 
 use crate::load::key;
 use anyhow::Result;
@@ -17,8 +18,8 @@ pub(super) struct Offer {
     pub(super) value_bytes: usize,
     /// Commands in a request.
     pub(super) depth: usize,
-    /// A request that finds this many in flight is not sent. They are more than a cluster completes
-    /// within its request timeout, if its disks are slow.
+    /// A request is dropped if this many are already in flight. That is more than a cluster with
+    /// slow disks can complete within its request timeout.
     connections_max: usize,
 }
 
@@ -43,7 +44,7 @@ impl Offer {
     pub(super) const SMALL: Self = Self { value_bytes: 64, depth: 512, connections_max: 3_000 };
     pub(super) const LARGE: Self = Self { value_bytes: 1_000_000, depth: 1, connections_max: 300 };
 
-    /// Offers each phase its commands per second, to all `addresses` in turn.
+    /// Runs each phase at its rate in commands per second, sending to `addresses` round-robin.
     pub(super) fn run(
         self,
         addresses: &[String],

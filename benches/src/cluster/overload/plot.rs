@@ -1,4 +1,4 @@
-//! Goodput and median latency of each second, in one panel for each run.
+//! Plots goodput and median latency second by second, with one panel per run.
 
 use super::{AFTERWARDS, FACTORS, Run};
 
@@ -19,7 +19,7 @@ pub(super) fn svg(runs: &[Run]) -> String {
     let mut svg = quorate_benches::svg_start(WIDTH, height);
     svg += &format!(
         "<text x='{RIGHT}' y='16' text-anchor='end'><tspan fill='{GOODPUT_COLOR}'>goodput</tspan> \
-         and <tspan fill='{LATENCY_COLOR}'>median latency</tspan> of each second</text>\n"
+         and <tspan fill='{LATENCY_COLOR}'>median latency</tspan> per second</text>\n"
     );
     for (index, run) in runs.iter().enumerate() {
         let y = PANEL_HEIGHT * index;

@@ -1,4 +1,4 @@
-/* Preloaded into a replica: all its threads together write at most BYTES_PER_US to files. */
+/* Preloaded into a replica to limit its total file writes to BYTES_PER_US, like a slow disk. */
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <sys/syscall.h>
@@ -8,7 +8,7 @@
 static pthread_mutex_t queue = PTHREAD_MUTEX_INITIALIZER;
 static long long idle_at_us;
 
-/* Waits until the disk has written everything before these bytes, and then them. */
+/* Waits until the simulated disk has written all earlier bytes and these bytes too. */
 static ssize_t occupy(ssize_t bytes) {
     if (bytes <= 0) return bytes;
     struct timespec now;

@@ -1,8 +1,8 @@
-//! The state machine of a replica, which works between the replica's turns.
+//! Runs the application's state machine between iterations of the event loop.
 //!
-//! A turn hands out committed values and confirmed reads as a [`Task`]. The task takes the state
-//! machine with it, so the replica can run further turns while the task runs. If a command takes
-//! long, the standby thread runs these turns, and the replica continues to vote and to send
+//! The event loop hands out committed values and confirmed reads as a [`Task`]. The task takes the
+//! state machine with it, so the loop can keep running while the task executes. If a command takes
+//! a long time, the standby thread runs the loop, and the replica keeps voting and sending
 //! heartbeats.
 
 mod state;

@@ -25,21 +25,23 @@ use std::sync::atomic::Ordering;
 /// How long a task may run before the status reports it.
 const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
 
-/// The minimum time that a leader may spend on a value that another replica has already executed.
+/// A leader may always spend at least this long on a value that another replica has already
+/// executed.
 const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
 /// How long a task may run before other requests' timeouts are paused (rule S17).
 const LONG_TASK: Nanos = Nanos::from_millis(250);
-/// Parts that follow each other within this time are a long command. A longer gap is a fault.
+/// Parts that arrive within this time of each other count as one long command. A longer gap
+/// indicates a fault.
 const PART_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);
 
-/// Payload bytes applied per turn. This many small commands take about 10 ms.
+/// Payload bytes applied per iteration. This many bytes of small commands take about 10 ms.
 const APPLY_BYTES_PER_TURN: usize = 1 << 20;
 
-/// Commands applied per turn. A command may take 10 µs and more while a checkpoint shares the
+/// Commands applied per iteration. A command can take 10 µs or more while a checkpoint shares the
 /// state.
 const APPLY_COMMANDS_PER_TURN: u64 = 1024;
 
-/// Even an empty value counts as this many bytes of the turn's budget.
+/// Even an empty value counts as this many bytes of the iteration's budget.
 const VALUE_BYTES_MIN: usize = 64;
 
 /// Payload bytes per read of the log, if committed entries are not in memory.
@@ -51,7 +53,7 @@ enum State {
     Idle(Box<Machine>),
     /// A [`Task`] has it. `slot` is `None` unless the task applies a value.
     Running { slot: Option<Slot>, since: Nanos },
-    /// It was dropped after a panic or a storage error. Only a restart ends this state.
+    /// It was dropped after a panic or a storage error. Only a restart leaves this state.
     Failed(Box<Problem>),
 }
 
@@ -68,17 +70,17 @@ pub(crate) struct Application {
     part_applied_at: Option<Nanos>,
     /// When the current front-end call began, if any. It may delay the start of tasks.
     unattended_since: Option<Nanos>,
-    /// Position of the task in its value.
+    /// The task's position within its value.
     position: Position,
     capabilities: Capabilities,
     /// Committed entries of the log that are applied next.
     replay: VecDeque<Entry>,
-    /// Payload bytes that this turn may still apply.
+    /// Payload bytes that this iteration may still apply.
     bytes_left: usize,
-    /// Value of the counter `commands_applied` at which this turn applies no more.
+    /// The value of the `commands_applied` counter at which this iteration stops applying.
     commands_end: u64,
-    /// The next slot activates a protocol version that this replica does not support. It applies
-    /// nothing more.
+    /// Whether the next slot activates a protocol version that this replica does not support. If
+    /// so, it applies nothing more.
     outdated: bool,
     /// The last answer of [`crate::NodeOptions::leader_eligible`], unless the state is unusable.
     leader_eligible: bool,
@@ -169,12 +171,13 @@ impl Application {
         self.unattended_since = None;
     }
 
-    /// Whether no task runs, which is also the case after a failure.
+    /// Whether no task is running, which is also the case after a failure.
     pub(crate) fn is_idle(&self) -> bool {
         !matches!(self.state, State::Running { .. })
     }
 
-    /// Whether one long command keeps all others waiting: it runs, or its parts arrive.
+    /// Whether one long command is blocking all others, because it is running or its parts are
+    /// still arriving.
     #[inline]
     pub(crate) fn is_occupied(&self, now: Nanos) -> bool {
         self.part_applied_at.is_some_and(|at| now.since(at) < PART_INTERVAL_MAX)
@@ -222,7 +225,7 @@ impl Application {
         next.filter(|(next, _)| *next == slot).map(|(_, value)| value)
     }
 
-    /// What a task works on.
+    /// Describes what a task is working on.
     fn subject(&self, core: &Paxos, slot: Option<Slot>) -> String {
         let Some(slot) = slot else { return "a query or a checkpoint".into() };
         // With several parts, `position` refers to the resolved batch, which only the task has.
@@ -235,19 +238,20 @@ impl Application {
         }
     }
 
-    /// Allows this turn to apply values. `commands_applied` is the counter so far.
+    /// Resets the budget for applying values in this iteration. `commands_applied` is the counter's
+    /// current value.
     pub(crate) fn renew_budget(&mut self, commands_applied: u64) {
         self.bytes_left = APPLY_BYTES_PER_TURN;
         self.commands_end = commands_applied + APPLY_COMMANDS_PER_TURN;
     }
 
-    /// Whether this turn applies no further value.
+    /// Whether this iteration has used up its budget for applying values.
     pub(crate) fn is_budget_spent(&self, commands_applied: u64) -> bool {
         self.bytes_left == 0 || commands_applied >= self.commands_end
     }
 
-    /// Whether too many committed values wait for a slow state machine, or for a rebuild. This
-    /// replica then neither proposes nor receives further ones, so that its memory is bounded.
+    /// Whether too many committed values are waiting for a slow state machine or a rebuild. To keep
+    /// its memory bounded, the replica then stops proposing and receiving values.
     #[inline]
     pub(crate) fn is_backlogged(
         &self,
@@ -327,7 +331,8 @@ impl Application {
         Ok(())
     }
 
-    /// Stages the next committed value, if it is in memory, and charges it to the turn's budget.
+    /// Stages the next committed value, if it is in memory, and charges it to this iteration's
+    /// budget.
     #[inline]
     pub(super) fn stage_committed(
         &mut self,

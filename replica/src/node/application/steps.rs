@@ -1,7 +1,7 @@
-//! The step that gives the state machine its tasks, and replies with their results.
+//! The event loop step that hands tasks to the state machine and replies with their results.
 //!
-//! Selects the next work for the state machine: committed values, from memory or from the log, and
-//! reads whose slot has been applied.
+//! A task either applies a committed value, which comes from memory or from the log, or runs reads
+//! whose slot has been applied.
 
 use super::state::UnsupportedProtocol;
 use super::task::{Frozen, Task, Work};
@@ -19,7 +19,8 @@ use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 
 impl Running<'_> {
-    /// The next work for the state machine. `None` while another task runs, or if there is none.
+    /// Returns the next task for the state machine, or `None` if there is no work or another task
+    /// is running.
     pub(crate) fn next_task(&mut self) -> Option<Task> {
         if self.parts.checkpoints.is_restoring() {
             return None;
@@ -52,7 +53,7 @@ impl Running<'_> {
         if self.has_reads() {
             self.release_reads();
             if self.parts.clients.reads.has_task() {
-                return self.next_work_beside_reads();
+                return self.next_work_with_ready_reads();
             }
         }
         self.next_command_work()
@@ -63,15 +64,17 @@ impl Running<'_> {
         self.next_committed().or_else(|| self.next_resolution())
     }
 
-    /// Reads are ready. They go first, unless they owe time to commands that wait (rule R15).
+    /// Chooses the next work when reads are ready. Reads go first, unless it is the waiting
+    /// commands' time slice (rule R15).
     #[inline(never)]
-    fn next_work_beside_reads(&mut self) -> Option<Work> {
+    fn next_work_with_ready_reads(&mut self) -> Option<Work> {
         let now = self.parts.env.precise_now();
         if self.parts.clients.reads.do_commands_go_first(now) {
             if let Some(work) = self.next_command_work() {
                 return Some(work);
             }
-            // The next turn applies more. One turn's worth would be no match for a long query.
+            // Let the next iteration apply more. One iteration's budget would not make up for a
+            // long query.
             if self.parts.application.is_budget_spent(self.parts.metrics.counters.commands_applied)
             {
                 return None;
@@ -102,21 +105,26 @@ impl Running<'_> {
         Some(self.parts.application.stage_unresolved(self.core.applied_slot().next(), batch))
     }
 
-    /// The barrier of a leader follows all slots that were chosen before its start. If it does not
-    /// follow the stored one, logs were rolled back, and skipping would drop new commands.
+    /// Checks the stored position against the log. A leader's barrier comes after all slots that
+    /// were chosen before it took over. If the barrier is not after the stored slot, the logs were
+    /// rolled back, and skipping ahead would drop new commands.
     fn check_position(&mut self) {
         let stored = self.parts.checkpoints.stored_slot();
         let has_barrier = self.core.is_leader() && self.core.has_committed_barrier();
         let is_ahead = self.core.applied_slot() < stored && self.core.commit_slot() <= stored;
         if has_barrier && is_ahead && !self.parts.application.has_failed() {
-            let cause = format!("it is at slot {stored}, which the logs of a quorum have lost");
+            let cause = format!(
+                "it is at slot {stored}, but the logs of a quorum no longer contain that slot and \
+                 may have been rolled back"
+            );
             self.parts.fail_application(Problem::StorageFailed { cause });
             self.report_application();
         }
     }
 
-    /// Counts chosen slots as applied that a durable state machine had committed before its start.
-    /// Returns whether none is left: until then it gets no task (rule K11).
+    /// Marks chosen slots as applied if a durable state machine had already committed them before
+    /// startup. Returns whether none are left. The state machine gets no tasks until then (rule
+    /// K11).
     fn skip_stored(&mut self) -> bool {
         let stored = self.parts.checkpoints.stored_slot();
         let known = stored.min(self.core.commit_slot());
@@ -126,7 +134,8 @@ impl Running<'_> {
         self.core.applied_slot() >= stored
     }
 
-    /// A commit or a snapshot. Markers and snapshots follow a commit of their slot (K12, K13).
+    /// Returns a commit or a snapshot, if one is due. Markers and snapshots come after a commit of
+    /// their slot (K12, K13).
     fn next_storage_work(&mut self) -> Option<Work> {
         let storage = self.parts.checkpoints.storage()?;
         let slot = self.core.applied_slot();
@@ -180,7 +189,7 @@ impl Running<'_> {
             Work::Apply(slot) => self.deliver_outcomes(slot, started_at),
         }
 
-        // A client that has its reply must not hear next that this replica cannot serve.
+        // Once a client has its reply, it must not be told next that this replica is unavailable.
         if self.parts.monitor.is_outdated_by(self.parts.clients.sessions.local.answered_at()) {
             self.parts.check_requests(Some(self.core));
         }
@@ -215,7 +224,7 @@ impl Running<'_> {
         }
     }
 
-    /// Stages the next committed value, if this turn may still apply one.
+    /// Stages the next committed value, if this iteration's budget allows another.
     fn next_committed(&mut self) -> Option<Work> {
         let Parts { application, checkpoints, divergence, env, log, metrics, .. } = self.parts;
         if application.is_outdated()
@@ -230,7 +239,10 @@ impl Running<'_> {
             && let Err(error) =
                 application.read_committed(self.core, log, checkpoints.log_from(), env)
         {
-            tracing::error!(%slot, %error, "a committed entry is unreadable");
+            tracing::error!(
+                %slot, %error,
+                "cannot read a committed entry from the log; check the disk"
+            );
             self.fail_log(&error);
             return None;
         }
@@ -238,8 +250,8 @@ impl Running<'_> {
             Ok(work) => work?,
             Err(UnsupportedProtocol) => {
                 self.leave_quorum(&format!(
-                    "slot {slot} activates a protocol version that this replica does not support: \
-                     start a newer version"
+                    "slot {slot} activates a protocol version that this replica does not support; \
+                     upgrade its binary"
                 ));
                 return None;
             }
@@ -251,7 +263,7 @@ impl Running<'_> {
         Some(work)
     }
 
-    /// All values up to `slot` are applied.
+    /// Records that all values up to `slot` are applied.
     pub(crate) fn note_applied(&mut self, slot: Slot) {
         self.parts.env.shared.publish_applied(slot);
         self.parts.env.shared.publish_limit(self.parts.application.summary().limit);
@@ -263,7 +275,7 @@ impl Running<'_> {
         !self.parts.clients.reads.are_idle() || self.core.has_ready_reads()
     }
 
-    /// Makes the reads ready whose slot is applied.
+    /// Marks reads as ready once their slot is applied.
     fn release_reads(&mut self) {
         let applied = self.core.applied_slot();
         self.parts.metrics.counters.stale_reads +=

@@ -1,4 +1,4 @@
-//! [`Task`]: one call of the state machine, which can run on any thread.
+//! [`Task`], a unit of work for the state machine that can run on any thread.
 
 use crate::checkpoint::StoredPosition;
 use crate::checkpoint::view::CheckpointView;
@@ -18,7 +18,8 @@ use std::time::Instant;
 /// The replicated state with the buffers of its tasks.
 pub(super) struct Machine {
     pub(super) state: ReplicatedState<dyn AnyStateMachine>,
-    /// The value to apply. The window cannot lend it, since turns may continue during the task.
+    /// The value to apply. We cannot borrow it from the window, because the event loop may keep
+    /// running during the task.
     pub(super) value: Value,
     pub(super) outcomes: Vec<Outcome>,
     pub(super) reads: ReadTask,
@@ -29,39 +30,39 @@ pub(super) struct Machine {
     pub(super) is_durable: bool,
 }
 
-/// The part of the replicated state that turns use.
+/// The part of the replicated state that the event loop needs.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Summary {
-    /// The newest time stamp, in milliseconds since 1970.
+    /// The newest timestamp, in milliseconds since 1970.
     pub(crate) time_ms: u64,
-    /// How far the time of the state machine is behind the time stamps (rule T6).
+    /// How far the state machine's time is behind the timestamps (rule T6).
     pub(crate) set_back_ms: u64,
     /// See [`crate::Status::digest`].
     pub(crate) digest: u64,
-    /// The last cluster that took over the state from another one.
+    /// The last cluster that inherited the state from another cluster.
     pub(crate) entered: u64,
     pub(crate) limit: CommandLimit,
     /// Whether the last applied value was a part of a longer batch.
     pub(crate) has_parts: bool,
-    /// The time stamp that reaches [`crate::StateMachine::next_deadline_ms`].
+    /// The timestamp at which [`crate::StateMachine::next_deadline_ms`] is reached.
     pub(crate) deadline_ms: Option<u64>,
 }
 
-/// How long after a deadline of the state machine a linearizable read may begin, and still see the
-/// state before it (rule T5).
+/// How long after a state machine's deadline a linearizable read may start and still see the state
+/// from before the deadline (rule T5).
 const DEADLINE_LAG_MS_MAX: u64 = 50;
 
-/// A deadline that the state has already passed is due this long after its time: only a later stamp
-/// calls [`crate::StateMachine::advance`] again. The pause leaves the thread to clients while a
-/// state machine works off many deadlines in steps.
+/// A deadline that is already in the past becomes due this long after the state's time, since only
+/// a later timestamp calls [`crate::StateMachine::advance`] again. The pause lets clients use the
+/// thread while a state machine works through many deadlines in steps.
 const OVERDUE_PAUSE_MS: u64 = 4;
 
 /// If `next_deadline_ms` panics, time advances at this interval, so that timers still fire.
 const UNKNOWN_DEADLINE_MS: u64 = 1_000;
 
 impl Summary {
-    /// The replicated time from which on this state is too old for a read: something should have
-    /// expired.
+    /// The replicated time after which this state is too old to read, because something in it
+    /// should have expired.
     pub(crate) fn outdated_at_ms(&self) -> Option<u64> {
         Some(self.deadline_ms?.saturating_add(DEADLINE_LAG_MS_MAX))
     }
@@ -79,8 +80,7 @@ impl Summary {
     }
 }
 
-/// Work for the state machine. It may run on any thread; then [`crate::Node::complete`] takes it
-/// back.
+/// Work for the state machine. Run it on any thread, then return it with [`crate::Node::complete`].
 pub struct Task {
     pub(super) machine: Box<Machine>,
     pub(super) work: Work,
@@ -96,9 +96,9 @@ pub(super) enum Work {
     Resolve(Slot),
     /// Answers [`Machine::reads`] at this slot and time.
     Read { slot: Slot, time_ms: u64 },
-    /// Commits this position in a durable state machine, and then contains its length.
+    /// Commits this position to a durable state machine. Afterwards, `bytes` holds its length.
     Commit { position: Option<Box<StoredPosition>>, bytes: usize },
-    /// Takes the view for a checkpoint, or a snapshot, and then contains it.
+    /// Takes a checkpoint view or a snapshot, and holds it afterwards.
     Freeze(Frozen),
 }
 
@@ -123,7 +123,7 @@ impl Task {
         if let Work::Apply(_) = self.work { self.machine.value.bytes.len() } else { 0 }
     }
 
-    /// Runs the state machine. A panic of the state machine ends the task, not the thread.
+    /// Runs the state machine. If it panics, the task fails but the thread continues.
     pub fn run(&mut self) {
         let Machine { state, value, outcomes, reads, clock_start, compared, is_durable } =
             &mut *self.machine;
@@ -132,7 +132,8 @@ impl Task {
                 Work::Apply(slot) => {
                     state.apply(*slot, value, outcomes)?;
                     if state.is_compared {
-                        // A panic here costs only this comparison, as it would a checkpoint.
+                        // A panic here only loses this comparison, just as it would only lose a
+                        // checkpoint.
                         *compared = guard(|| state.machine.methods().checkpoint()).ok().flatten();
                     }
                 }

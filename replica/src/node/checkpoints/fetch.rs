@@ -1,5 +1,8 @@
-//! [`Fetch`]: a replica that no peer's log can catch up fetches a checkpoint block by
-//! block, from any peer that has it. The transfer continues after a crash of either end.
+//! [`Fetch`] downloads a checkpoint when this replica is too far behind to catch up from any peer's
+//! log.
+//!
+//! It fetches the checkpoint block by block, from any peer that has it. The transfer resumes after
+//! a crash at either end.
 
 use crate::status::Receiving;
 use quorate_consensus::flow::{FlowWindow, RetryTimeout};
@@ -8,31 +11,31 @@ use quorate_pmem_log::BLOCK_BYTES;
 use quorate_pmem_log::CheckpointId;
 use std::ops::{Range, RangeInclusive};
 
-/// Delay before the next source, if one has no usable checkpoint.
+/// How long to wait before trying the next source, if one has no usable checkpoint.
 const NEXT_SOURCE_DELAY: Nanos = Nanos::from_millis(50);
 
-/// The pause after a checkpoint could not be written doubles within this range. A single error must
-/// not keep a member away for long, and a full disk must not make a peer send the state without
-/// end.
+/// The backoff after a failure to write a checkpoint doubles within this range. A single error must
+/// not keep a member out for long, but a full disk must not make a peer resend the state endlessly.
 const PAUSE_MIN: Nanos = Nanos::from_millis(1_000);
 const PAUSE_MAX: Nanos = Nanos::from_millis(10_000);
 
-/// Bytes that are requested and not written: within this range, as many as take [`WINDOW_TIME`].
-/// This is all that a transfer needs in memory at either end.
+/// The range for the number of bytes that are requested but not yet written. We aim for as many as
+/// can be transferred in [`WINDOW_TIME`]. This is all the memory that a transfer needs at either
+/// end.
 const WINDOW_BYTES: RangeInclusive<usize> = 2 * BLOCK_BYTES..=128 * BLOCK_BYTES;
-/// Other messages of the source wait for at most this long behind the blocks.
+/// The longest that the source's other messages wait behind the blocks.
 const WINDOW_TIME: Nanos = Nanos::from_millis(500);
-/// Number of requests into which the window is divided, so that the disk of the source, the link
-/// and the own disk work at the same time.
+/// How many requests the window is split into, so that the source's disk, the link and our own disk
+/// all work concurrently.
 const REQUESTS_IN_FLIGHT: u64 = 4;
 
-/// The fetching of checkpoints: which blocks to request from whom, and which replies to write.
+/// Decides which blocks to request from which peer, and which replies to write.
 #[derive(Debug, Default)]
 pub(crate) struct Fetch {
     transfer: Option<Transfer>,
     /// No transfer begins before this time.
     retry_at: Nanos,
-    /// The last pause after a failure at this end; 0 before the first.
+    /// The last backoff after a local failure, or 0 if there was none.
     pause: Nanos,
 }
 
@@ -47,14 +50,14 @@ pub(crate) struct Need {
 #[derive(Debug)]
 struct Transfer {
     source: NodeId,
-    /// The next request goes to the same source, which has not failed.
+    /// Whether the next request goes to the same source, because it has not failed.
     keeps_source: bool,
     /// `None` before the first reply.
     progress: Option<Progress>,
-    /// The blocks that are requested and have not arrived. `None` until the first reply of this
-    /// source is written: only that shows which checkpoint it has.
+    /// The blocks that were requested but have not arrived. This is `None` until the source's first
+    /// reply is written, because only that reply tells us which checkpoint it has.
     requested: Option<Range<u64>>,
-    /// When another source is asked, unless something arrives before.
+    /// When to try another source, unless something arrives first.
     timeout_at: Nanos,
     timeout: RetryTimeout,
     window: FlowWindow,
@@ -91,9 +94,9 @@ impl Fetch {
         Some(Receiving { slot: id.slot, next, blocks })
     }
 
-    /// The peer to ask now, if there is no transfer or its request has timed out. Replies drive a
-    /// transfer that works. `choose` returns a peer with a checkpoint, preferably not the given
-    /// one.
+    /// Returns the peer to ask now, if there is no transfer or its request has timed out. A healthy
+    /// transfer is driven by its replies instead. `choose` returns a peer that has a checkpoint,
+    /// preferably not the given one.
     pub(crate) fn next_source(
         &self,
         now: Nanos,
@@ -102,15 +105,16 @@ impl Fetch {
     ) -> Option<NodeId> {
         match &self.transfer {
             _ if now < self.retry_at => None,
-            // A timeout that has grown is for slow sources only.
+            // A longer timeout is only meant for slow sources, not for unreachable ones.
             Some(transfer) if now < transfer.timeout_at && is_reachable(transfer.source) => None,
             Some(transfer) if transfer.keeps_source => Some(transfer.source),
             _ => choose(self.source()),
         }
     }
 
-    /// Returns the first request for `source`. It keeps the progress, or continues the blocks that
-    /// are `on_disk`: a peer whose checkpoint has the same bytes can send the next one.
+    /// Returns the first request for `source`. It resumes from the current progress, or from the
+    /// blocks that are `on_disk`, since any peer whose checkpoint has the same bytes can send the
+    /// next block.
     pub(crate) fn begin(
         &mut self,
         source: NodeId,
@@ -136,7 +140,7 @@ impl Fetch {
         request(need, begun, transfer.request_blocks())
     }
 
-    /// A request for further blocks and its recipient, if the window has room for them.
+    /// Returns a request for more blocks and the peer to send it to, if the window has space.
     pub(crate) fn next_request(&mut self, need: Need, now: Nanos) -> Option<(NodeId, Message)> {
         let transfer = self.transfer.as_mut()?;
         transfer.extend_timeout(now);
@@ -144,7 +148,7 @@ impl Fetch {
         Some((transfer.source, request(need, Some((id, blocks.start)), blocks.end - blocks.start)))
     }
 
-    /// A part of a long message of `peer` has arrived.
+    /// Called when part of a long message from `peer` has arrived.
     pub(crate) fn on_receiving(&mut self, peer: NodeId, now: Nanos) {
         if let Some(transfer) = self.transfer.as_mut().filter(|it| it.source == peer) {
             transfer.extend_timeout(now);
@@ -158,8 +162,8 @@ impl Fetch {
         }
     }
 
-    /// The source has sent the blocks `sent` of a checkpoint that has `blocks` in all. Returns
-    /// whether the worker is to write them.
+    /// Called when the source has sent the blocks `sent` of a checkpoint with `blocks` blocks in
+    /// total. Returns whether the worker should write them.
     pub(crate) fn on_reply(&mut self, id: CheckpointId, sent: Range<u64>, blocks: u64) -> bool {
         let Some(transfer) = self.transfer.as_mut().filter(|it| it.expects(id, sent.start, blocks))
         else {
@@ -177,24 +181,25 @@ impl Fetch {
         true
     }
 
-    /// The worker is done with a reply. `next` is the first block that it lacks.
+    /// Called when the worker has finished with a reply. `next` is the first block that it still
+    /// needs.
     pub(crate) fn on_written(&mut self, id: CheckpointId, next: u64, is_valid: bool, now: Nanos) {
         let Some(transfer) = &mut self.transfer else { return };
         transfer.writes = transfer.writes.saturating_sub(1);
-        // Unless a request follows, the next check turns to another source.
+        // Unless another request follows, the next check switches to another source.
         transfer.timeout_at = now;
         let Some(progress) = transfer.progress.as_mut().filter(|it| it.id == id) else { return };
 
         let written = next.saturating_sub(std::mem::replace(&mut progress.next, next));
         transfer.timeout.on_reply(transfer.window.stalled_for(now));
         transfer.window.on_completed(written as usize * BLOCK_BYTES, now);
-        // The worker knows best what it has: it may have continued behind a crash.
+        // Trust the worker about what it has, since it may have resumed after a crash.
         let is_in_step = |it: &mut Range<u64>| transfer.writes > 0 || it.start == next;
         let requested = transfer.requested.take_if(is_in_step).unwrap_or(next..next);
         transfer.requested = is_valid.then_some(requested);
     }
 
-    /// The source has other bytes than those that have arrived, which are discarded.
+    /// Discards the blocks received so far, because the source's image has different bytes.
     pub(crate) fn start_again(&mut self) {
         if let Some(transfer) = &mut self.transfer {
             transfer.progress = None;
@@ -209,9 +214,10 @@ impl Fetch {
         self.pause = Nanos(0);
     }
 
-    /// The transfer has failed at this end, so another source would not help at once.
+    /// Called when the transfer has failed locally, so switching to another source right away would
+    /// not help.
     pub(crate) fn fail(&mut self, now: Nanos) {
-        // Further replies of the same transfer may be with the worker, and fail alike.
+        // The worker may have more replies from the same transfer, which will fail in the same way.
         if self.transfer.take().is_some() {
             self.pause = (self.pause + self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
             self.retry_at = now + self.pause;
@@ -219,7 +225,8 @@ impl Fetch {
     }
 }
 
-/// A request for `count` blocks: of this checkpoint from this block on, or of the newest one.
+/// Builds a request for `count` blocks, either from the checkpoint and block in `begun`, or from
+/// the newest checkpoint.
 fn request(need: Need, begun: Option<(CheckpointId, u64)>, count: u64) -> Message {
     let (slot, digest, first) =
         begun.map_or((Slot::ZERO, 0, 0), |(id, first)| (id.slot, id.digest, first));
@@ -251,7 +258,7 @@ impl Transfer {
         ((self.window.limit() / BLOCK_BYTES) as u64 / REQUESTS_IN_FLIGHT).max(1)
     }
 
-    /// The next blocks to request, if the window has room for them.
+    /// The next blocks to request, if the window has space for them.
     fn next_blocks(&mut self) -> Option<(CheckpointId, Range<u64>)> {
         let Progress { id, next, blocks } = self.progress?;
         let count = self.request_blocks();
@@ -269,7 +276,7 @@ impl Transfer {
     fn expects(&self, id: CheckpointId, first: u64, blocks: u64) -> bool {
         match (self.progress.filter(|progress| progress.id == id), &self.requested) {
             (Some(_), Some(requested)) => first == requested.start,
-            // A source that has no block behind the last one answers with the first.
+            // If the source has no block after our last one, it answers with the first block.
             (Some(Progress { next, .. }), None) => {
                 self.writes == 0 && (first == next || next >= blocks)
             }
@@ -288,7 +295,7 @@ mod tests {
     const TIMEOUT: Nanos = Nanos::from_millis(1_000);
     const NOW: Nanos = Nanos(0);
 
-    /// The slot and the first block that a request names.
+    /// The slot and the first block that a request asks for.
     fn wanted(request: &Message) -> (Slot, u64) {
         let Message::SnapshotRequest { slot, first, .. } = request else { panic!("{request:?}") };
         (*slot, *first)

@@ -1,9 +1,9 @@
 //! Keeps older checkpoints and their log for a point-in-time restore (rule K16).
 //!
-//! A replay starts from a *base*: a checkpoint, or the empty state at slot 0. It needs the whole
-//! log from there to its target. Keeping the last few checkpoints is not enough, because how far
-//! back they reach depends on the load: a busy replica with a small state takes one every few
-//! seconds, and every backup takes another.
+//! A replay starts from a base, which is either a checkpoint or the empty state at slot 0. It needs
+//! the whole log from there to its target. Keeping the last few checkpoints is not enough, because
+//! how far back they reach depends on the load: a busy replica with a small state takes one every
+//! few seconds, and every backup takes another.
 //!
 //! We therefore keep the newest base that is beyond the configured horizon. The log can only be
 //! trimmed by moving on to a later base, so we also keep a few in between.
@@ -12,8 +12,8 @@ use crate::options::CheckpointPolicy;
 use quorate_consensus::Slot;
 use std::collections::BTreeMap;
 
-/// Number of steps in which the history is trimmed. Each costs a checkpoint on disk, and fewer
-/// would let the log exceed its limit by more.
+/// The number of steps in which the history is trimmed. Each step costs a checkpoint on disk, but
+/// with fewer steps the log would overshoot its limit by more.
 pub(super) const STEPS: u64 = 4;
 
 /// A state from which a replay can start.
@@ -60,7 +60,7 @@ impl History {
     }
 
     /// Selects which of the `older` bases to keep, oldest first. `needed` is the oldest checkpoint
-    /// that is kept anyway. Together with their log, the selected ones take at most `room` bytes.
+    /// that is kept anyway. Together with their log, the selected ones use at most `room` bytes.
     ///
     /// Ages are relative to the newest checkpoint, so an idle cluster keeps its history.
     pub(super) fn select(

@@ -1,4 +1,5 @@
-//! Checkpoints: when to take one, how much of the log they free, and transfers between replicas.
+//! Decides when to take a checkpoint and how much of the log to trim afterwards, and transfers
+//! checkpoints between replicas.
 //!
 //! [`Checkpoints`] makes the decisions. The worker in `crate::checkpoint` does the I/O on another
 //! thread, and `steps` connects both to the consensus core, the log and the state machine.

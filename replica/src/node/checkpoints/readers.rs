@@ -1,4 +1,5 @@
-//! [`Readers`]: the peers that need the log because they are catching up from a checkpoint.
+//! [`Readers`] tracks the peers that will need the log because they are catching up from a
+//! checkpoint.
 //!
 //! If the log were trimmed while a peer fetches or restores a checkpoint, the peer would have to
 //! fetch the next one, and might never finish.

@@ -1,16 +1,17 @@
-//! How long a restart would apply the log after the newest checkpoint.
+//! Estimates how long a restart would spend replaying the log after the newest checkpoint.
 //!
-//! The size of that log does not show it: a command of a hundred bytes can take a second. So the
-//! replica measures the slots that it applies. Two looks at the clock for each would delay every
-//! commit, and an estimate suffices. Short slots are therefore sampled. A long one is measured for
-//! free, by the turns that the standby thread runs meanwhile.
+//! The size of that log does not tell us, because a hundred-byte command can take a second. The
+//! replica therefore times the slots that it applies. Reading the clock twice per slot would delay
+//! every commit, and an estimate is good enough, so we only sample short slots. A long slot is
+//! measured for free, because the standby thread keeps running the event loop, and with it the
+//! loop's clock.
 
 use quorate_consensus::{Nanos, Slot};
 
 /// One in this many slots is sampled.
 const SLOTS_PER_SAMPLE: u64 = 16;
-/// 2^64 divided by the golden ratio. Its multiples are spread evenly, also over every n-th slot
-/// (Knuth, TAOCP 6.4), so that a periodic load does not escape the samples.
+/// 2^64 divided by the golden ratio. Its multiples are evenly spread, even over every n-th slot
+/// (Knuth, TAOCP 6.4), so a periodic load cannot evade the samples.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// An estimate of the time spent on the slots that no checkpoint covers.
@@ -34,7 +35,7 @@ impl ReplayTime {
         self.sample_began = is_sampled.then(clock);
     }
 
-    /// `by_turns` is how far the clock of the turns has advanced since [`Self::begin_slot`].
+    /// `by_turns` is how far the event loop's clock has advanced since [`Self::begin_slot`].
     #[inline]
     pub(crate) fn end_slot(&mut self, by_turns: Nanos, clock: impl FnOnce() -> Nanos) {
         let spent = match self.sample_began {

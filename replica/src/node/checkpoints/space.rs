@@ -1,38 +1,40 @@
-//! Disk space: the log leaves room for the checkpoint that trims it (rule K15).
+//! Reserves disk space for the next checkpoint, so that the log cannot fill the disk (rule K15).
 //!
-//! Only a checkpoint frees space, and it first needs some. A log that had taken all of it could
-//! never be trimmed again, and would not even take the command that deletes the data.
+//! Only a checkpoint frees disk space, but it needs some space first. If the log used all of it,
+//! the log could never be trimmed again, and could not even accept the command that deletes the
+//! data.
 //!
-//! So the log gets into the reserve only where that cannot be avoided, and then by a bounded
-//! amount: see [`Stage`]. In particular, an election is no exception. Each new leader writes its
-//! window again, and an overloaded cluster can elect many during one checkpoint.
+//! The log may therefore only use the reserve when that is unavoidable, and only by a bounded
+//! amount (see [`Stage`]). Elections are not exempt, because each new leader rewrites its window,
+//! and an overloaded cluster can elect many leaders during one checkpoint.
 
 use quorate_consensus::{Nanos, Slot};
 use quorate_pmem_log::{Log, checkpoint_disk_bytes_max};
 
-/// Other files can fill the disk while the log does not grow.
+/// We also measure periodically, because other files can fill the disk while the log is not
+/// growing.
 const MEASURE_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
-/// Between two checkpoints that fail, the log may take this part of the free space, and at least
-/// these bytes. That is enough for deletions, and leaves other writes many attempts to succeed.
+/// Between two failed checkpoints, the log may use this fraction of the free space, subject to the
+/// minimum below. That is enough for deletions, and gives other writes many chances to succeed.
 const RATIONS: u64 = 32;
 const RATION_BYTES_MIN: u64 = 64 << 10;
 
-/// How far the next checkpoint is.
+/// How far along the next checkpoint is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
-    /// None is due. If space is low, the log is then shorter than a segment, or none of it is
-    /// applied. It must grow before a checkpoint can help: the next record may be the deletion that
-    /// lets one fit.
+    /// No checkpoint is due. If space is low, this means that the log is shorter than a segment, or
+    /// that none of it is applied. The log must be allowed to grow, because its next record may be
+    /// the deletion that makes a checkpoint fit.
     NotDue,
-    /// It is due or being written. That ends without the log, which may therefore wait.
+    /// A checkpoint is due or being written. It can finish without the log, so the log can wait.
     Begun,
-    /// It waits until the records that the core had emitted at its beginning are durable (rule K9).
-    /// These are appended, and the replica takes no others into the reserve.
+    /// The checkpoint is waiting for the records that the core had emitted when it began to become
+    /// durable (rule K9). Those records are appended, but no others may use the reserve.
     AwaitsLog,
 }
 
-/// The free space, compared with the needs of the next checkpoint.
+/// Compares the free space with what the next checkpoint needs.
 #[derive(Default)]
 pub(crate) struct Space {
     /// `None` if the free space is unknown.
@@ -40,8 +42,8 @@ pub(crate) struct Space {
     measured_at: Option<Nanos>,
     /// The size of the log at that time.
     log_bytes: u64,
-    /// After a checkpoint has failed: the size of the log behind the newest one up to which it may
-    /// use the reserve. `Some(None)` until the next measurement.
+    /// After a failed checkpoint, how large the log after the newest checkpoint may grow while
+    /// using the reserve. `Some(None)` until the next measurement.
     ration: Option<Option<u64>>,
 }
 
@@ -52,49 +54,52 @@ struct Usage {
     segment: u64,
     /// The unused part of the log's files.
     preallocated: u64,
-    /// The image of the newest checkpoint.
+    /// The newest checkpoint's image.
     newest: u64,
-    /// The log behind that checkpoint.
-    behind_newest: u64,
+    /// The log after the newest checkpoint.
+    log_after_newest: u64,
 }
 
 impl Usage {
-    /// The space for the next checkpoint, since a state seldom grows by more than the commands that
-    /// it has applied. The log needs a segment for its last record, and prepares another one.
+    /// The space reserved for the next checkpoint. A state rarely grows by more than the size of
+    /// the commands applied to it. In addition, the log needs a segment for its last record, and
+    /// prepares another one.
     fn reserved(&self) -> u64 {
-        checkpoint_disk_bytes_max(self.newest + self.behind_newest) + 2 * self.segment
+        checkpoint_disk_bytes_max(self.newest + self.log_after_newest) + 2 * self.segment
     }
 
     fn spare(&self) -> u64 {
         self.free.saturating_sub(self.reserved())
     }
 
-    /// What the log may take between two failed checkpoints.
+    /// How much the log may grow between two failed checkpoints.
     ///
-    /// Its preallocated space costs the checkpoint nothing, and lets consumers drain a queue on a
-    /// full disk. A quarter of a segment remains for later deletions. If a new segment would fit
-    /// on the disk, the prepared one is not free to use, because the log would replace it.
+    /// Using its preallocated space costs the checkpoint nothing, and lets consumers drain a queue
+    /// on a full disk. We hold back a quarter of a segment for later deletions. If a new segment
+    /// would fit on the disk, the prepared one is not free to use, because the log would replace
+    /// it.
     fn ration(&self) -> u64 {
         let kept = self.segment / 4 + if self.free >= self.segment { self.segment } else { 0 };
         (self.free / RATIONS).max(self.preallocated.saturating_sub(kept)).max(RATION_BYTES_MIN)
     }
 
-    /// How much the log may grow during the next checkpoint. That one does not trim these records,
-    /// so the checkpoint after it must fit beside them.
+    /// How much the log may grow during the next checkpoint. That checkpoint will not trim these
+    /// records, so the one after it must still fit next to them.
     ///
-    /// It gets the space of the newest checkpoint and of the log behind that, which lacks only the
-    /// rounding of its files. Each further byte of the log takes one there, and may add two to it.
+    /// That later checkpoint can reuse the space of the current newest checkpoint and the log after
+    /// it, which is enough apart from the rounding of its files. Each additional byte of log uses
+    /// one byte of disk, and may add two more to that checkpoint.
     fn spare_during_checkpoint(&self) -> u64 {
-        let freed = self.newest + self.behind_newest;
+        let freed = self.newest + self.log_after_newest;
         let rounding = checkpoint_disk_bytes_max(freed).saturating_sub(freed);
         self.spare().saturating_sub(rounding) / 3
     }
 }
 
 impl Space {
-    /// Measures the disk if the log has changed its size, and else once in a while: that is a
-    /// system call, and a host may have a thousand idle replicas. `newest` is the slot of the
-    /// newest checkpoint, and `newest_bytes` its size.
+    /// Measures the disk if the log's size has changed, and otherwise only occasionally, because it
+    /// takes a system call and a host may have a thousand idle replicas. `newest` and
+    /// `newest_bytes` are the newest checkpoint's slot and size.
     pub(crate) fn measure(&mut self, now: Nanos, log: &Log, newest: Slot, newest_bytes: u64) {
         let is_recent = self.measured_at.is_some_and(|at| now.since(at) < MEASURE_INTERVAL);
         if is_recent && log.disk_bytes() == self.log_bytes && !self.is_low() {
@@ -107,27 +112,28 @@ impl Space {
             segment: log.segment_bytes(),
             preallocated: log.preallocated_bytes(),
             newest: newest_bytes,
-            behind_newest: log.bytes_between(newest, Slot(u64::MAX)),
+            log_after_newest: log.bytes_between(newest, Slot(u64::MAX)),
         });
     }
 
-    /// Whether the replica keeps neither an older checkpoint nor a tail of the log. The quarter is
-    /// for the writes during the next checkpoint, so that they seldom have to wait.
+    /// Whether space is so low that the replica should keep neither an older checkpoint nor a log
+    /// tail. The extra quarter is for writes during the next checkpoint, so that they rarely have
+    /// to wait.
     pub(crate) fn is_low(&self) -> bool {
         self.usage.is_some_and(|usage| usage.spare() < usage.reserved() / 4)
     }
 
-    /// Whether there is room to keep trimmed segments for reuse. This ends well before space is
-    /// low.
+    /// Whether there is enough space to keep trimmed segments for reuse. This becomes false well
+    /// before space is low.
     pub(crate) fn is_ample(&self) -> bool {
         self.usage.is_some_and(|usage| usage.spare() >= usage.reserved())
     }
 
-    /// How much disk space the history may take, if the log now has `log_bytes` (rule K16).
+    /// How much disk space the history may use, given that the log now has `log_bytes` (rule K16).
     ///
-    /// It may take as much as remains free beyond the reserve, which is half of what there would be
-    /// without it. The disk is not measured during a checkpoint, so the room shrinks as the log
-    /// grows, and is gone by the time that the log has used half of its allowance.
+    /// The history may use as much as remains free beyond the reserve, which is half of what would
+    /// be free without it. The disk is not measured during a checkpoint, so the result shrinks as
+    /// the log grows, and reaches zero when the log has used half of its allowance.
     pub(crate) fn room_for_history(&self, log_bytes: u64) -> u64 {
         let Some(usage) = self.usage else { return u64::MAX };
         let grown = log_bytes.saturating_sub(self.log_bytes);
@@ -141,17 +147,17 @@ impl Space {
 
     /// Whether space is low, and a checkpoint would let the log shrink by a segment.
     pub(crate) fn needs_checkpoint(&self) -> bool {
-        self.is_low() && self.usage.is_some_and(|usage| usage.behind_newest >= usage.segment)
+        self.is_low() && self.usage.is_some_and(|usage| usage.log_after_newest >= usage.segment)
     }
 
-    /// A checkpoint has ended. After a failure the next attempt is seconds away, in which a busy
-    /// log could take the whole reserve.
+    /// Called when a checkpoint has finished or failed. After a failure the next attempt is seconds
+    /// away, and a busy log could use up the whole reserve in that time.
     pub(crate) fn on_checkpoint_ended(&mut self, is_installed: bool) {
         self.ration = (!is_installed).then_some(None);
     }
 
-    /// How much the log may take until the next periodic check, if it now has `log_bytes`. During a
-    /// checkpoint that is computed from the measurement before it.
+    /// How much the log may grow until the next periodic check, given that it now has `log_bytes`.
+    /// During a checkpoint, this is based on the last measurement before it.
     pub(crate) fn allowance(&mut self, stage: Stage, log_bytes: u64) -> u64 {
         let Some(usage) = self.usage else { return u64::MAX };
         if stage != Stage::NotDue {
@@ -163,8 +169,8 @@ impl Space {
             None => usage.segment / 4,
             Some(ration) => {
                 let share = usage.ration();
-                let end = *ration.get_or_insert(usage.behind_newest + share);
-                end.saturating_sub(usage.behind_newest)
+                let end = *ration.get_or_insert(usage.log_after_newest + share);
+                end.saturating_sub(usage.log_after_newest)
             }
         };
         // Each byte may add two to the next checkpoint.
@@ -178,14 +184,14 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A state of 20 MiB with 10 MiB of log behind it: 64 MiB are reserved.
+    /// A 20 MiB state followed by 10 MiB of log, for which 64 MiB are reserved.
     fn space(free_mib: u64) -> Space {
         let usage = Usage {
             free: free_mib * MIB,
             segment: 2 * MIB,
             preallocated: 0,
             newest: 20 * MIB,
-            behind_newest: 10 * MIB,
+            log_after_newest: 10 * MIB,
         };
         Space { usage: Some(usage), measured_at: None, log_bytes: 12 * MIB, ration: None }
     }
@@ -210,7 +216,7 @@ mod tests {
             let Some(usage) = space(free_mib).usage else { continue };
             let grown = usage.spare_during_checkpoint();
             // The state has grown by all commands, and the older files are removed.
-            let image = usage.newest + usage.behind_newest;
+            let image = usage.newest + usage.log_after_newest;
             let free = usage.free + image - grown - checkpoint_disk_bytes_max(image);
             assert!(free >= checkpoint_disk_bytes_max(image + grown), "{free_mib} MiB");
         }
@@ -245,7 +251,7 @@ mod tests {
         space.on_checkpoint_ended(false);
         assert_eq!(space.allowance(Stage::NotDue, 0), MIB);
 
-        space.usage.iter_mut().for_each(|usage| usage.behind_newest += MIB);
+        space.usage.iter_mut().for_each(|usage| usage.log_after_newest += MIB);
         assert_eq!(space.allowance(Stage::NotDue, 0), 0);
         space.on_checkpoint_ended(false);
         assert_eq!(space.allowance(Stage::NotDue, 0), MIB);

@@ -51,7 +51,7 @@ enum Phase {
 /// A checkpoint in progress.
 #[derive(Default)]
 pub(super) struct Attempt {
-    /// The requests that arrived before its view was taken.
+    /// The requests that arrived before the checkpoint's view was taken.
     pub(super) requests: Vec<TimedReply<CheckpointTaken>>,
     /// Set if it marks a durable state machine's position that is ahead of the log.
     pub(super) membership: Option<MembershipSnapshot>,
@@ -231,19 +231,19 @@ impl Checkpoints {
         self.needs_view() || self.storage.as_ref().is_some_and(|storage| storage.has_task())
     }
 
-    /// The slot that a durable state machine has committed; 0 for any other.
+    /// The slot that a durable state machine has committed, or 0 for an in-memory state machine.
     pub(crate) fn stored_slot(&self) -> Slot {
         self.storage.as_ref().map_or(Slot::ZERO, |storage| storage.committed())
     }
 
-    /// The slot of the snapshot of a durable state machine that is being served.
+    /// The slot of the durable state machine's snapshot that is being served, if any.
     fn snapshot_slot(&self) -> Option<Slot> {
         self.storage.as_ref()?.snapshot_slot()
     }
 
     /// Gives the worker a thread while it has work.
     pub(crate) fn drive(&self, log: &Log, bytes_per_second: u64) {
-        // The limit protects a disk. In memory it would only keep a peer from catching up.
+        // The limit exists to protect a disk. In memory it would only keep a peer from catching up.
         self.worker.drive(if self.policy.on_demand { 0 } else { bytes_per_second });
         // The worker also maintains the log, and the log wakes the worker. Stopping the worker
         // breaks this reference cycle.
@@ -335,7 +335,8 @@ impl Checkpoints {
             return;
         }
         if seen.precedes_recovery {
-            let cause = "this replica has not yet applied the recovery of its cluster".into();
+            let cause =
+                "this replica has not applied the cluster's recovery yet; try again shortly".into();
             return answer(
                 &mut self.requests,
                 &Err(Failure::Rejected(Reason::CheckpointFailed(cause))),
@@ -362,14 +363,14 @@ impl Checkpoints {
         }
     }
 
-    /// Whether peers and backups cannot use the newest checkpoint: it precedes a recovery (rule
-    /// N7), or a read has found it damaged. The log may be trimmed up to it, so that a restart and
-    /// lagging peers need another one.
+    /// Whether peers and backups cannot use the newest checkpoint, because it predates a recovery
+    /// (rule N7) or a read found it to be corrupt. The log may already be trimmed up to it, so a
+    /// restart and lagging peers need a new checkpoint.
     fn newest_is_useless(&self, cluster: u64) -> bool {
         let Some(newest) = &self.newest else { return false };
         let is_installed =
             || self.worker.summary().installed.iter().any(|found| found.id == newest.id);
-        // A transfer from a peer removes it, too, and brings its own replacement.
+        // A transfer from a peer also removes it, but brings its own replacement.
         let is_needed = self.is_wanted || !self.fetch.is_active();
         newest.id.cluster != cluster || (is_needed && !is_installed())
     }
@@ -458,7 +459,9 @@ impl Checkpoints {
             self.phase = Phase::Writing(attempt);
             self.worker.submit(Job::Take { id, source: *source, replaces_log, now });
         } else if log.has_failed() {
-            return Err(CheckpointError::Failed { what: "the log failed".into() });
+            return Err(CheckpointError::Failed {
+                what: "the log failed; check the disk and restart the replica".into(),
+            });
         }
         Ok(())
     }
@@ -491,7 +494,7 @@ impl Checkpoints {
         let (_, since) = *attempt.progress.get_or_insert((bytes, now));
         if now.since(since) >= STALL_TIME && self.error.is_none() {
             let error = "the state machine or the disk has written nothing for a minute";
-            tracing::warn!("the checkpoint hangs: {error}");
+            tracing::warn!("the checkpoint is stuck: {error}");
             self.error = Some(error.into());
         }
     }
@@ -505,14 +508,20 @@ impl Checkpoints {
         self.is_wanted = false;
         match result {
             Ok(checkpoint) => {
-                tracing::info!(slot = %checkpoint.id.slot, bytes = checkpoint.bytes, "checkpoint taken");
+                tracing::info!(
+                    slot = %checkpoint.id.slot, bytes = checkpoint.bytes,
+                    "checkpoint taken"
+                );
                 self.totals.taken += 1;
                 self.replay_time.on_checkpoint_taken();
                 self.has_copy = false;
                 self.install(*checkpoint);
             }
             Err(error) => {
-                tracing::error!(%error, "the checkpoint failed; earlier ones are unchanged");
+                tracing::error!(
+                    %error,
+                    "the checkpoint failed and will be retried; earlier checkpoints are intact"
+                );
                 self.totals.failed += 1;
                 self.error = Some(error.to_string());
                 self.space.on_checkpoint_ended(false);
@@ -550,7 +559,7 @@ impl Checkpoints {
                 tracing::info!(%slot, bytes, "snapshot taken")
             }
             Err(error) => {
-                tracing::error!(%error, "the snapshot failed");
+                tracing::error!(%error, "the state machine's snapshot failed");
                 self.totals.failed += 1;
             }
         }
@@ -612,8 +621,9 @@ impl Checkpoints {
 
 /// Transfers between replicas, and backups.
 impl Checkpoints {
-    /// A peer requests blocks. Returns the oldest slot at which a checkpoint is of use: the log,
-    /// which starts at `log_first`, may have been trimmed beyond one that was taken on demand.
+    /// Called when a peer requests blocks. Returns the oldest slot at which a checkpoint is still
+    /// useful. The log, which starts at `log_first`, may have been trimmed past a checkpoint that
+    /// was taken on demand.
     pub(crate) fn on_peer_request(&mut self, log_first: Slot, now: Nanos) -> Slot {
         self.requested_at = Some(now);
         if self.policy.on_demand || self.storage.is_some() {
@@ -667,16 +677,20 @@ impl Checkpoints {
                 self.install(*checkpoint);
             }
             // The next source gets a request for the same block.
-            Err(error @ CheckpointError::Damaged { .. }) => {
-                tracing::warn!(%error, "invalid block of a checkpoint");
+            Err(error @ CheckpointError::Corrupt { .. }) => {
+                tracing::warn!(%error, "received a corrupt checkpoint block; requesting it again");
             }
             // The same source gets a request for the first block.
             Err(error @ CheckpointError::OtherImage { .. }) => {
-                tracing::info!(%error, "the transfer starts again");
+                tracing::info!(%error, "restarting the checkpoint transfer from the beginning");
                 self.fetch.start_again();
             }
             Err(error) => {
-                tracing::error!(%error, "a fetched checkpoint could not be written");
+                tracing::error!(
+                    %error,
+                    "cannot write the checkpoint fetched from a peer; retrying later. Check the \
+                     disk"
+                );
                 self.error = Some(error.to_string());
                 self.fetch.fail(now);
             }

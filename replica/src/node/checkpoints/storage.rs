@@ -8,16 +8,18 @@ use crate::node::checkpoints::RETRY_DELAY;
 use crate::status::CheckpointTaken;
 use quorate_consensus::{Ballot, Configurations, Nanos, NodeId, Paxos, Slot};
 
-/// How long changes remain in the open transaction. A restart applies them again.
+/// How long changes stay in the open transaction. A restart has to apply them again.
 const COMMIT_INTERVAL: Nanos = Nanos::from_millis(200);
-/// Bytes of log after which they are committed earlier.
+/// Commit earlier if this many bytes of log have been applied.
 const COMMIT_BYTES: u64 = 2 << 20;
-/// A long position extends the interval by this much per byte: it is written at 10 MB/s at most.
+/// A large position extends the interval by this much per byte, so that positions are written at no
+/// more than 10 MB/s.
 const NANOS_PER_POSITION_BYTE: u64 = 100;
 
 /// How long a new snapshot waits for its first reader.
 const UNREAD_TIMEOUT: Nanos = Nanos::from_millis(5_000);
-/// How long a snapshot waits for a reader that has got the last block, and may have lost some.
+/// How long we keep a snapshot for a reader that has been sent the last block, in case some blocks
+/// were lost.
 const FINISHED_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 /// The storage of a durable state machine.
@@ -35,7 +37,7 @@ pub(crate) struct Storage {
     /// The next task commits.
     needs_commit: bool,
     snapshot: SnapshotState,
-    /// A peer has asked for a snapshot in vain.
+    /// Whether a peer has asked for a snapshot and we had none to give.
     is_snapshot_wanted: bool,
     /// Requests for the next snapshot.
     requests: Vec<TimedReply<CheckpointTaken>>,
@@ -53,29 +55,30 @@ pub(crate) struct MembershipSnapshot {
 struct Ahead {
     membership: MembershipSnapshot,
     ballot: Ballot,
-    /// The commit slot at the last check, and since when a peer has waited at it.
+    /// The commit slot at the last check, and since when a peer has been waiting at that slot.
     waiting: Option<(Slot, Nanos)>,
 }
 
 impl Ahead {
-    /// The position is waited for. Returns for how long the commit slot has not moved meanwhile.
+    /// Records that something is waiting for the position. Returns how long the commit slot has not
+    /// moved during the wait.
     fn on_waiting(&mut self, now: Nanos, commit_slot: Slot) -> Nanos {
         self.waiting.take_if(|(slot, _)| *slot != commit_slot);
         now.since(self.waiting.get_or_insert((commit_slot, now)).1)
     }
 }
 
-/// The life of a snapshot. There is at most one.
+/// A snapshot's life cycle. There is at most one snapshot at a time.
 #[derive(Default)]
 enum SnapshotState {
     #[default]
     None,
-    /// The next task takes it.
+    /// The next task takes the snapshot.
     Due,
-    /// The worker asks it for its files. These requests preceded it.
+    /// The worker is asking the snapshot for its files. These requests arrived before it was taken.
     Opening(Vec<TimedReply<CheckpointTaken>>),
     Open(OpenSnapshot),
-    /// The worker drops it.
+    /// The worker is dropping the snapshot.
     Closing,
 }
 
@@ -83,7 +86,7 @@ struct OpenSnapshot {
     taken: CheckpointTaken,
     blocks: u64,
     opened_at: Nanos,
-    /// Backups that have begun to read it, and have not reached the end.
+    /// The number of backups that have started reading but not finished.
     backups: usize,
     /// Until when each reader needs it; `None` stands for all backups.
     readers: Vec<(Option<NodeId>, Nanos)>,
@@ -124,8 +127,9 @@ impl Storage {
     /// Returns the stored position if it must replace the log, because the cluster might otherwise
     /// never commit its slot (rule K14).
     ///
-    /// The log serves peers more cheaply than snapshots do. We therefore give it up for a peer, a
-    /// campaign (C11) or a repair (A10) only after waiting `patience` for an election to help.
+    /// The log serves peers more cheaply than snapshots do. When a peer, a campaign (C11) or a
+    /// repair (A10) needs the position, we therefore first wait `patience` in case an election
+    /// resolves it.
     pub(super) fn position_to_persist(
         &mut self,
         core: &Paxos,
@@ -166,7 +170,7 @@ impl Storage {
         self.needs_commit || self.is_snapshot_due()
     }
 
-    /// Whether nothing is left for a later check.
+    /// Whether there is nothing left for a later check to do.
     pub(crate) fn is_idle(&self, applied: Slot) -> bool {
         applied <= self.committed
             && matches!(self.snapshot, SnapshotState::None)
@@ -180,7 +184,8 @@ impl Storage {
         Some(open.taken.slot)
     }
 
-    /// The storage has a position of `bytes` at `slot`, and no open transaction.
+    /// Records that the storage has committed a position of `bytes` at `slot`, and has no open
+    /// transaction.
     pub(crate) fn on_committed(&mut self, slot: Slot, bytes: usize) {
         self.committed = slot;
         self.position_bytes = bytes as u64;
@@ -188,14 +193,15 @@ impl Storage {
         self.needs_commit = false;
     }
 
-    /// Slots with `log_bytes` are applied and not committed: decides whether a commit is due.
+    /// Decides whether a commit is due, given that `log_bytes` of log have been applied but not
+    /// committed.
     pub(crate) fn consider_commit(&mut self, now: Nanos, log_bytes: u64) {
         let age = now.since(*self.changed_at.get_or_insert(now));
         let interval = COMMIT_INTERVAL.max(Nanos(self.position_bytes * NANOS_PER_POSITION_BYTE));
         self.needs_commit |= age >= interval || log_bytes >= COMMIT_BYTES.max(self.position_bytes);
     }
 
-    /// The state machine has failed at slot `applied`: no task will run.
+    /// Called when the state machine has failed at slot `applied`, after which no task will run.
     pub(crate) fn abandon_tasks(&mut self, applied: Slot) {
         self.on_committed(applied.max(self.committed), 0);
         self.is_snapshot_wanted = false;
@@ -204,14 +210,14 @@ impl Storage {
         }
     }
 
-    /// `peer` has asked for a snapshot in vain. If it has read the open one, that is now too old
-    /// for it.
+    /// Called when `peer` has asked for a snapshot and we had none to give. If it has already read
+    /// the open snapshot, that one is now too old for it.
     pub(crate) fn on_request_in_vain(&mut self, now: Nanos, peer: NodeId) {
         self.is_snapshot_wanted = true;
         self.release_readers(now, |reader| reader == peer);
     }
 
-    /// Keeps the open snapshot no longer for the peers that are gone.
+    /// Stops keeping the open snapshot for peers that are gone.
     fn release_readers(&mut self, now: Nanos, is_gone: impl Fn(NodeId) -> bool) {
         let SnapshotState::Open(open) = &mut self.snapshot else { return };
         for (_, until) in open.readers.iter_mut().filter(|it| it.0.is_some_and(&is_gone)) {
@@ -227,8 +233,8 @@ impl Storage {
         applied: Slot,
         is_reachable: impl Fn(NodeId) -> bool,
     ) -> bool {
-        // A reader that has crashed may return and continue. But the peer that waits for the next
-        // snapshot is there now, and the cluster may need its vote.
+        // A crashed reader might come back and resume. But the peer that is waiting for the next
+        // snapshot is here now, and the cluster may need its vote.
         if self.is_snapshot_wanted {
             self.release_readers(now, |reader| !is_reachable(reader));
         }
@@ -251,7 +257,8 @@ impl Storage {
         false
     }
 
-    /// The worker has the files of the snapshot, with this number of blocks, or there is none.
+    /// Called when the worker has opened the snapshot's files, with this number of blocks, or has
+    /// failed to.
     pub(crate) fn on_opened(
         &mut self,
         now: Nanos,
@@ -271,15 +278,16 @@ impl Storage {
         }
     }
 
-    /// The worker has dropped a snapshot: on request, or because it failed. So it may report one
-    /// twice, but not after the next one has opened.
+    /// Called when the worker has dropped a snapshot, either on request or because it failed. The
+    /// same snapshot may be reported twice, but never after the next one has opened.
     pub(crate) fn on_closed(&mut self) {
         if matches!(self.snapshot, SnapshotState::Open(_) | SnapshotState::Closing) {
             self.snapshot = SnapshotState::None;
         }
     }
 
-    /// A backup asks for the blocks from `first` on. Its last request is for none.
+    /// Called when a backup asks for the blocks starting at `first`. Its last request is past the
+    /// end.
     pub(crate) fn on_export(&mut self, now: Nanos, slot: Slot, first: u64) {
         if let SnapshotState::Open(open) = &mut self.snapshot
             && open.taken.slot == slot
@@ -291,7 +299,7 @@ impl Storage {
         }
     }
 
-    /// `reader` gets the blocks of the snapshot below `end`.
+    /// Records that `reader` is being sent the snapshot's blocks below `end`.
     pub(crate) fn on_read(&mut self, now: Nanos, reader: NodeId, slot: Slot, end: u64) {
         if let SnapshotState::Open(open) = &mut self.snapshot
             && open.taken.slot == slot
@@ -337,7 +345,7 @@ mod tests {
     const NOW: Nanos = Nanos::from_millis(100);
     const APPLIED: Slot = Slot(90);
 
-    /// A snapshot of which [`READER`] has got the first block.
+    /// A snapshot whose first block [`READER`] has received.
     fn being_read() -> Storage {
         let mut storage = Storage::default();
         storage.on_opened(Nanos(0), Ok((CheckpointTaken { slot: Slot(10), bytes: 1 << 20 }, 16)));

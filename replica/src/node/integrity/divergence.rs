@@ -1,5 +1,5 @@
-//! What a replica does when its state differs from that of its peers, or its directory was rolled
-//! back (rules D1 to D3, and A11).
+//! Decides what a replica does when its state has diverged from its peers', or its data directory
+//! was rolled back (rules D1 to D3, and A11).
 
 use crate::client::outcome::Reason;
 use crate::state::digests::{Digests, Sample};
@@ -8,25 +8,25 @@ use quorate_consensus::{Ballot, NodeId, Slot};
 /// Whether the replicated state can be trusted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Agreement {
-    /// No majority is known to have another state.
+    /// No majority is known to have a different state.
     #[default]
     Trusted,
-    /// A majority has another digest at this slot. The replica applies and votes, but serves
-    /// neither clients nor snapshots, and does not lead.
+    /// A majority has a different digest at this slot. The replica still applies and votes, but
+    /// does not serve clients or snapshots, and does not lead.
     Diverged(Slot),
-    /// As `Diverged`, and nothing is applied until the checkpoint of a peer is restored.
+    /// Like `Diverged`, but nothing is applied until a peer's checkpoint has been restored.
     Rebuilding,
 }
 
 /// Detects a data directory that is older than the votes that peers have received from it.
 #[derive(Default)]
 pub(crate) struct Rollback {
-    /// The promise and the highest slot that the directory contained at the start. The slot is the
-    /// maximum if the log has reported that its end is lost.
+    /// The promise and the highest slot in the directory at startup. The slot is the maximum value
+    /// if the log reported that its end is lost.
     pub(crate) at_start: (Ballot, Slot),
-    /// Peers that may have received votes of this run.
+    /// Peers that may have received votes since this process started.
     checked: Vec<NodeId>,
-    /// The peer that has shown a rollback, and the vote that it had received.
+    /// The peer that revealed a rollback, and the vote that it had received.
     found: Option<(NodeId, Slot)>,
 }
 
@@ -38,11 +38,11 @@ impl Rollback {
         }
     }
 
-    /// `peer` has received this durable vote from the directory of this replica. Returns whether
-    /// that shows a rollback.
+    /// Called when `peer` reports that it received this durable vote from our directory. Returns
+    /// whether that reveals a rollback.
     ///
-    /// A log that had the vote contains its ballot as a promise, and its slot. If it does not, it
-    /// may also lack promises that no peer can show.
+    /// A log that cast the vote must contain both its ballot (as a promise) and its slot. If ours
+    /// does not, it may also have lost promises that no peer can tell us about.
     pub(crate) fn on_vote_seen(&mut self, peer: NodeId, vote: (Ballot, Slot)) -> bool {
         let is_lost = !self.checked.contains(&peer) && vote > self.at_start;
         if is_lost {
@@ -51,18 +51,18 @@ impl Rollback {
         is_lost
     }
 
-    /// The peer that has shown a rollback, and the slot of the vote that it had received.
+    /// The peer that revealed a rollback, and the slot of the vote that it had received.
     pub(crate) fn found(&self) -> Option<(NodeId, Slot)> {
         self.found
     }
 }
 
-/// The evidence about the state and the directory of this replica.
+/// What we know about the integrity of this replica's state and directory.
 #[derive(Default)]
 pub(crate) struct Divergence {
     pub(crate) digests: Digests,
     pub(crate) agreement: Agreement,
-    /// Whether the checkpoint of a peer has arrived for the rebuild in progress.
+    /// Whether a peer's checkpoint has arrived for the rebuild in progress.
     has_replacement: bool,
     pub(crate) rollback: Rollback,
 }
@@ -77,8 +77,9 @@ impl Divergence {
         matches!(self.agreement, Agreement::Diverged(diverged_at) if slot <= diverged_at)
     }
 
-    /// Follows the comparison of the digests. Returns the agreement if it has changed. A rebuild
-    /// ends only with its checkpoint, whatever the digests show meanwhile.
+    /// Updates the agreement from the digest comparison, and returns it if it has changed. A
+    /// rebuild only ends when its checkpoint is restored, whatever the digests show in the
+    /// meantime.
     pub(crate) fn follow_digests(&mut self) -> Option<Agreement> {
         self.agreement = match (self.agreement, self.digests.diverged_at()) {
             (Agreement::Trusted, Some(slot)) => Agreement::Diverged(slot),
@@ -88,7 +89,7 @@ impl Divergence {
         Some(self.agreement)
     }
 
-    /// An operator asks for the state to be replaced by the checkpoint of a peer.
+    /// Starts replacing the state with a peer's checkpoint, at an operator's request.
     pub(crate) fn begin_rebuild(&mut self, has_checkpoints: bool) -> Result<(), Reason> {
         if self.is_trusted() {
             return Err(Reason::NotDiverged);
@@ -100,14 +101,15 @@ impl Divergence {
         Ok(())
     }
 
-    /// The checkpoint of a peer has arrived. Returns whether it is to replace the state.
+    /// Called when a peer's checkpoint has arrived. Returns whether it should replace the state.
     pub(crate) fn on_checkpoint_received(&mut self) -> bool {
         self.has_replacement = self.agreement == Agreement::Rebuilding;
         self.has_replacement
     }
 
-    /// The state was restored from a checkpoint with this digest. Returns whether that completes a
-    /// rebuild: one may be requested while a start still restores the own, wrong checkpoint.
+    /// Called when the state was restored from a checkpoint with this digest. Returns whether that
+    /// completes a rebuild. It may not, because a rebuild can be requested while startup is still
+    /// restoring this replica's own, diverged checkpoint.
     pub(crate) fn on_state_replaced(&mut self, sample: Sample) -> bool {
         let is_rebuilt = std::mem::take(&mut self.has_replacement);
         self.digests.on_state_replaced(sample, is_rebuilt);

@@ -1,7 +1,8 @@
-//! The background scrub: finds damage in the log and the checkpoints before a restart does.
+//! The background scrub, which finds corruption in the log and the checkpoints before a restart
+//! runs into it.
 //!
-//! The checkpoint worker reads one piece at a time. The state in memory is intact, so a new
-//! checkpoint replaces whatever is damaged, without the help of a peer.
+//! The checkpoint worker reads and verifies one piece at a time. The state in memory is still
+//! intact, so we can replace anything corrupt with a new checkpoint, without help from a peer.
 
 use quorate_consensus::{Nanos, Slot};
 
@@ -14,7 +15,8 @@ const PAUSE_PER_PASS: u64 = 10;
 /// Where the scrub continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Position {
-    /// In the log, at `next`. The pass ends at `last`, so that it ends under any write rate.
+    /// In the log, at `next`. The pass stops at `last`, so that it finishes however fast the log
+    /// grows.
     Log { next: Slot, last: Slot },
     /// In a checkpoint.
     Checkpoint { slot: Slot, block: u64 },
@@ -30,12 +32,12 @@ pub(crate) struct Scrub {
     /// When the last piece was verified, and when its pass began.
     read_at: Nanos,
     began_at: Nanos,
-    damaged_slot: Slot,
+    corrupt_slot: Slot,
 }
 
 impl Scrub {
-    /// The piece that is due, if any. `interval` is the least pause between two passes, and a new
-    /// pass covers the slots from `first` to `last`.
+    /// Returns the piece that is due, if any. `interval` is the minimum pause between passes, and a
+    /// new pass covers slots `first` to `last`.
     pub(crate) fn next_piece(
         &mut self,
         now: Nanos,
@@ -56,7 +58,7 @@ impl Scrub {
         self.position
     }
 
-    /// The worker has taken the piece. If it has not, the same one is due again.
+    /// Records that the worker has accepted the piece. Otherwise the same piece stays due.
     pub(crate) fn on_submitted(&mut self) {
         self.is_reading = true;
     }
@@ -70,14 +72,15 @@ impl Scrub {
         }
     }
 
-    /// The log is unusable up to `slot`. The rest of it is not worth a look before a checkpoint has
-    /// replaced that part.
-    pub(crate) fn on_log_damaged(&mut self, slot: Slot) {
-        self.damaged_slot = slot;
+    /// Records that the log is unusable up to `slot`. There is no point in checking the rest until
+    /// a checkpoint has replaced that part.
+    pub(crate) fn on_log_corrupt(&mut self, slot: Slot) {
+        self.corrupt_slot = slot;
         self.position = Some(Position::Checkpoint { slot: Slot::ZERO, block: 0 });
     }
 
-    /// The worker has verified blocks of a checkpoint. Without a `next` one, the pass is complete.
+    /// Called when the worker has verified checkpoint blocks. If `next` is `None`, the pass is
+    /// complete.
     pub(crate) fn on_checkpoint_read(&mut self, next: Option<(Slot, u64)>, now: Nanos) {
         self.is_reading = false;
         self.read_at = now;
@@ -85,8 +88,8 @@ impl Scrub {
     }
 
     /// The highest slot that was found unusable; 0 for none.
-    pub(crate) fn damaged_slot(&self) -> Slot {
-        self.damaged_slot
+    pub(crate) fn corrupt_slot(&self) -> Slot {
+        self.corrupt_slot
     }
 }
 

@@ -1,4 +1,4 @@
-//! The steps of a turn that compare this replica with its peers, and that scrub its disk.
+//! The event loop steps that compare this replica's state with its peers' and scrub its disk.
 
 use super::scrub::Position;
 use crate::checkpoint::Job;
@@ -12,7 +12,7 @@ use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Slot};
 use quorate_pmem_log::Durability;
 
 impl Running<'_> {
-    /// Sends the digests of this replica if they are due, and acts on the comparison.
+    /// Sends this replica's digests if they are due, and acts on the result of the comparison.
     pub(crate) fn exchange_digests(&mut self) {
         let members = self.core.configurations().latest();
         if let Some(message) = self.parts.divergence.digests.poll_message(
@@ -32,8 +32,8 @@ impl Running<'_> {
         self.stop_if_diverged();
     }
 
-    /// A replica that had diverged before its start serves again when a majority has confirmed
-    /// everything that it had applied, and its state.
+    /// Restores a divergence that was recorded before the restart. The replica only serves again
+    /// once a majority has confirmed everything that it had applied, as well as its state.
     pub(crate) fn restore_divergence(&mut self) {
         if self.parts.log.recovered().diverged {
             let slot =
@@ -51,12 +51,18 @@ impl Running<'_> {
         self.parts.divergence.digests.states.compare(self.core.node(), members);
         match self.parts.divergence.follow_digests() {
             Some(Agreement::Diverged(slot)) => {
-                tracing::error!(%slot, "the state differs from that of a majority; not serving");
+                tracing::error!(
+                    %slot,
+                    "this replica's state has diverged from the majority's; it has stopped serving \
+                     clients. See its status for what to do"
+                );
                 self.record_agreement();
                 self.parts.clients.fail_all(&Reason::Diverged);
             }
             Some(_) => {
-                tracing::info!("a majority has the state of this replica; it serves again");
+                tracing::info!(
+                    "a majority has confirmed this replica's state; serving clients again"
+                );
                 self.record_agreement();
             }
             None => {}
@@ -74,11 +80,11 @@ impl Running<'_> {
         self.report_application();
     }
 
-    /// Begins to replace the state by the checkpoint of a peer.
+    /// Starts replacing the state with a peer's checkpoint.
     pub(crate) fn rebuild(&mut self, reply: ReplySender<()>) {
         let outcome = self.parts.divergence.begin_rebuild(self.parts.checkpoints.are_supported());
         if outcome.is_ok() {
-            tracing::warn!("rebuilding the state from the checkpoint of a peer");
+            tracing::warn!("rebuilding the state from a peer's checkpoint");
         }
         let _ = reply.send(outcome.map_err(Failure::Rejected));
     }
@@ -86,15 +92,18 @@ impl Running<'_> {
     /// The state was restored from a checkpoint with this digest.
     pub(crate) fn on_state_replaced(&mut self, sample: Sample) {
         if self.parts.divergence.on_state_replaced(sample) {
-            tracing::info!(slot = %sample.slot, "the state is rebuilt; this replica serves again");
+            tracing::info!(
+                slot = %sample.slot,
+                "the state has been rebuilt; serving clients again"
+            );
             self.record_agreement();
         }
     }
 
-    /// `from` has received this durable vote from the directory of this replica.
+    /// Called when `from` reports that it received this durable vote from our directory.
     ///
-    /// If the directory lacks it, the replica continues as a new disk, which votes only after a
-    /// membership change.
+    /// If the directory no longer has that vote, the replica continues as if it had a new disk, and
+    /// cannot vote until a membership change re-adds it.
     pub(crate) fn on_vote_seen(&mut self, from: NodeId, voter: Incarnation, vote: (Ballot, Slot)) {
         let is_own = voter == self.parts.log.recovered().identity.incarnation;
         if !is_own || !self.parts.divergence.rollback.on_vote_seen(from, vote) {
@@ -103,8 +112,8 @@ impl Running<'_> {
         let (ballot, slot) = vote;
         tracing::error!(
             peer = %from, %ballot, %slot,
-            "the data directory was rolled back: it lacks a vote that a peer has received; this \
-             replica no longer votes"
+            "the data directory was rolled back (it is missing a vote that a peer received); this \
+             replica cannot vote until it is re-added under the same ID"
         );
         match self.parts.log.renew_incarnation(self.parts.env.options.internal.seed as u32) {
             Ok(incarnation) => self.core.on_incarnation_renewed(incarnation),
@@ -141,7 +150,8 @@ impl Running<'_> {
         }
     }
 
-    /// The worker verified entries up to a slot, or suspects one.
+    /// Called when the worker has verified entries up to a slot, or suspects that a slot is
+    /// corrupt.
     pub(crate) fn on_log_scrubbed(&mut self, result: Result<Slot, Slot>) {
         let Parts { env, log, scrub, metrics, .. } = self.parts;
         scrub.on_log_read(result.unwrap_or_else(Slot::next), env.now());
@@ -149,22 +159,22 @@ impl Running<'_> {
         // The segment may have been trimmed and reused while the worker read it.
         let Err(slot) = result else { return };
         let Err(error) = log.get().read(slot, 0, &mut Vec::new()) else { return };
-        tracing::error!(%slot, %error, "the scrub found damage in the log; check the disk");
-        metrics.counters.scrub_damage += 1;
-        // The entries behind it may be reachable through its header only. The checkpoint that
-        // replaces it covers all applied ones.
+        tracing::error!(%slot, %error, "the scrub found corruption in the log; check the disk");
+        metrics.counters.scrub_corruptions += 1;
+        // Later entries may only be reachable through the corrupt entry's header. The checkpoint
+        // that replaces it covers all applied entries.
         let applied = self.core.applied_slot().max(slot);
-        scrub.on_log_damaged(applied);
+        scrub.on_log_corrupt(applied);
         self.core.on_log_trimmed(applied.next());
     }
 
     /// The worker verified blocks of a checkpoint.
-    pub(crate) fn on_checkpoint_scrubbed(&mut self, next: Option<(Slot, u64)>, is_damaged: bool) {
+    pub(crate) fn on_checkpoint_scrubbed(&mut self, next: Option<(Slot, u64)>, is_corrupt: bool) {
         let Parts { env, scrub, metrics, checkpoints, .. } = self.parts;
         scrub.on_checkpoint_read(next, env.now());
         metrics.counters.scrub_passes += u64::from(next.is_none());
-        if is_damaged {
-            metrics.counters.scrub_damage += 1;
+        if is_corrupt {
+            metrics.counters.scrub_corruptions += 1;
             checkpoints.on_corruption_found();
         }
     }

@@ -1,4 +1,5 @@
-//! The replica's log: appends with flow control, and the handling of a full or failed disk.
+//! The replica's side of the log. It appends records with flow control, and handles a full or
+//! failed disk.
 
 pub(super) mod peer_reads;
 mod state;

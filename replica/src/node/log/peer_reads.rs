@@ -1,24 +1,26 @@
-//! Reads of the log for lagging peers.
+//! Reads the log for lagging peers without blocking on the disk.
 //!
-//! The thread that votes must not wait for a disk. If an entry is not in the page cache, the kernel
-//! loads it, and the core receives the peer's request again later. To the protocol that is a
-//! delayed message, so the log may be trimmed or replaced meanwhile.
+//! The thread that votes must never wait for a disk. If an entry is not in the page cache, we let
+//! the kernel load it in the background and pass the peer's request to the core again later. To the
+//! protocol this looks like a delayed message, so it is fine if the log is trimmed or replaced in
+//! the meantime.
 //!
-//! # Why only from the page cache
+//! # Why we only read from the page cache
 //!
-//! Blocking reads from a saturated disk took longer than an election timeout, so the file medium
-//! reads with `RWF_NOWAIT`. A reader thread would avoid the misses, but would need a copy of the
-//! index and protection against recycled segments.
+//! Blocking reads from a saturated disk took longer than an election timeout, so the `file` backend
+//! reads with `RWF_NOWAIT`. A separate reader thread would avoid the misses, but it would need its
+//! own copy of the index and protection against recycled segments.
 //!
-//! The cost is that a repeated request waits for an fsync again. A read still blocks in three
-//! cases: after misses for 2 s, so that a bad sector is reported; on file systems without that
-//! flag; and on the medium `emulated`, which is mapped.
+//! The cost is that a retried request has to wait for an fsync again. A read still blocks in three
+//! cases: after 2 s of misses, so that a bad sector gets reported; on file systems that do not
+//! support the flag; and on the `emulated` backend, which is memory-mapped.
 
 use quorate_consensus::{Entry, LogRead, Message, Nanos, Paxos, Slot};
 use quorate_pmem_log::{Log, LogError};
 
 const RETRY_INTERVAL: Nanos = Nanos::from_millis(2);
-/// After misses for this time, a read waits for the disk. Only such a read reports a bad sector.
+/// After missing the page cache for this long, we do a blocking read. Only a blocking read reports
+/// a bad sector.
 pub(crate) const MISS_TIMEOUT: Nanos = Nanos::from_millis(2_000);
 
 /// Reads that missed the page cache, or failed.
@@ -34,7 +36,7 @@ struct Miss {
     read: LogRead,
     /// Time of the first miss of this slot.
     since: Nanos,
-    /// `None` while the core has the repeated request.
+    /// `None` while the core is handling the retried request.
     retry_at: Option<Nanos>,
 }
 
@@ -63,7 +65,7 @@ impl PeerReads {
         self.misses.iter().filter_map(|miss| miss.retry_at).min()
     }
 
-    /// The entries for the reply; `None` after a miss.
+    /// Returns the entries for the reply, or `None` on a page cache miss.
     fn read(&mut self, log: &Log, read: LogRead, now: Nanos) -> Option<Vec<Entry>> {
         let LogRead { to, first, bytes_max, .. } = read;
         let earlier = self.misses.extract_if(.., |miss| miss.read.to == to).next();
@@ -81,7 +83,10 @@ impl PeerReads {
                 return None;
             }
             Err(error) => {
-                tracing::warn!(peer = %to, slot = %first, %error, "log read failed");
+                tracing::warn!(
+                    peer = %to, slot = %first, %error,
+                    "cannot read the log for a lagging peer; check the disk"
+                );
                 if matches!(error, LogError::Unreadable { .. }) {
                     self.unreadable = Some((first, error.to_string()));
                 }

@@ -1,4 +1,4 @@
-//! [`ReplicaLog`]: the log on disk, and whether it can take more records.
+//! [`ReplicaLog`] wraps the log on disk, and tracks whether it can accept more records.
 
 use crate::node::environment::Environment;
 use crate::node::log::peer_reads::PeerReads;
@@ -7,16 +7,16 @@ use bytes::Bytes;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::{Entry, Incarnation, Nanos, Paxos, Persist, Repair, Run, Slot};
-use quorate_pmem_log::{Damage, Durability, Log, LogError, Lsn, Recovered};
+use quorate_pmem_log::{Corruption, Durability, Log, LogError, Lsn, Recovered};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Payload bytes per read while accepted entries are restored.
 const RESTORE_READ_BYTES: usize = 1 << 20;
 
-/// Bytes that may wait for the disk: as many as it writes in an election timeout, and by default
-/// between 1 and 16 MiB. A promise waits behind them, and a longer sync would look like a disk that
-/// hangs.
+/// Limits the bytes that may be waiting for the disk to as many as it can write in an election
+/// timeout, by default between 1 and 16 MiB. A promise has to queue behind them, and a longer fsync
+/// would look like a stalled disk.
 fn disk_window(options: &NodeOptions) -> FlowWindow {
     let bytes_max = (options.window_bytes_max / 4).clamp(16, 16 << 20);
     FlowWindow::new(0, bytes_max / 16..=bytes_max, nanos(options.election_timeout_min))
@@ -44,9 +44,11 @@ pub(crate) struct ReplicaLog {
     recovered: Recovered,
     condition: Condition,
     is_volatile: bool,
-    /// Emitted by the core and not appended, since the log was full or slow.
+    /// A record that the core emitted but that we have not appended yet, because the log was full
+    /// or slow.
     unappended: Option<Persist>,
-    /// Bytes that are appended and not durable; `None` on a medium that leaves none.
+    /// Bytes that are appended but not durable yet. `None` on a backend that is durable as soon as
+    /// it is flushed.
     unsynced: Option<usize>,
     window: FlowWindow,
     /// Bytes of entries that the free space allows until the next periodic check (rule K15).
@@ -107,11 +109,11 @@ impl ReplicaLog {
         self.is_awaited = is_awaited;
     }
 
-    /// How many bytes of new records the log takes now. A slow disk makes the replica wait, and has
-    /// none of the consequences of a full one.
+    /// How many bytes of new records the log can accept now. A slow disk only makes the replica
+    /// wait, without any of the consequences of a full disk.
     pub(crate) fn room(&self) -> usize {
         match self.unsynced {
-            // Its records are dropped.
+            // A failed log drops its records.
             _ if self.has_failed() => usize::MAX,
             _ if self.is_full() || self.unappended.is_some() => 0,
             Some(unsynced) => self.window.limit().saturating_sub(unsynced).min(self.allowance),
@@ -124,7 +126,7 @@ impl ReplicaLog {
         if self.unsynced > Some(0) { self.window.stalled_for(now) } else { Nanos(0) }
     }
 
-    /// Why the log cannot grow at present, in the words of the system.
+    /// The operating system's reason why the log cannot grow right now, if any.
     pub(crate) fn shortage(&self) -> Option<&str> {
         let Condition::Full { cause, .. } = &self.condition else { return None };
         Some(cause)
@@ -146,7 +148,7 @@ impl ReplicaLog {
         self.unsynced.is_some()
     }
 
-    /// Whether all that the core has emitted is durable, and reported as such.
+    /// Whether everything that the core has emitted is durable, and has been reported as durable.
     #[inline]
     pub(crate) fn is_settled(&self, core: &Paxos) -> bool {
         core.is_durable() && self.is_idle() && self.unsynced <= Some(0)
@@ -168,7 +170,10 @@ impl ReplicaLog {
             Condition::Full { since, .. } => since,
             Condition::Writable => {
                 let error = LogError::Full { what: Arc::clone(cause) };
-                tracing::error!(%error, "not voting until the log can grow again");
+                tracing::error!(
+                    %error,
+                    "the log cannot grow; this replica will not vote until there is space again"
+                );
                 now
             }
         };
@@ -181,7 +186,7 @@ impl ReplicaLog {
         self.log.flush()
     }
 
-    /// The last durable record; `None` if the log has failed before.
+    /// The last durable record, or `None` if the log has already failed.
     pub(crate) fn durable(&mut self, env: &Environment) -> Result<Option<Lsn>, LogError> {
         if self.has_failed() || env.buggify(Point::LateDurable) {
             return Ok(None);
@@ -196,8 +201,8 @@ impl ReplicaLog {
         Ok(Some(durable))
     }
 
-    /// Appends the next record that the core emitted. Returns its size; `None` if there is none, or
-    /// if it has to wait for the disk.
+    /// Appends the next record that the core emitted, and returns its size. Returns `None` if there
+    /// is none, or if it has to wait for the disk.
     pub(crate) fn append_next(
         &mut self,
         core: &mut Paxos,
@@ -307,7 +312,7 @@ impl ReplicaLog {
     pub(crate) fn salvage(&self, first: Slot) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::new();
         match self.log.read(first, RESTORE_READ_BYTES, &mut entries) {
-            Ok(()) | Err(LogError::Damaged { .. }) => Ok(entries),
+            Ok(()) | Err(LogError::Corrupt { .. }) => Ok(entries),
             Err(error) => Err(error),
         }
     }
@@ -329,13 +334,13 @@ impl ReplicaLog {
     /// What the log has lost, for the repair.
     pub(crate) fn repair(&self) -> Repair {
         let recovered = &self.recovered;
-        let lost = |damage: &Damage| {
-            damage.slots.map(|(first, last)| Run { first, last, ballot: damage.ballot })
+        let lost = |corruption: &Corruption| {
+            corruption.slots.map(|(first, last)| Run { first, last, ballot: corruption.ballot })
         };
         Repair {
             last: (!recovered.end_lost).then_some(recovered.last_slot),
             commit_slot: recovered.commit_slot,
-            lost: recovered.damaged.iter().filter_map(lost).collect(),
+            lost: recovered.corrupted.iter().filter_map(lost).collect(),
         }
     }
 }

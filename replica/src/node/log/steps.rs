@@ -1,4 +1,4 @@
-//! The step that appends what the core emits, and reports what is durable.
+//! The event loop step that appends the core's records to the log, and reports which are durable.
 
 use crate::node::parts::Running;
 use crate::options::nanos;
@@ -6,13 +6,13 @@ use quorate_consensus::PersistNumber;
 use quorate_consensus::buggify::Point;
 use quorate_pmem_log::LogError;
 
-/// Payload bytes that are appended per turn. A new leader proposes its whole window at once, and
-/// its heartbeats must not wait for the log.
+/// Payload bytes appended per iteration. A new leader proposes its whole window at once, and its
+/// heartbeats must not wait for the log.
 const APPENDED_BYTES_PER_TURN: usize = 8 << 20;
 
 impl Running<'_> {
-    /// Passes intact entries behind the damage of the log to the core, for its repair. Returns
-    /// whether it needed any.
+    /// Passes the intact entries after a corrupt part of the log to the core, for the repair.
+    /// Returns whether the core needed any.
     pub(crate) fn salvage(&mut self) -> bool {
         let Some(first) = self.core.next_to_salvage() else { return false };
         match self.parts.log.salvage(first) {
@@ -22,8 +22,8 @@ impl Running<'_> {
         true
     }
 
-    /// Appends the records that the core emitted, a large number of them in several turns. Returns
-    /// whether there were any.
+    /// Appends the records that the core emitted, spreading a large number over several iterations.
+    /// Returns whether there were any.
     pub(crate) fn append(&mut self) -> bool {
         if self.parts.log.has_failed() {
             return false;

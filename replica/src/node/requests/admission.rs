@@ -1,5 +1,6 @@
-//! The step of a turn that admits requests, and passes each to the part that serves it. Operations
-//! on the membership, the leadership and the limit are carried out here.
+//! The event loop step that admits requests and passes each one to the component that serves it.
+//! Membership changes, leadership transfers and changes to the command size limit are carried out
+//! here.
 
 use crate::client::deadlines::TimedReply;
 use crate::client::operations::{Initialized, Operation};
@@ -21,7 +22,7 @@ use quorate_consensus::{
 use tokio::sync::oneshot;
 
 impl Parts {
-    /// Why this replica executes no command or query; `None` if it does.
+    /// Why this replica cannot execute commands or queries, or `None` if it can.
     #[inline]
     pub(crate) fn failure(&self) -> Option<Reason> {
         if self.log.has_failed() {
@@ -37,7 +38,7 @@ impl Parts {
 }
 
 impl Running<'_> {
-    /// Admits the waiting requests, as many as there is room for.
+    /// Admits as many waiting requests as there is capacity for.
     #[inline(never)]
     pub(crate) fn admit_requests(&mut self) {
         loop {
@@ -122,7 +123,8 @@ impl Running<'_> {
         }
     }
 
-    /// Whether the state machine is being restored, or its storage is out of the log's reach.
+    /// Whether the state machine is being restored, or its storage is older than the start of the
+    /// log.
     fn awaits_state(&self) -> bool {
         let applied = self.core.applied_slot();
         self.parts.checkpoints.is_restoring()
@@ -145,8 +147,9 @@ impl Running<'_> {
         }
     }
 
-    /// Rule T6. The command is right only behind a time stamp of the replica that has computed it.
-    /// It therefore waits among the forwarded groups, which are dropped with the leadership.
+    /// Rule T6. The reset command is only correct if it follows a timestamp from the replica that
+    /// computed it. We therefore queue it with the forwarded groups, which are dropped when
+    /// leadership is lost.
     fn reset_time(&mut self) -> Result<(), Failure> {
         let reset = self.parts.time.reset().filter(|_| self.core.is_leader());
         let group = reset.ok_or(Failure::Rejected(Reason::TimeNotReset))?.to_group();
@@ -217,20 +220,20 @@ impl Running<'_> {
         barrier
     }
 
-    /// Completes the change of the limit that a caller waits for, or sends it to the leader.
+    /// Completes the pending change to the command size limit, or sends it to the leader.
     pub(crate) fn pursue_limit(&mut self) {
         let now = self.parts.env.now();
         let applied = self.parts.application.summary().limit;
         self.parts.clients.limit =
             self.parts.clients.limit.take().and_then(|it| it.check(applied, now));
 
-        let due = self.parts.clients.limit.as_mut().and_then(|it| it.begin_repetition(now));
+        let due = self.parts.clients.limit.as_mut().and_then(|it| it.begin_retry(now));
         let Some(groups) = due.map(|command| command.to_group()) else { return };
         self.core.wake_up(now);
         self.send_control(groups);
     }
 
-    /// Completes the membership change that a caller waits for, or asks for its next step.
+    /// Completes the pending membership change, or requests its next step.
     pub(crate) fn pursue_members(&mut self) {
         let now = self.parts.env.now();
         let configurations = self.core.configurations();
@@ -245,7 +248,7 @@ impl Running<'_> {
             request.and_then(|it| it.check(latest, is_connected, is_final, now));
 
         let Some(request) = &mut self.parts.clients.members else { return };
-        if !is_final || !request.begin_repetition(now) {
+        if !is_final || !request.begin_retry(now) {
             return;
         }
         let configuration = latest.id;
@@ -267,7 +270,7 @@ impl Running<'_> {
         }
     }
 
-    /// A peer asks for the step after `configuration`.
+    /// Handles a peer's request for the step after `configuration`.
     pub(crate) fn on_members_request(
         &mut self,
         from: NodeId,
@@ -287,7 +290,8 @@ impl Running<'_> {
 
     fn propose_step(&mut self, goal: &MemberChange) -> Result<Slot, ReconfigurationError> {
         self.core.wake_up(self.parts.env.now());
-        // The first step would publish another address for a voter that works at the known one.
+        // The first step would publish a different address for a voter that works fine at its known
+        // address.
         let mut voters = self.core.configurations().latest().voters.iter();
         let is_readmitted = |voter: &&Member| Some(voter.node) == readmitted(goal);
         if voters.find(is_readmitted).is_some_and(|voter| self.is_connected(*voter)) {
@@ -301,19 +305,20 @@ impl Running<'_> {
         self.change_members(change)
     }
 
-    /// Fails until the disks that `next` depends on have taken a new slot. The request is repeated.
+    /// Fails until the disks that `next` depends on have persisted a new slot. The requester keeps
+    /// retrying.
     fn test_disks(&mut self, next: &Configuration) -> Result<(), ReconfigurationError> {
         let Parts { clients, env, .. } = self.parts;
         let latest = self.core.configurations().latest();
         let slot = clients.disk_test.slot(latest.id, self.core.last_slot(), env.now());
         if self.core.last_slot() < slot {
-            // Its probe is a write without effect.
+            // The session's probe serves as a write that has no effect.
             clients.sessions.local.expect_answer(env.now());
         }
         let leads = self.core.own_ballot();
         DiskTest::check(latest, next, |node| match self.core.peer_row(node) {
-            // It may have caught up to the slot, and not voted for it. But what it has accepted
-            // from an earlier leader is no new write.
+            // The peer may have caught up to the slot without voting for it. But a value that it
+            // accepted from an earlier leader does not count as a new write.
             Some((row, _)) => {
                 let is_new = Some(row.accepted_ballot) == leads || row.commit_slot >= slot;
                 is_new && row.accepted_slot >= slot
@@ -322,7 +327,8 @@ impl Running<'_> {
         })
     }
 
-    /// Whether `member` is this replica or a connected peer, with the disk that it names.
+    /// Whether `member` is this replica or a connected peer, and still has the disk that `member`
+    /// identifies.
     pub(super) fn is_connected(&self, member: Member) -> bool {
         let row = match member.node == self.core.node() {
             true => Some(self.core.row(member.node)),

@@ -1,57 +1,62 @@
-//! [`Monitor`] decides whether this replica can serve (rule S16).
+//! [`Monitor`] decides whether this replica can serve requests (rule S16).
 //!
-//! # Why by evidence
+//! # Why we watch outcomes instead of causes
 //!
-//! A list of the reasons for which a replica cannot serve is never complete: a wrong MTU passes
-//! heartbeats and stops commands, and a leader whose followers' disks hang confirms reads. What all
-//! reasons have in common is that the commands of the replica do not come back. So that is what
-//! counts. A known reason only makes an idle replica send a probe, to find out.
+//! No list of failure causes is ever complete. For example, a wrong MTU lets heartbeats through but
+//! drops commands, and a leader whose followers' disks are stalled can still confirm reads. What
+//! all causes have in common is that the replica's own commands stop completing, so that is what we
+//! measure. A known cause only makes an idle replica send a probe to find out.
+//!
+//! In this module, an "answer" is a command or probe from this replica that was committed and
+//! applied here in time.
 
 use crate::client::outcome::Reason;
 use crate::status::Availability;
 use quorate_consensus::Nanos;
 
-/// No election takes this long with the default timers, and stock clients expect to move on soon
-/// after it.
+/// How long a replica may be without a leader before it is unavailable. No election takes this long
+/// with the default timers, and standard clients expect to fail over soon afterwards.
 const LEADERLESS_MIN: Nanos = Nanos::from_millis(3_000);
-/// With longer timers, the time without a leader is this many maximum election timeouts.
+/// With longer timers, the limit is this many maximum election timeouts instead.
 const ELECTION_TIMEOUTS: u64 = 6;
-/// An answer is evidence for this long. It limits the probes of a replica that is under suspicion
-/// and works.
+/// How long an answer counts as proof that the replica works. This limits how often a suspect but
+/// healthy replica sends probes.
 const EVIDENCE_LIFETIME: Nanos = Nanos::from_millis(1_000);
 
-/// A replica that applies batches of this age is behind, and its replies would be.
+/// If a replica is applying batches that are this old, it is lagging, and its replies would be late
+/// too.
 const BEHIND_MS: u64 = 1_000;
 
 /// What a replica observes in one of its periodic checks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observation {
-    /// It has failed, or was removed: no evidence is needed.
-    pub(crate) is_hopeless: bool,
-    /// Something suggests that commands would not come back.
+    /// Whether the replica has failed or was removed, in which case we need no further evidence.
+    pub(crate) is_failed_or_removed: bool,
+    /// Whether something suggests that commands would not complete.
     pub(crate) is_suspect: bool,
-    /// Its log has made nothing durable for seconds.
+    /// Whether its log has made nothing durable for several seconds.
     pub(crate) is_disk_stalled: bool,
     pub(crate) has_cluster: bool,
     pub(crate) has_leader: bool,
-    /// Since when its session has waited without an answer, and when it last had one.
+    /// Since when the local session has been waiting without an answer, and when it last got one.
     pub(crate) silent_since: Option<Nanos>,
     pub(crate) answered_at: Option<Nanos>,
-    /// Replicated time, and the newest time stamp that it has applied.
+    /// The current replicated time, and the newest timestamp that the replica has applied.
     pub(crate) stamp_ms: u64,
     pub(crate) applied_ms: u64,
 }
 
-/// Measures the time in which a long command keeps all others waiting (rule S17).
+/// Measures how long one long command has been blocking all others (rule S17).
 #[derive(Debug, Default)]
-pub(crate) struct Occupation {
-    /// When it began, and the last check during it.
+pub(crate) struct BusyTimer {
+    /// When the blocking began, and the time of the last check during it.
     current: Option<(Nanos, Nanos)>,
 }
 
-impl Occupation {
-    /// The time since the last check that does not count for timeouts. Only the first `grace` of
-    /// an occupation is such time: a state machine that hangs must not keep its callers for ever.
+impl BusyTimer {
+    /// Returns how much of the time since the last check should not count toward timeouts. Only the
+    /// first `grace` of a long command is exempt, because a hung state machine must not block its
+    /// callers forever.
     pub(crate) fn pause(&mut self, is_occupied: bool, now: Nanos, grace: Nanos) -> Nanos {
         let (since, checked_at) = self.current.unwrap_or((now, now));
         self.current = is_occupied.then_some((since, now));
@@ -59,19 +64,21 @@ impl Occupation {
     }
 }
 
-/// The availability of this replica.
+/// Tracks this replica's availability.
 #[derive(Debug)]
 pub(crate) struct Monitor {
     availability: Availability,
-    /// How long nothing may come back without a leader, and with one.
+    /// How long the replica may go without an answer when there is no leader, and when there is
+    /// one.
     leaderless_max: Nanos,
     silent_max: Nanos,
     leaderless_since: Option<Nanos>,
     had_cluster: bool,
-    is_hopeless: bool,
+    is_failed_or_removed: bool,
     /// [`Observation::applied_ms`] of the last check.
     applied_ms: u64,
-    /// The last check that found the replica unable to serve. Only a later answer is evidence.
+    /// The last check that found the replica unavailable. Only a later answer counts as proof of
+    /// recovery.
     failed_at: Option<Nanos>,
 }
 
@@ -85,7 +92,7 @@ impl Monitor {
             silent_max: request_timeout.max(leaderless_max),
             leaderless_since: None,
             had_cluster: false,
-            is_hopeless: false,
+            is_failed_or_removed: false,
             applied_ms: 0,
             failed_at: None,
         }
@@ -95,24 +102,26 @@ impl Monitor {
         self.availability
     }
 
-    /// [`Observation::is_hopeless`] of the last check. A replica must not fall asleep while that is
-    /// outdated, or it would deny service after it was added again.
-    pub(crate) fn is_hopeless(&self) -> bool {
-        self.is_hopeless
+    /// [`Observation::is_failed_or_removed`] as of the last check. A replica must not go to sleep
+    /// while this is stale, or it would keep refusing requests after being re-added.
+    pub(crate) fn is_failed_or_removed(&self) -> bool {
+        self.is_failed_or_removed
     }
 
-    /// Whether an answer at this time shows that the replica serves, which it does not say yet.
+    /// Whether an answer at this time proves that the replica is serving, while the published
+    /// availability still says otherwise.
     #[inline]
     pub(crate) fn is_outdated_by(&self, answered_at: Option<Nanos>) -> bool {
         self.availability != Availability::Serving && answered_at > self.failed_at
     }
 
-    /// What a request lacks that ends now without a reply.
+    /// The reason to give for a request that fails now without a reply.
     pub(crate) fn reason(&self) -> Reason {
         if !self.had_cluster {
             Reason::NoCluster
-        } else if self.leaderless_since.is_some() && !self.is_hopeless {
-            // A removed replica hears no leader either, but its client must not wait for one.
+        } else if self.leaderless_since.is_some() && !self.is_failed_or_removed {
+            // A removed replica doesn't hear from a leader either, but its client must not wait for
+            // one.
             Reason::NoLeader
         } else if self.availability == Availability::Unavailable {
             Reason::Unavailable
@@ -121,24 +130,26 @@ impl Monitor {
         }
     }
 
-    /// Updates the availability. Returns whether the session should find out if commands come back.
+    /// Updates the availability. Returns whether the session should send a probe to check that
+    /// commands complete.
     pub(crate) fn update(&mut self, now: Nanos, seen: &Observation) -> bool {
         if seen.has_cluster && !std::mem::replace(&mut self.had_cluster, true) {
-            // The first election gets its time, however long the replica has waited for a cluster.
+            // Give the first election its full time, however long the replica has waited for a
+            // cluster.
             self.availability = Availability::Starting;
             self.leaderless_since = None;
         }
-        self.is_hopeless = seen.is_hopeless;
+        self.is_failed_or_removed = seen.is_failed_or_removed;
         self.leaderless_since = (!seen.has_leader).then(|| self.leaderless_since.unwrap_or(now));
 
         let age = |since: Option<Nanos>| now.since(since.unwrap_or(now));
         let leaderless = age(self.leaderless_since);
         let silent = age(seen.silent_since);
-        // A replica without a leader may still be served through a peer (rule R14). It begins to
-        // probe halfway, so that an ordinary election costs no probe.
+        // A replica without a leader may still be served through a peer (rule R14). We only start
+        // probing halfway through, so that an ordinary election does not cause a probe.
         let halfway = Nanos(self.leaderless_max.0 / 2);
         let unserved = seen.answered_at.map_or(leaderless, |at| leaderless.min(now.since(at)));
-        // Having no answer proves nothing until a probe or a command has had time to come back.
+        // Having no answer proves nothing until a probe or a command has had time to complete.
         let is_cut_off = unserved >= self.leaderless_max && silent >= Nanos(halfway.0 / 2);
         let has_waited_too_long = if seen.has_cluster {
             is_cut_off || silent >= self.silent_max
@@ -146,10 +157,11 @@ impl Monitor {
             leaderless >= self.silent_max
         };
 
-        // A follower whose disk hangs may still apply a few slots now and then. If such an answer
-        // ended the outage, it would take clients back, only to hold them for another timeout.
+        // A follower with a stalled disk may still apply a few slots now and then. If such an
+        // answer ended the outage, the replica would attract clients again, only to make them wait
+        // for another timeout.
         let is_still_out = seen.is_disk_stalled && self.availability == Availability::Unavailable;
-        if seen.is_hopeless || has_waited_too_long || is_still_out {
+        if seen.is_failed_or_removed || has_waited_too_long || is_still_out {
             self.availability = Availability::Unavailable;
             self.failed_at = Some(now);
         } else if seen.answered_at > self.failed_at {
@@ -162,7 +174,7 @@ impl Monitor {
         let is_behind = has_applied && seen.stamp_ms.saturating_sub(seen.applied_ms) >= BEHIND_MS;
         let is_suspect = (seen.is_suspect || is_behind || leaderless >= halfway) && !is_proved;
         seen.has_cluster
-            && !seen.is_hopeless
+            && !seen.is_failed_or_removed
             && (is_suspect || self.availability == Availability::Unavailable)
     }
 }
@@ -186,22 +198,23 @@ mod tests {
 
     // Rule S17.
     #[test]
-    fn each_occupation_stops_the_timeouts_for_its_grace_at_most() {
-        let mut occupation = Occupation::default();
+    fn a_long_command_pauses_timeouts_for_at_most_the_grace_period() {
+        let mut busy_timer = BusyTimer::default();
         let checks = [(0, true), (60, true), (120, true), (180, true), (200, false), (220, true)];
         let checks = checks.into_iter().chain([(240, true)]);
-        let pauses = checks.map(|(ms, is_occupied)| occupation.pause(is_occupied, MS(ms), MS(100)));
+        let pauses = checks.map(|(ms, is_occupied)| busy_timer.pause(is_occupied, MS(ms), MS(100)));
         assert!(pauses.eq([0, 60, 40, 0, 0, 0, 20].map(MS)));
     }
 
     #[test]
     fn a_removed_replica_does_not_blame_the_leader() {
         let (mut monitor, seen) = serving();
-        monitor.update(MS(20), &Observation { is_hopeless: true, has_leader: false, ..seen });
+        monitor
+            .update(MS(20), &Observation { is_failed_or_removed: true, has_leader: false, ..seen });
         assert_eq!(monitor.reason(), Reason::Unavailable);
     }
 
-    /// Runs the checks of this time, in which nothing comes back.
+    /// Runs the periodic checks for this long, without any answer.
     fn run(
         monitor: &mut Monitor,
         seen: &mut Observation,

@@ -1,7 +1,11 @@
-//! [`Batcher`] builds the values that a leader proposes.
+//! [`Batcher`] collects commands into the batches that a leader proposes.
 //!
-//! It reads no other part of the replica. The turn states what may be proposed, and proposes what
-//! it gets (`proposals.rs`).
+//! It does not access any other part of the replica. The event loop tells it what may be proposed,
+//! and proposes what it returns (see `proposals.rs`).
+//!
+//! The commands are copied once, into one contiguous value, and checksummed there. RDMA has to send
+//! from registered memory, so one copy is needed anyway. A large submission skips this copy and
+//! becomes a batch of its own.
 
 use crate::arena;
 use crate::node::requests::sessions::{Moment, Sessions};
@@ -12,31 +16,31 @@ use quorate_consensus::batch::{BATCH_HEADER_BYTES, Part, take_group};
 use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
 use std::collections::VecDeque;
 
-/// Maximum size of all forwarded commands: the windows of several followers. Further ones are
-/// dropped; their follower detects the gap and sends them again.
+/// The maximum total size of forwarded commands, enough for several followers' windows. Further
+/// commands are dropped, and their follower detects the gap and resends them.
 const FORWARDED_BYTES_MAX: usize = 96 << 20;
-/// Maximum length of a part of a resolved batch. Nothing else is committed until the last one, so
-/// longer ones would gain little.
+/// The maximum size of one part of a resolved batch. Nothing else commits until the last part, so
+/// larger parts would gain little.
 const PART_BYTES_MAX: usize = 1 << 20;
 
-/// The commands that wait at a leader, and its batch under construction.
+/// The commands that are waiting on a leader, and the batch that it is building.
 #[derive(Default)]
 pub(crate) struct Batcher {
     /// Groups that followers have forwarded, and their size.
     forwarded: VecDeque<Bytes>,
     forwarded_bytes: usize,
     buffer: BytesMut,
-    /// Newest time stamp that this replica assigned as leader, in milliseconds since 1970.
+    /// Newest timestamp that this replica assigned as leader, in milliseconds since 1970.
     stamp_ms: u64,
     /// Recognizes commands that the leader resolves before it proposes them (rule S13).
     is_unresolved: Option<fn(&[u8]) -> bool>,
-    /// The next batch, if it has such a command. No other may overtake it.
+    /// The next batch, if it contains such a command. No other batch may overtake it.
     held: Option<Held>,
     /// Whether the last batch was held.
     was_held: bool,
-    /// Whether the newest batch was the turn of the `Leadership`, whose session is in `epochs`.
+    /// Whether the newest batch came from the `Leadership`, whose session is in `epochs`.
     was_of_epoch: bool,
-    /// Number of batches in a row in which the followers came first.
+    /// The number of consecutive batches in which the followers went first.
     turns_of_followers: usize,
     /// Whether remote clients come before the local session.
     is_proxy_first: bool,
@@ -45,9 +49,9 @@ pub(crate) struct Batcher {
 /// What the next batch may contain.
 pub(crate) struct Allowance<'a> {
     pub(crate) at: Moment,
-    /// The ballot under which this replica leads.
+    /// This replica's ballot, if it is the leader.
     pub(crate) leads: Option<Ballot>,
-    /// The batch is about this long at most. With 0 it has only its time stamp.
+    /// The batch's approximate maximum size. With 0, it only contains its timestamp.
     pub(crate) bytes_max: usize,
     /// Number of other replicas, which may all forward commands.
     pub(crate) followers: usize,
@@ -57,7 +61,7 @@ pub(crate) struct Allowance<'a> {
 
 /// A batch that was built.
 pub(crate) struct Batch {
-    /// `None` if it is held.
+    /// `None` if the batch is held back.
     pub(crate) value: Option<Value>,
     pub(crate) commands: u64,
 }
@@ -70,16 +74,18 @@ enum Source {
     Proxy,
 }
 
-/// A batch that is not proposed yet. It is lost with the leadership, as a proposed one may be.
+/// A batch that has not been proposed yet. It is lost if leadership is lost, just as a proposed
+/// batch can be.
 enum Held {
     /// It waits until all earlier slots are applied.
     Waiting(Value),
     /// A task has a copy of it.
     Resolving(Value),
-    /// `resolved` may be proposed for `slot`, and for no other one.
+    /// `resolved` may be proposed for `slot` only.
     Resolved { original: Value, resolved: Value, slot: Slot },
-    /// The same for a batch that spans entries (`state/parts.rs`). `sent` bytes of it are proposed,
-    /// and `slot` is that of the next part, or of the original behind the last one.
+    /// Like `Resolved`, for a batch that spans several entries (see `state/parts.rs`). `sent` bytes
+    /// of it have been proposed. `slot` is for the next part or, after the last part, for the
+    /// original.
     Spanning { original: Value, resolved: Value, slot: Slot, sent: usize },
 }
 
@@ -88,7 +94,7 @@ impl Batcher {
         Self { is_unresolved, ..Self::default() }
     }
 
-    /// Takes whole groups of another sender. Returns false if there is no room for them.
+    /// Queues complete groups from another sender. Returns false if there is no space for them.
     pub(crate) fn take_forwarded(&mut self, groups: Bytes) -> bool {
         let has_room = self.forwarded_bytes + groups.len() <= FORWARDED_BYTES_MAX;
         if has_room {
@@ -108,8 +114,9 @@ impl Batcher {
         self.stamp_ms
     }
 
-    /// Drops what belongs to a leadership: forwarded commands are their senders' to send again. A
-    /// time stamp above `applied_ms` may be lost, and must not count as covering a deadline.
+    /// Drops everything that is tied to the leadership. It is up to the senders to resend forwarded
+    /// commands. A timestamp above `applied_ms` may be lost, so it must not count as covering a
+    /// deadline.
     pub(crate) fn on_leader_change(&mut self, applied_ms: u64) {
         self.forwarded.clear();
         self.forwarded_bytes = 0;
@@ -123,8 +130,8 @@ impl Batcher {
         // Rule T1.
         self.stamp_ms = self.stamp_ms.max(allowed.at.stamp_ms);
         let at = Moment { stamp_ms: self.stamp_ms, ..allowed.at };
-        // The commands of a `Leadership` have batches of their own, and take turns with the others.
-        // That keeps a source which few applications have out of `gather`, which every commit runs.
+        // A `Leadership`'s commands get their own batches, which alternate with the others. Few
+        // applications use it, and this keeps it out of `gather`, which runs for every commit.
         let has_others =
             || sessions.local.is_due() || sessions.proxy.is_due() || self.has_forwarded();
         self.was_of_epoch = sessions.epochs.is_due() && !(self.was_of_epoch && has_others());
@@ -155,8 +162,8 @@ impl Batcher {
         Batch { value: Some(value), commands }
     }
 
-    /// The order for the next batch. Often only the first source fits, so they take turns. All
-    /// followers share one queue, which therefore gets a turn for each of them.
+    /// The order of the sources for the next batch. Often only the first source fits, so we rotate
+    /// them. All followers share one queue, so that queue goes first once per follower.
     fn next_order(&mut self, followers: usize) -> [Source; 3] {
         let [first, second] = match self.is_proxy_first {
             true => [Source::Proxy, Source::Local],
@@ -171,8 +178,8 @@ impl Batcher {
         [first, second, Source::Followers]
     }
 
-    /// Collects groups of the local session, of followers and of remote clients. Returns the batch
-    /// and its number of commands.
+    /// Collects groups from the local session, followers and remote clients. Returns the batch and
+    /// its number of commands.
     #[inline]
     fn gather(
         &mut self,
@@ -236,8 +243,8 @@ impl Batcher {
         (self.finish(), commands)
     }
 
-    /// Appends groups to the batch, behind its time stamp. Without groups it only begins the batch,
-    /// for a session that then writes into the buffer itself.
+    /// Appends groups to the batch, after its timestamp. With no groups, this only starts the
+    /// batch, for a session that then writes into the buffer itself.
     #[inline(always)]
     fn put(&mut self, groups: &[u8]) {
         let is_first = self.buffer.is_empty();
@@ -262,15 +269,16 @@ impl Batcher {
     }
 }
 
-/// Rule S13. `is_caught_up` states whether this replica has applied all slots that it has proposed.
+/// Rule S13. `is_caught_up` says whether this replica has applied all slots that it has proposed.
 impl Batcher {
     #[inline]
     pub(crate) fn is_holding(&self) -> bool {
         self.held.is_some()
     }
 
-    /// Whether a batch may be built. One held batch is usually followed by another, which cannot
-    /// be resolved before the earlier slots are applied. Built only then, it takes more commands.
+    /// Whether a batch may be built now. A held batch is usually followed by another, which cannot
+    /// be resolved until the earlier slots are applied. If we wait until then to build it, it
+    /// collects more commands.
     #[inline]
     pub(crate) fn can_build(&self, is_caught_up: bool) -> bool {
         self.held.is_none() && (!self.was_held || is_caught_up)
@@ -290,11 +298,12 @@ impl Batcher {
         Some(batch)
     }
 
-    /// The state machine has resolved the batch for `slot`. If that has grown by more than
-    /// `growth_max`, it spans entries. That is the cluster's limit for one command, so a short
-    /// command with large effects adds no more to an entry than the longest command could.
+    /// Called when the state machine has resolved the batch for `slot`. If the batch has grown by
+    /// more than `growth_max`, it spans several entries. `growth_max` is the cluster's command size
+    /// limit, so a short command with large effects adds no more to an entry than the largest
+    /// command could.
     pub(crate) fn on_resolved(&mut self, resolved: Value, slot: Slot, growth_max: usize) {
-        // A change of the leader has dropped it otherwise.
+        // Otherwise a leader change has dropped it.
         let Some(Held::Resolving(original)) = &self.held else { return };
         let original = original.clone();
         let fits =
@@ -310,11 +319,11 @@ impl Batcher {
         matches!(self.held, Some(Held::Resolved { .. } | Held::Spanning { .. }))
     }
 
-    /// The resolved batch or its next part, if that is meant for `next_slot`.
+    /// Returns the resolved batch or its next part, if it is meant for `next_slot`.
     #[cold]
     pub(crate) fn take_resolved(&mut self, next_slot: Slot) -> Option<Value> {
         let (value, held) = match self.held.take()? {
-            // A configuration has taken the slot. Until that is chosen, a later leader could put
+            // A configuration has taken the slot. Until it is chosen, a later leader could put
             // something else before the batch.
             Held::Resolved { original, slot, .. } | Held::Spanning { original, slot, .. }
                 if slot != next_slot =>
@@ -322,13 +331,15 @@ impl Batcher {
                 (None, Some(Held::Waiting(original)))
             }
             Held::Resolved { resolved, .. } => (Some(resolved), None),
-            // The original comes last, and marks the slot at which the joined parts are applied in
-            // its place. Parts that anything else follows are dropped (`state/parts.rs`).
+            // The original comes last, and marks the slot at which the joined parts are applied
+            // instead of it. Parts that are followed by anything else are dropped (see
+            // `state/parts.rs`).
             Held::Spanning { original, resolved, sent, .. } if sent == resolved.bytes.len() => {
                 (Some(original), None)
             }
             Held::Spanning { original, resolved, slot, sent } => {
-                // There are at least two parts, so that short batches test what long ones do.
+                // Always use at least two parts, so that short batches exercise the same code as
+                // long ones.
                 let total = resolved.bytes.len();
                 let end = total.min(sent + PART_BYTES_MAX.min(total.div_ceil(2)));
                 let bytes = &resolved.bytes[sent..end];

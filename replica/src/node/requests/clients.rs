@@ -1,4 +1,4 @@
-//! Commands and requests of clients that wait for an outcome.
+//! Holds all admitted client requests that are waiting for an outcome.
 
 use crate::client::deadlines::{Deadlines, TimedReply};
 use crate::client::outcome::{Failure, Reason};
@@ -10,16 +10,16 @@ use crate::node::requests::reads::Reads;
 use crate::node::requests::sessions::Sessions;
 use quorate_consensus::NodeId;
 
-/// The parts that hold the requests which the inbox has admitted.
+/// The components that hold requests after the inbox has admitted them.
 pub(crate) struct Clients {
     pub(crate) sessions: Sessions,
     pub(crate) reads: Reads,
     pub(crate) log_reads: LogReads,
     /// The membership change that a caller waits for.
     pub(crate) members: Option<MembersRequest>,
-    /// At a leader, the evidence for such a change, whichever replica has the request.
+    /// On the leader, the disk check for a membership change, whichever replica requested it.
     pub(crate) disk_test: DiskTest,
-    /// The change of the limit on commands that a caller waits for.
+    /// The change to the command size limit that a caller is waiting for.
     pub(crate) limit: Option<LimitRequest>,
     /// Reply to the leadership transfer in progress.
     pub(crate) transfer: Option<TimedReply<NodeId>>,
@@ -53,7 +53,7 @@ impl Clients {
             && self.lifecycle.is_idle()
     }
 
-    /// Fails all commands and reads in flight: this replica will apply nothing further.
+    /// Fails all commands and reads in flight, because this replica will not apply anything more.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         self.sessions.fail_all(reason);
         self.reads.fail_all(reason);

@@ -1,9 +1,12 @@
-//! Changes of the cluster's limit on commands, from any replica (rule S14).
+//! Changes the cluster's command size limit, from any replica (rule S14).
 //!
-//! The replica that has the request first passes a read barrier, so that it knows the number of the
-//! newest change. It then sends a [`CommandLimit`] with the next number to the leader, again and
-//! again, until its own state has that number. Copies have no effect, so the change needs no
-//! session, and a delayed one cannot undo a later change.
+//! The limit is only an admission rule, since every replica can transfer and store a command of any
+//! permitted size. It is part of the replicated state so that all replicas give the same answer.
+//!
+//! The replica that got the request first passes a read barrier, to learn the sequence number of
+//! the newest change. It then keeps sending a [`CommandLimit`] with the next number to the leader,
+//! until its own state has that number. Duplicates have no effect, so the change needs no session,
+//! and a delayed copy cannot undo a later change.
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
@@ -12,7 +15,7 @@ use quorate_consensus::Nanos;
 use quorate_consensus::batch::CommandLimit;
 use tokio::sync::oneshot::error::TryRecvError;
 
-/// The request of a caller at this replica. There is at most one.
+/// A local caller's request. There is at most one at a time.
 pub(crate) struct LimitRequest {
     /// Its number is 0 until the read barrier has passed.
     command: CommandLimit,
@@ -33,10 +36,11 @@ impl LimitRequest {
         Self { command, barrier, reply, deadline, repeat_at: Nanos(0) }
     }
 
-    /// Replies if the request has an outcome, and returns it otherwise. `applied` is the limit in
-    /// the state of this replica.
+    /// Replies if the request has an outcome, and otherwise returns the request. `applied` is the
+    /// limit in this replica's state.
     ///
-    /// A concurrent change may have taken the number. This one then counts as made just before it.
+    /// A concurrent change may have used the same number. In that case our change counts as having
+    /// happened just before it.
     pub(crate) fn check(mut self, applied: CommandLimit, now: Nanos) -> Option<Self> {
         let outcome = if self.command.number == 0 {
             match self.barrier.try_recv() {
@@ -61,8 +65,8 @@ impl LimitRequest {
         None
     }
 
-    /// The command, if it is to be sent now. The next interval then begins.
-    pub(crate) fn begin_repetition(&mut self, now: Nanos) -> Option<CommandLimit> {
+    /// Returns the command if it is due to be sent, and starts the next retry interval.
+    pub(crate) fn begin_retry(&mut self, now: Nanos) -> Option<CommandLimit> {
         if self.command.number == 0 || now < self.repeat_at {
             return None;
         }

@@ -1,8 +1,8 @@
-//! [`Inbox`] holds each request from its arrival until a part of the replica has room for it.
+//! [`Inbox`] holds each request from its arrival until the replica has capacity for it.
 //!
-//! This is the only admission. `Handle`, `Leadership` and `LocalClient` are different ways to build
-//! a request, and the Redis front end and the port for remote clients are users of a `Handle`. A
-//! request that fails here has had no effect, so it is always *rejected*.
+//! All admission control happens here. `Handle`, `Leadership` and `LocalClient` are just different
+//! ways to build a request, and both the Redis front end and the port for remote clients use a
+//! `Handle`. A request that fails here has had no effect, so it always fails as `Rejected`.
 
 use crate::client::local_client::Callers;
 use crate::client::operations::{Init, Operation};
@@ -15,26 +15,27 @@ use quorate_consensus::batch::{CONTROL_SESSION, take_item};
 use quorate_consensus::{Ballot, Nanos};
 use std::collections::VecDeque;
 
-/// Requests that the replica has received and not admitted. Each is counted in the [`Quota`].
+/// Requests that the replica has received but not admitted yet. Each one counts toward the
+/// [`Quota`].
 #[derive(Default)]
 pub(crate) struct Inbox {
-    /// Commands, in the order of their arrival. The oldest one holds back the others.
+    /// Commands, in arrival order. The oldest one blocks the others.
     writes: VecDeque<Request>,
     /// Queries and operations. They do not wait behind commands, which may wait for a leader.
     others: VecDeque<Request>,
-    /// Number of writes, from the back, whose time of arrival is not set yet.
+    /// The number of writes at the back of the queue whose arrival time is not set yet.
     undated: usize,
 }
 
-/// The state of a replica, as far as it decides about admission.
+/// The parts of the replica's state that affect admission.
 pub(crate) struct Conditions<'a> {
-    /// Why it executes no command or query.
+    /// Why the replica cannot execute commands or queries.
     pub(crate) failure: Option<Reason>,
-    /// Whether it cannot serve (rule S16).
+    /// Whether the replica is unavailable (rule S16).
     pub(crate) is_outage: bool,
     /// Why its log cannot grow.
     pub(crate) log_shortage: Option<&'a str>,
-    /// The ballot under which it leads.
+    /// Its ballot, if it is the leader.
     pub(crate) leads: Option<Ballot>,
     /// Recognizes commands that remote clients may not send.
     pub(crate) privileged: Option<CommandFilter>,
@@ -72,10 +73,10 @@ impl Conditions<'_> {
         self.log_shortage.map(|cause| Reason::LogFull(cause.to_owned()))
     }
 
-    /// Why another request is rejected.
+    /// Why a request other than a write is rejected.
     ///
     /// A replica whose state machine has failed or diverged answers nothing from its state. It
-    /// still takes the operations that only need the protocol, so that an operator can move the
+    /// still accepts operations that only need the protocol, so that an operator can move
     /// leadership away from it or remove it.
     fn refusal_of_other(&self, body: &Body) -> Option<Reason> {
         if let Body::Read { queries, .. } = body
@@ -107,7 +108,7 @@ impl Inbox {
         self.writes.len() + self.others.len()
     }
 
-    /// Takes a request that has arrived in this turn.
+    /// Queues a request that has arrived in this iteration.
     pub(crate) fn push(&mut self, mut request: Request, now: Nanos) {
         request.terms.arrived_at = now;
         match request.body {
@@ -116,8 +117,8 @@ impl Inbox {
         }
     }
 
-    /// Takes a front end's commands between two turns, where the replica does not know the time.
-    /// Rejects those that exceed the quota.
+    /// Queues a front end's commands between two iterations, when the replica does not know the
+    /// time. Rejects any that exceed the quota.
     #[inline]
     pub(crate) fn take_undated(
         &mut self,
@@ -136,7 +137,7 @@ impl Inbox {
         });
 
         self.undated += requests.len();
-        // A request has several cache lines, so this avoids moving it if possible.
+        // A request spans several cache lines, so avoid moving it if possible.
         if self.writes.is_empty() {
             std::mem::swap(&mut self.writes, requests);
         } else {
@@ -144,8 +145,8 @@ impl Inbox {
         }
     }
 
-    /// A turn begins: it is the arrival of the commands that came since the last one. Returns
-    /// whether there are any.
+    /// At the start of an iteration, sets the arrival time of the commands that were queued since
+    /// the last one. Returns whether there were any.
     #[inline]
     pub(crate) fn date(&mut self, now: Nanos) -> bool {
         let undated = std::mem::take(&mut self.undated);
@@ -160,7 +161,7 @@ impl Inbox {
         !self.writes.is_empty()
     }
 
-    /// Passes commands to their sessions, for as long as those have room, or rejects them.
+    /// Passes commands to their sessions while those have capacity, or rejects them.
     #[inline]
     pub(crate) fn admit_writes(
         &mut self,
@@ -169,8 +170,8 @@ impl Inbox {
         sessions: &mut Sessions,
         now: Nanos,
     ) {
-        // In an outage a relayed command stays here until it is rejected, and so never ends as
-        // unknown. After a failure nothing makes room any more.
+        // During an outage, a relayed command stays here until it is rejected, so its outcome is
+        // never unknown. After a failure, capacity will never free up.
         while let Some(request) = self.writes.pop_front_if(|next| {
             let is_held = conditions.is_outage && next.terms.is_relayed;
             sessions.has_room(&next.body) && !is_held || conditions.failure.is_some()
@@ -188,7 +189,8 @@ impl Inbox {
         !self.others.is_empty()
     }
 
-    /// The next query or operation that is admitted. Rejects those before it.
+    /// Returns the next admitted query or operation, rejecting any before it that cannot be
+    /// admitted.
     pub(crate) fn next_other(
         &mut self,
         conditions: &Conditions<'_>,
@@ -208,7 +210,8 @@ impl Inbox {
         }
     }
 
-    /// Removes a request to create a cluster. It overtakes the others, which wait for that cluster.
+    /// Takes an init request. It overtakes the other requests, which are waiting for the cluster
+    /// that it creates.
     pub(crate) fn take_init(&mut self, quota: &Quota) -> Option<Init> {
         let is_init = |request: &Request| matches!(&request.body, Body::Operation(it) if matches!(**it, Operation::Init(_)));
         let request = self.others.remove(self.others.iter().position(is_init)?)?;
@@ -218,15 +221,16 @@ impl Inbox {
         Some(init)
     }
 
-    /// This time does not count for the timeouts of the requests (rule S17).
+    /// Excludes `time` from the requests' timeouts (rule S17).
     pub(crate) fn pause(&mut self, time: Nanos) {
         self.writes.iter_mut().chain(&mut self.others).for_each(|it| it.terms.pause(time));
     }
 
     /// Rejects the requests that have expired.
     ///
-    /// While the sessions are congested, half of its timeout ends a request. One that is admitted
-    /// later would only be sent to time out, and under an overload that would be every request.
+    /// While the sessions are congested, a request expires after half of its timeout. If we
+    /// admitted it later, it would only be sent to time out, and under overload that would happen
+    /// to every request.
     pub(crate) fn expire(
         &mut self,
         expiry: &Expiry,
@@ -254,7 +258,7 @@ impl Inbox {
         callers: &mut Callers,
     ) {
         for queue in [&mut self.writes, &mut self.others] {
-            // Usually the expired ones are the oldest, and the others need not move.
+            // The expired requests are usually the oldest, so the others don't need to move.
             let is_rejected = |request: &Request| verdict(request).is_some();
             let end = queue.iter().rposition(is_rejected).map_or(0, |last| last + 1);
             let mut kept = Vec::new();

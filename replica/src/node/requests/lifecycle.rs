@@ -1,4 +1,4 @@
-//! What a rolling restart needs: [`Handle::ready`], [`Handle::safe_to_stop`], and the membership
+//! Support for rolling restarts: [`Handle::ready`], [`Handle::safe_to_stop`], and the membership
 //! changes that a replica requests for itself.
 //!
 //! [`Handle::ready`]: crate::Handle::ready
@@ -22,7 +22,7 @@ const WAITERS_MAX: usize = 4096;
 /// The pause after one of the replica's own membership changes.
 const RETRY_DELAY: Nanos = Nanos::from_millis(1_000);
 
-/// The callers that wait, and the replica's own membership change.
+/// The waiting callers, and the replica's own membership change.
 #[derive(Default)]
 pub(crate) struct Lifecycle {
     waiters: Vec<Waiter>,
@@ -47,7 +47,7 @@ enum Condition {
     Ready(Option<Barrier>),
     /// A quorum of other voters must have this slot, which was unused when the caller asked.
     SafeToStop(Slot),
-    /// A timer for a caller that waits for something else.
+    /// Never completes. It serves as a timer for a caller that is waiting for something else.
     Never,
 }
 
@@ -122,7 +122,7 @@ impl Running<'_> {
         Terms { arrived_at: env.now(), ..Terms::new(env.shared.request_timeout) }
     }
 
-    /// Why this replica will not serve until an operator acts.
+    /// Why this replica will not serve until an operator intervenes.
     fn permanent_failure(&self) -> Option<Reason> {
         match self.parts.failure() {
             Some(Reason::Diverged) if self.parts.divergence.agreement == Agreement::Rebuilding => {
@@ -231,10 +231,13 @@ impl Running<'_> {
             match outcome {
                 Ok(members) => tracing::info!(
                     configuration = members.id,
-                    "this replica has renewed its membership"
+                    "this replica has updated its own membership"
                 ),
                 Err(failure) => {
-                    tracing::info!(%failure, "this replica cannot renew its membership yet")
+                    tracing::info!(
+                        %failure,
+                        "this replica cannot update its own membership yet; retrying"
+                    )
                 }
             }
             lifecycle.own_change = None;

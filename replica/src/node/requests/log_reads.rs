@@ -1,6 +1,6 @@
-//! Reads of the log for the application: the commands that took effect (rule S12).
+//! Reads the log for the application, returning only the commands that took effect (rule S12).
 //!
-//! They use the page cache only, for the reason that `peer_reads.rs` gives.
+//! These reads only use the page cache, for the reason explained in `peer_reads.rs`.
 
 use crate::client::outcome::{Committed, Failure, LogEvent, Reason};
 use crate::client::pending::ReplySender;
@@ -33,8 +33,8 @@ struct LogRead {
     ready: Option<Ready>,
 }
 
-/// A value can be applied before its record is in the log, which may still have an older one for
-/// that slot. When `barrier` is durable, the log has the chosen values up to `through`.
+/// A value can be applied before its record reaches the log, which may still hold an older record
+/// for that slot. Once `barrier` is durable, the log has the chosen values up to `through`.
 #[derive(Clone, Copy)]
 struct Ready {
     through: Slot,
@@ -42,7 +42,7 @@ struct Ready {
     since: Nanos,
 }
 
-/// What a read needs of a replica.
+/// The parts of the replica that a read needs.
 pub(crate) struct Readable<'a> {
     pub(crate) core: &'a Paxos,
     pub(crate) log: &'a Log,
@@ -66,7 +66,7 @@ impl LogReads {
         self.waiting.is_empty()
     }
 
-    /// Answers at most one read, so that a turn stays short. Returns whether it did.
+    /// Answers at most one read, to keep the iteration short. Returns whether it did.
     pub(crate) fn serve(&mut self, from: &Readable<'_>, now: Nanos) -> bool {
         for index in 0..self.waiting.len() {
             if let Some(outcome) = self.waiting[index].attempt(from, now) {
@@ -77,7 +77,8 @@ impl LogReads {
         false
     }
 
-    /// Ends the reads that have timed out. Finding nothing is a success, except in an outage.
+    /// Completes the reads that have timed out. Finding nothing counts as success, except during an
+    /// outage.
     pub(crate) fn expire(&mut self, expiry: &Expiry) {
         let has_ended =
             |read: &mut LogRead| expiry.of(&read.terms, || read.reply.is_closed()).is_some();
@@ -133,7 +134,7 @@ impl LogRead {
             add_executed(&mut committed, entry, from.omissions);
         }
         let is_missing = committed.next == self.first;
-        let missing = || Reason::LogUnreadable(format!("it lacks slot {}", self.first));
+        let missing = || Reason::LogUnreadable(format!("slot {} is missing", self.first));
         Some(if is_missing { Err(missing()) } else { Ok(committed) })
     }
 }

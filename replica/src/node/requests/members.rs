@@ -1,9 +1,9 @@
-//! Membership changes that take several steps, from any replica.
+//! Runs multi-step membership changes, from any replica.
 //!
-//! The replica that has the request repeats it to the leader until its own configuration shows the
-//! result. The leader keeps nothing: it proposes the next step, or answers why it cannot. A change
-//! of the leader therefore loses no request. Each repetition names the configuration that it has
-//! seen, so that a delayed one cannot undo a later change.
+//! The replica that got the request keeps resending it to the leader until its own configuration
+//! shows the result. The leader keeps no state for the request: it either proposes the next step or
+//! says why it cannot. A leader change therefore never loses a request. Each retry includes the
+//! configuration that the sender has seen, so a delayed retry cannot undo a later change.
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
@@ -15,19 +15,19 @@ use quorate_consensus::{
 };
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
-/// Time between two repetitions.
+/// The time between retries.
 pub(crate) const REPEAT_INTERVAL: Nanos = Nanos::from_millis(100);
 
 fn nodes(members: &[Member]) -> Vec<NodeId> {
     members.iter().map(|member| member.node).collect()
 }
 
-/// The voter that is to continue with another disk.
+/// The voter that is being re-added with a new disk, if any.
 pub(crate) fn readmitted(goal: &MemberChange) -> Option<NodeId> {
     goal.leaving().filter(|old| goal.staying().is_some_and(|new| new.node == *old))
 }
 
-/// The replica that is to become a voter.
+/// The replica that is being made a voter, if any.
 fn promoted(goal: &MemberChange) -> Option<NodeId> {
     match goal {
         MemberChange::Voter(new) | MemberChange::Replace { new, .. } => Some(new.node),
@@ -35,7 +35,7 @@ fn promoted(goal: &MemberChange) -> Option<NodeId> {
     }
 }
 
-/// `given`, with the known parts in the place of its empty ones.
+/// Returns `given`, with its empty fields filled in from `known`.
 pub(crate) fn completed(given: &Address, known: Option<&Address>) -> Address {
     let Some(known) = known else { return given.clone() };
     let or = |given: &String, known| if given.is_empty() { known } else { given }.clone();
@@ -43,7 +43,7 @@ pub(crate) fn completed(given: &Address, known: Option<&Address>) -> Address {
     Address { node: given.node, peer, client }
 }
 
-/// Rejects what no step can reach from `latest`, and what looks like a mistake.
+/// Rejects goals that cannot be reached from `latest`, or that look like a mistake.
 fn check_goal(
     goal: &MemberChange,
     latest: &Configuration,
@@ -65,7 +65,7 @@ fn check_goal(
         return if latest.names(node) { Ok(()) } else { Err(Reason::NotMember(node)) };
     }
 
-    // The repetition of a call that has succeeded finds the new voter, and not the old one.
+    // Retrying a call that has already succeeded finds the new voter but not the old one.
     let peer = completed(address, latest.address(node)).peer;
     let is_elsewhere = latest.address(node).is_some_and(|known| known.peer != peer);
     let has_old = goal.leaving().is_some_and(|old| latest.names(old));
@@ -77,10 +77,10 @@ fn check_goal(
     }
 }
 
-/// The address that the next change must publish, if the goal begins with one.
+/// The address that the next change must publish, if the goal requires that first.
 ///
-/// The first configuration has no addresses, since each replica uses its own list then. That is no
-/// difference, except for a caller who asks for nothing else.
+/// The first configuration has no addresses, because each replica still uses its own list at that
+/// point. We don't count that as a difference, unless the address is all that the caller asked for.
 fn due_address(goal: &MemberChange, latest: &Configuration) -> Option<Address> {
     let given = goal.staying()?;
     let address = completed(given, latest.address(given.node));
@@ -112,15 +112,14 @@ pub(crate) fn next_step(goal: &MemberChange, latest: &Configuration) -> Change {
     change
 }
 
-/// A [`DiskTest`] that no request has asked about for this time begins again.
+/// A [`DiskTest`] restarts if no request has asked about it for this long.
 const DISK_TEST_LIFETIME: Nanos = Nanos::from_millis(2_000);
 
-/// The evidence for a change of the voters: each disk that it depends on has made a new slot
-/// durable (rule C5).
+/// Checks that every disk that a voter change depends on has made a new slot durable (rule C5).
 ///
-/// A replica whose disk hangs is connected, learns what is chosen and applies it. In an idle
-/// cluster not even that replica knows of its fault, and the change would be the first write to
-/// need it.
+/// A replica with a stalled disk still looks healthy: it stays connected, learns what is chosen,
+/// and applies it. In an idle cluster not even that replica knows about the fault, and the
+/// membership change would be the first write to need the disk.
 #[derive(Debug, Default)]
 pub(crate) struct DiskTest {
     /// The configuration that is to be changed, and the slot that the disks must have.
@@ -152,18 +151,19 @@ impl DiskTest {
     }
 }
 
-/// The outcome of a linearizable read without queries.
+/// The outcome of a read barrier, which is a linearizable read without queries.
 pub(crate) type Barrier = Receiver<Result<Bytes, Failure>>;
 
-/// The request of a caller at this replica. There is at most one.
+/// A local caller's request. There is at most one at a time.
 pub(crate) struct MembersRequest {
     pub(crate) goal: MemberChange,
     reply: ReplySender<Configuration>,
-    /// Until it has passed, the configuration of this replica may be outdated.
+    /// Until this barrier has passed, this replica's configuration may be stale.
     barrier: Option<Barrier>,
     /// The member to remove, with the disk that it had after the read barrier.
     leaving: Option<Member>,
-    /// Whether the replica that is to stay has been a member since the read barrier.
+    /// Whether the replica being added or changed has been a member at any time since the read
+    /// barrier.
     has_joined: bool,
     /// The newest configuration so far.
     configuration: u64,
@@ -198,7 +198,8 @@ impl MembersRequest {
         }
     }
 
-    /// Whether the request has begun: its read barrier has passed, and `latest` admits it.
+    /// Whether the request has started, which requires that its read barrier has passed and
+    /// `latest` permits it.
     fn begin(
         &mut self,
         latest: &Configuration,
@@ -226,8 +227,9 @@ impl MembersRequest {
         has_left && votes && due_address(goal, latest).is_none()
     }
 
-    /// Replies if the goal is reached, or after a long time without progress. Returns the request
-    /// otherwise. `is_final` states whether `latest` is the only configuration in force.
+    /// Replies if the goal has been reached, or if there has been no progress for too long.
+    /// Otherwise returns the request. `is_final` says whether `latest` is the only configuration in
+    /// force.
     pub(crate) fn check(
         mut self,
         latest: &Configuration,
@@ -244,7 +246,7 @@ impl MembersRequest {
             }
         }
         if let Some(Address { node, .. }) = self.goal.staying() {
-            // Somebody has removed it, and may be deleting its data.
+            // Someone has removed the replica, and may be deleting its data.
             if self.has_joined && !latest.names(*node) {
                 let _ = self.reply.send(Err(Failure::Unknown(Reason::NotMember(*node))));
                 return None;
@@ -260,7 +262,8 @@ impl MembersRequest {
         let outcome = if is_final && self.is_reached(latest) {
             Ok(latest.clone())
         } else if now >= self.deadline && now.since(self.progressed_at).0 < self.patience.0 / 4 {
-            // There was progress in the second half of the timeout, so no obstacle is to blame.
+            // There was progress in the second half of the timeout, so nothing is blocking the
+            // change.
             Err(Failure::Unknown(Reason::InProgress))
         } else if self.reply.is_closed()
             || now.since(self.progressed_at) >= self.patience
@@ -274,8 +277,8 @@ impl MembersRequest {
         None
     }
 
-    /// Whether the leader is to be asked now. If so, the next interval begins.
-    pub(crate) fn begin_repetition(&mut self, now: Nanos) -> bool {
+    /// Whether it is time to ask the leader again. If so, this starts the next retry interval.
+    pub(crate) fn begin_retry(&mut self, now: Nanos) -> bool {
         let is_due = self.barrier.is_none() && now >= self.repeat_at;
         if is_due {
             self.repeat_at = now + REPEAT_INTERVAL;
@@ -283,7 +286,7 @@ impl MembersRequest {
         is_due
     }
 
-    /// The leader has not proposed the step after `configuration`.
+    /// Called when the leader has refused to propose the step after `configuration`.
     pub(crate) fn on_refusal(
         &mut self,
         configuration: u64,
@@ -340,8 +343,8 @@ mod tests {
         assert_eq!(moved.addresses, [address(4, "x:1", "d:2")]);
         assert_eq!(moved.learners, [NodeId(4)]);
 
-        let stranger = MemberChange::Move(address(9, "x:1", ""));
-        assert_eq!(check_goal(&stranger, &members(), |_| true), Err(Reason::NotMember(NodeId(9))));
+        let outsider = MemberChange::Move(address(9, "x:1", ""));
+        assert_eq!(check_goal(&outsider, &members(), |_| true), Err(Reason::NotMember(NodeId(9))));
     }
 
     #[test]

@@ -1,8 +1,40 @@
 //! Client requests, from their arrival to their reply.
 //!
-//! A request waits in the `inbox` until `admission` finds room for it. A write then goes to
+//! A request waits in the `inbox` until `admission` finds capacity for it. A write then goes to
 //! `sessions`, which retries it until it is applied, and `proposals` hands it to the `batcher` or
-//! forwards it to the leader. A read goes to `reads`. `availability` tracks whether all this works.
+//! forwards it to the leader. A read goes to `reads`. `availability` tracks whether all of this is
+//! working.
+//!
+//! ```text
+//! Handle, Leadership, LocalClient
+//!               |
+//!             Inbox ............................................. rejected
+//!               |
+//!      +--------+--------+
+//!      v        v        v
+//!   Sessions  Reads  operations ................................. rejected
+//!      |
+//! - - -|- - - - - - - - - - - - - a copy has been sent - - - - - - - - - -
+//!      v
+//!   leader's Batcher --> log --> session table --> reply ........ unknown
+//! ```
+//!
+//! Every interface uses this one path, so that they all have the same rules for waiting, timeouts
+//! and outages. Exactly one component holds a request at any time, and `Expiry` decides when it
+//! fails. Above the dashed line, a failed request has had no effect. Below the line, its outcome is
+//! unknown.
+//!
+//! During an outage, a request from this process waits for its whole timeout, because its caller
+//! has no other replica to go to. A relayed request is rejected after 200 ms, so that its client
+//! can fail over.
+//!
+//! # Why commands have deadlines instead of being cancelled
+//!
+//! Once a command has been sent, we cannot take it back. It may be sitting in a paused leader's
+//! socket, and a cancellation would have to travel the same broken path. A deadline needs no
+//! message, and every replica evaluates it identically from the timestamps in the log (rules S4 and
+//! S15). It costs eight bytes per group, and makes the ordering guarantee between different
+//! sessions depend on a majority's clocks.
 
 mod admission;
 pub(super) mod availability;

@@ -1,7 +1,8 @@
-//! The step of a turn that sends commands: a leader proposes them, any other replica forwards them.
+//! The event loop step that sends commands. A leader proposes them, and any other replica forwards
+//! them to the leader.
 //!
-//! The sessions and the batcher hold the commands. This file only connects them to the core and the
-//! links.
+//! The commands themselves are held by the sessions and the batcher. This module only connects
+//! those to the core and the links.
 
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::batcher::Allowance;
@@ -13,7 +14,7 @@ use quorate_consensus::{Message, Nanos, NodeId, Value};
 use std::sync::atomic::Ordering;
 
 impl Running<'_> {
-    /// Adjusts replicated time by the newest applied time stamp and the wall clocks of all voters.
+    /// Adjusts replicated time based on the newest applied timestamp and the voters' wall clocks.
     #[cold]
     #[inline(never)]
     pub(crate) fn adjust_time(&mut self) {
@@ -49,7 +50,8 @@ impl Running<'_> {
         }
     }
 
-    /// Sends a command of the control session on its way to the log, once. Returns whether it left.
+    /// Sends a control session command toward the log, without retrying. Returns whether it was
+    /// sent.
     pub(crate) fn send_control(&mut self, groups: Bytes) -> bool {
         if self.core.is_leader() {
             return self.parts.batcher.take_forwarded(groups);
@@ -68,13 +70,14 @@ impl Running<'_> {
         }
     }
 
-    /// A follower forwarded commands. Its probe reveals those that are dropped here.
+    /// Handles commands that a follower has forwarded. If we drop any, the follower's probe will
+    /// detect that.
     pub(crate) fn on_forward(&mut self, from: NodeId, groups: Bytes) {
         let Parts { links, batcher, has_late_arrivals, .. } = self.parts;
         if !groups_are_whole(&groups) {
-            links.transport.reset(from, "it forwarded an incomplete command group");
+            links.transport.reset(from, "the peer forwarded an incomplete command group");
         } else if !self.core.is_leader() {
-            // Rule R14. Ballots grow along the way, so that no command runs in a circle.
+            // Rule R14. Ballots increase with each hop, so a command cannot be forwarded in a loop.
             if let Some(leader) = self.core.other_leader().filter(|leader| *leader != from) {
                 links.post(leader, &Message::Forward { groups });
             }
@@ -110,7 +113,7 @@ impl Running<'_> {
             } else {
                 env.options.batch_bytes_max.max(1)
             };
-            // The turn may have begun long before these commands arrived.
+            // The iteration may have begun long before these commands arrived.
             let now = if self.parts.has_late_arrivals { env.precise_now() } else { env.now() };
             let at = Moment { now: env.now(), stamp_ms: time.at(now) };
             let allowed = Allowance {
@@ -132,7 +135,8 @@ impl Running<'_> {
         }
     }
 
-    /// A batch that the core does not take is lost, as one that it takes may be.
+    /// Proposes a batch. If the core refuses it, the batch is lost, which can also happen to a
+    /// proposed one.
     #[inline(always)]
     fn propose(&mut self, batch: Value, received_at: Nanos, now: Nanos) {
         let Parts { throttle, metrics, env, .. } = self.parts;
@@ -144,7 +148,8 @@ impl Running<'_> {
         }
     }
 
-    /// The groups with which every batch begins until one is applied: any of them may be lost.
+    /// The groups that every batch starts with until one such batch is applied, since any of them
+    /// may be lost.
     #[inline]
     fn prefix(&self) -> Vec<u8> {
         let mut prefix = Vec::new();
@@ -158,8 +163,8 @@ impl Running<'_> {
         prefix
     }
 
-    /// The command that must precede all others, if this cluster took over the state of another one
-    /// (rule N9).
+    /// The command that must come before all others if this cluster inherited another cluster's
+    /// state (rule N9).
     fn new_cluster_command(&self) -> Option<NewCluster> {
         let record = self.record;
         let has_taken_over = record.origin.is_some() || record.recovered_from.is_some();
@@ -167,8 +172,8 @@ impl Running<'_> {
         is_due.then_some(NewCluster { cluster: record.cluster })
     }
 
-    /// Whether there is something to propose, and the window has room. The core takes nothing
-    /// before the barrier is chosen, and the votes for that have brought the clocks of a majority
+    /// Whether there is something to propose and the window has space. The core accepts nothing
+    /// until the barrier is chosen, and by then the votes for it have told us a majority's clocks
     /// (rule T4).
     fn is_batch_due(&self) -> bool {
         (self.parts.has_commands() && self.parts.throttle.is_open() || self.tick_is_due())
@@ -178,8 +183,8 @@ impl Running<'_> {
             && !self.parts.env.buggify(Point::SmallWindow)
     }
 
-    /// Whether a quorum has the state from which a restored cluster began (rule N8). Until then the
-    /// loss of one disk could lose it, and with it every acknowledged command.
+    /// Whether a quorum has the backup that a restored cluster started from (rule N8). Until then,
+    /// losing one disk could lose that state, and every acknowledged command with it.
     fn has_quorum_the_backup(&self) -> bool {
         let Some(origin) = self.record.origin else {
             return true;
@@ -196,7 +201,7 @@ impl Running<'_> {
         })
     }
 
-    /// Whether a deadline of the state machine has passed that no time stamp covers.
+    /// Whether one of the state machine's deadlines has passed without a timestamp that covers it.
     fn tick_is_due(&self) -> bool {
         let deadline = self.parts.application.summary().deadline_ms;
         deadline.is_some_and(|due| {

@@ -1,10 +1,21 @@
-//! Reads that wait for a confirmation of the leader or for a slot, and their turn at the state
-//! machine (rule R15).
+//! Queues reads until the leader has confirmed them or their slot is applied, and schedules them on
+//! the state machine (rule R15).
 //!
-//! Queries run on the thread that applies commands, and their cost is known only afterwards. So
-//! both take turns by time: a [`ReadTask`] ends after a short slice, or with the query that exceeds
-//! it, and commands then go first for as long as it took. Each side gets about half of the thread
-//! if both want all of it, and a side that has nothing to do delays nothing.
+//! Reads do not go through the log, so they need no log space and no fsync, and one confirmation
+//! round serves all waiting reads.
+//!
+//! Queries run on the same thread that applies commands, and we only know their cost afterwards.
+//! Reads and commands therefore share the thread by time. A [`ReadTask`] ends after a short time
+//! slice, or after the query that overruns it, and commands then get priority for as long as the
+//! task took. If both sides are saturated, each gets about half of the thread. If one side is idle,
+//! it does not delay the other.
+//!
+//! # Why callers don't read the state themselves
+//!
+//! A leader with a lease could let each caller read the state on its own thread. With 64 clients on
+//! two shared cores, that gave 2.3 million reads per second instead of 210,000 within the leader's
+//! process, but only 73,000 instead of 63,000 over RESP. That gain does not justify a lock around
+//! the state, a second trait, and a second read path that bypasses admission control.
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{Queries, Terms};
@@ -19,14 +30,14 @@ use tokio::sync::oneshot;
 
 /// Maximum number of waiting reads; further ones wait in the request queue.
 const READS_MAX: usize = 65_536;
-/// The same for the size of their queries.
+/// The maximum total size of the waiting reads' queries.
 const QUERY_BYTES_MAX: usize = 64 << 20;
 
-/// Time after which a task starts no further read.
+/// After this much time, a task does not start another read.
 const SLICE: Nanos = Nanos::from_millis(2);
-/// Maximum number of reads that a task takes. Those that it leaves are moved back.
+/// The maximum number of reads that a task takes. Any that it does not get to are put back.
 const TASK_READS_MAX: usize = 256;
-/// Bytes of replies per turn. Between two turns their callers can take them.
+/// Bytes of replies per iteration. The limit gives callers a chance to collect them in between.
 const REPLY_BYTES_PER_TURN: usize = 16 << 20;
 
 /// Queries of one client request.
@@ -38,27 +49,27 @@ pub(crate) struct Read {
 /// The waiting reads.
 #[derive(Default)]
 pub(crate) struct Reads {
-    /// Linearizable reads with the tickets of the core, in order.
+    /// Linearizable reads with their tickets from the core, in order.
     linearizable: VecDeque<(u64, Read)>,
-    /// Confirmed tickets, each with the slot that must be applied before.
+    /// Confirmed tickets, each with the slot that must be applied first.
     confirmed: VecDeque<ReadReady>,
     /// The newest confirmed ticket whose slot is applied.
     ready_through: Option<u64>,
-    /// Reads that wait only for a slot, in the order of slot and arrival.
+    /// Reads that are only waiting for a slot, ordered by slot and then by arrival.
     bounded: BTreeMap<(Slot, u64), Read>,
     /// Reads that wait only for the state machine, in the order in which they became ready.
     ready: VecDeque<Read>,
-    /// Until when commands go first, in return for the time of the last task.
+    /// Commands have priority until this time, to make up for the last read task.
     commands_first_until: Nanos,
-    /// When the commit for the views of the next task began. Its time counts as that task's.
+    /// When the commit for the next task's views began. Its duration is charged to that task.
     commit_began: Option<Nanos>,
-    /// Bytes of replies in this turn.
+    /// Bytes of replies in this iteration.
     reply_bytes: usize,
     /// Number of bounded reads so far.
     bounded_arrivals: u64,
     /// Size of the queries in `linearizable`, `bounded` and `ready`.
     bytes: usize,
-    /// What [`Reads::pause`] owes the reads that the current task has taken.
+    /// Time from [`Reads::pause`] that still has to be credited to the reads in the current task.
     paused: Nanos,
 }
 
@@ -74,8 +85,8 @@ pub(crate) struct ReadTask {
 }
 
 impl ReadTask {
-    /// Answers reads from `state`, until the slice or the bytes of this turn are spent. `clock`
-    /// returns the current time, or `None` in a simulation.
+    /// Answers reads from `state` until the time slice or this iteration's reply budget is used up.
+    /// `clock` returns the current time, or `None` in a simulation.
     pub(crate) fn run<S>(
         &mut self,
         clock: impl Fn() -> Option<Nanos>,
@@ -150,9 +161,9 @@ impl Reads {
         self.confirmed.push_back(ready);
     }
 
-    /// Makes the confirmed reads ready whose slot is applied, as long as the state `is_current` for
-    /// them: it is not while an expiry in it is overdue, and waits for its time stamp (rule T5).
-    /// Returns the number of their queries.
+    /// Marks confirmed reads as ready once their slot is applied and the state `is_current` for
+    /// them. The state is not current while an expiry is overdue and still waiting for its
+    /// timestamp (rule T5). Returns the number of queries in those reads.
     pub(crate) fn release_linearizable(
         &mut self,
         applied: Slot,
@@ -172,7 +183,8 @@ impl Reads {
         queries
     }
 
-    /// Makes the bounded reads ready whose slot is applied. Returns the number of their queries.
+    /// Marks bounded reads as ready once their slot is applied. Returns the number of queries in
+    /// them.
     pub(crate) fn release_bounded(&mut self, applied: Slot) -> u64 {
         let mut queries = 0;
         while let Some(first) = self.bounded.first_entry().filter(|it| it.key().0 <= applied) {
@@ -182,12 +194,12 @@ impl Reads {
         queries
     }
 
-    /// A turn of the replica begins, that is, an iteration of its loop (`turn.rs`).
+    /// Resets the reply budget at the start of an event loop iteration.
     pub(crate) fn renew_budget(&mut self) {
         self.reply_bytes = 0;
     }
 
-    /// Whether reads are ready, and this turn may still answer some.
+    /// Whether reads are ready, and this iteration may still answer some.
     pub(crate) fn has_task(&self) -> bool {
         !self.ready.is_empty() && self.reply_bytes < REPLY_BYTES_PER_TURN
     }
@@ -202,7 +214,7 @@ impl Reads {
         self.ready.iter().take(TASK_READS_MAX).any(|read| read.queries.reply.is_view())
     }
 
-    /// A durable state machine commits, so that a view can follow.
+    /// Called when a durable state machine commits so that a view can be taken.
     pub(crate) fn on_commit(&mut self, now: Nanos) {
         self.commit_began = Some(now);
     }
@@ -218,10 +230,10 @@ impl Reads {
         *task = ReadTask { reads, began: now, now, reply_bytes, failed: 0 };
     }
 
-    /// Takes back the reads that `task` has left, and gives commands as much time as it took.
-    /// `turn` is the beginning of the current turn. Returns the number of reads that have failed.
+    /// Takes back the reads that `task` did not get to, and gives commands as much time as the task
+    /// took. `turn` is the start of the current iteration. Returns the number of reads that failed.
     pub(crate) fn end_task(&mut self, task: &mut ReadTask, turn: Nanos) -> u64 {
-        // A simulation has no clock within a task, but runs turns during a long one.
+        // A simulation has no clock inside a task, but it runs iterations during a long one.
         let ended = task.now.max(turn);
         self.commands_first_until =
             ended + ended.since(self.commit_began.take().unwrap_or(task.began));
@@ -238,7 +250,7 @@ impl Reads {
         self.linearizable.front().map(|(_, read)| read.terms.arrived_at)
     }
 
-    /// This time does not count for the timeouts of the reads (rule S17).
+    /// Excludes `time` from the reads' timeouts (rule S17).
     pub(crate) fn pause(&mut self, time: Nanos) {
         self.paused = self.paused + time;
         let linearizable = self.linearizable.iter_mut().map(|(_, read)| read);
@@ -250,10 +262,11 @@ impl Reads {
     /// Fails the reads that have expired. Returns their number.
     pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
         let before = self.len();
-        // A read that is abandoned is skipped when its turn comes.
+        // An abandoned read is skipped when it comes up.
         let mut is_kept = |read: &mut Read, awaited: Slot| {
             let Some(reason) = expiry.of(&read.terms, || false) else { return true };
-            // A stale read waits for slot 0, and so only for a state machine that was busy.
+            // A stale read waits for slot 0, so it can only have been waiting for a busy state
+            // machine.
             let reason = if awaited == Slot::ZERO { reason } else { Reason::NotApplied(awaited) };
             self.bytes -= read.queries.items.len();
             let reply =
@@ -264,12 +277,12 @@ impl Reads {
         self.linearizable.retain_mut(|(_, read)| is_kept(read, Slot::ZERO));
         self.ready.retain_mut(|read| is_kept(read, Slot::ZERO));
         self.bounded.retain(|(slot, _), read| is_kept(read, *slot));
-        // No task follows that commit, and a later one must not pay for the time since.
+        // No task follows that commit, and a later task must not be charged for the time since.
         self.commit_began.take_if(|_| self.ready.is_empty());
         (before - self.len()) as u64
     }
 
-    /// Fails all reads: this replica will never answer them.
+    /// Fails all reads, because this replica will never answer them.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         let linearizable = self.linearizable.drain(..).map(|(_, read)| read);
         let bounded = std::mem::take(&mut self.bounded).into_values();

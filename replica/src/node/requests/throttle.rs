@@ -1,56 +1,59 @@
-//! [`Throttle`] slows the writes of a leader, so that a peer that catches up can finish (rule K10).
+//! [`Throttle`] slows down a leader's writes so that a lagging peer can catch up (rule K10).
 //!
-//! A quorum does not wait for the other replicas. If it writes faster than a peer catches up, that
-//! peer never becomes useful, and the cluster stays one failure away from an outage. The leader
-//! therefore keeps an account in bytes for such a peer, and proposes commands only while every
-//! account is positive or in a free period (see [`Pace`]):
+//! A quorum does not wait for the other replicas. If it writes faster than a peer can catch up,
+//! that peer never becomes useful, and the cluster stays one failure away from an outage. The
+//! leader therefore keeps a token bucket (an `Account`, in bytes) for each such peer. It only
+//! proposes commands while every account is positive or in an unthrottled period (see [`Pace`]).
+//! Accounts are credited in two ways:
 //!
-//! * While the peer reads a log, it earns half of what it reads. Its lag then shrinks.
-//! * While it fetches or restores a checkpoint, its time does not depend on the writes, but it has
-//!   to read them afterwards. They get room for four times the checkpoint, if the log keeps that.
-//!   The peer earns a tenth of the remaining room per second, so the room never runs out.
+//! * While the peer reads from a log, it earns half of what it reads, so its lag shrinks.
+//! * While the peer fetches or restores a checkpoint, new writes don't slow it down, but it has to
+//!   read them afterwards. We give those writes a budget of four times the checkpoint's size, if
+//!   the log can keep that much. The peer earns a tenth of the remaining budget per second, so the
+//!   budget never runs out completely.
 //!
-//! Only a peer that reports progress has an account: a failed one must not slow anything. And no
-//! account holds commands for longer than a fifth of the request timeout. A peer that reads less
-//! than a batch in that time stays behind under load, which is better than a majority that fails
-//! its clients.
+//! Only a peer that reports progress has an account, because a failed peer must not slow anything
+//! down. In addition, no account blocks commands for longer than a fifth of the request timeout. A
+//! peer that reads less than one batch in that time stays behind under load, which is better than a
+//! healthy majority failing its clients.
 //!
-//! # Why a slow peer gets no help
+//! # Why we don't throttle for a slow peer
 //!
-//! A peer that was away has a backlog, and slowing the writes once makes it useful for good. A peer
-//! that is too slow for the load would fall behind again as soon as the writes were released, and
-//! would set the pace of the cluster for ever. It catches up when the load allows. Two signs show
-//! such a peer: it has fallen behind while it was in contact, or it reads less than a quarter of
-//! what the clients write when nothing holds them back.
+//! A peer that was away has a backlog, and throttling once makes it useful again permanently. A
+//! peer that is too slow for the load would fall behind again as soon as the throttling stopped,
+//! and would set the cluster's pace forever. Such a peer has to wait until the load drops. We
+//! recognize it by either of two signs: it fell behind while it was in contact, or it reads less
+//! than a quarter of what the clients write when they are not throttled.
 
 use crate::node::checkpoints::Checkpoints;
 use crate::node::environment::Environment;
 use quorate_consensus::{Nanos, NodeId, Paxos, Row, RowFlags, Slot};
 use quorate_pmem_log::Log;
 
-/// For this long a catch-up slows nothing: most end earlier.
+/// A catch-up is not throttled for this long, since most finish sooner.
 const GRACE: Nanos = Nanos::from_millis(2_000);
 /// Progress counts as recent for this long.
 const RECENT: Nanos = Nanos::from_millis(3_000);
-/// A restore counts as progress for this long. It reports nothing before its end, so a state
-/// machine that hangs in it would otherwise slow the cluster for ever.
+/// A restore counts as progress for this long. It reports nothing until it finishes, so a state
+/// machine that hangs in `restore` would otherwise slow the cluster forever.
 const RESTORE_MAX: Nanos = Nanos::from_millis(30_000);
-/// A peer has been absent if its newest row has been older than this, for this long.
+/// A peer counts as absent once its newest row has been older than this for this long.
 const ABSENCE: Nanos = Nanos::from_millis(500);
-/// The most that an account holds, and what it starts with.
+/// An account's maximum and initial credit.
 const CREDIT_BYTES_MAX: i64 = 2 << 20;
 /// A peer that is less than this behind has caught up.
 const CAUGHT_UP_BYTES: u64 = 256 << 10;
 
-/// Both ends of a catch-up: the progress of this replica, and the accounts of a leader.
+/// Tracks both ends of a catch-up: this replica's own progress and, on a leader, the peers'
+/// accounts.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
-    /// When this replica last received a part of what it lacks.
+    /// When this replica last received some of the data that it is missing.
     received_at: Option<Nanos>,
-    /// The same, or when it last worked on the restore of what it has received.
+    /// When this replica last received such data, or last worked on restoring it.
     progressed_at: Option<Nanos>,
     accounts: Vec<Account>,
-    /// The peers that have been in contact ever since they were last caught up.
+    /// The peers that have stayed in contact since they were last caught up.
     present: Vec<Presence>,
     updated_at: Nanos,
 }
@@ -79,8 +82,8 @@ struct Account {
     pace: Pace,
 }
 
-/// Decides for each period of [`GRACE`] whether an account holds writes back. It compares what the
-/// peer reads with what the clients want to write, which only a free period can show.
+/// Decides for each [`GRACE`] period whether an account throttles writes. It compares the peer's
+/// read rate with the clients' demand, which we can only measure in a free (unthrottled) period.
 #[derive(Debug)]
 struct Pace {
     is_free: bool,
@@ -105,9 +108,9 @@ impl Pace {
             return;
         }
         let demand = self.demand.filter(|_| !self.is_free).unwrap_or(self.proposed);
-        // A load that has begun within the period is larger than it seems.
+        // A load that started during the period is larger than it looks.
         let is_rising = self.demand.is_some_and(|before| demand / 2 > before);
-        // A peer that applies nothing is busy with a checkpoint, and shows no pace yet.
+        // A peer that applies nothing is busy with a checkpoint, so we can't judge its speed yet.
         let is_too_slow = applied_slot > self.applied_slot && self.read < demand / 4;
         // A peer earns half of what it reads, so a demand below that needs no limit.
         let is_free = demand <= self.read / 2 || is_rising || is_too_slow;
@@ -122,8 +125,9 @@ impl Throttle {
         self.progressed_at = Some(now);
     }
 
-    /// The restore of a fetched checkpoint is a part of the catch-up, although nothing arrives.
-    /// That of a replica's own checkpoint at its start is not: it has received nothing then.
+    /// Restoring a fetched checkpoint counts as catch-up progress, even though nothing arrives.
+    /// Restoring the replica's own checkpoint at startup does not, since it has not received
+    /// anything.
     fn on_restoring(&mut self, now: Nanos) {
         if self.received_at.is_some_and(|at| now.since(at) < RESTORE_MAX) {
             self.progressed_at = Some(now);
@@ -140,8 +144,8 @@ impl Throttle {
         self.accounts.iter().all(|account| account.pace.is_free || account.credit > 0)
     }
 
-    /// A peer for which writes are slowed. Its account hovers about zero then, so one that is
-    /// nearly empty counts too: the status would flicker otherwise.
+    /// A peer for which writes are being throttled. Its account hovers around zero in that case, so
+    /// a nearly empty account counts too. Otherwise the status would flicker.
     pub(crate) fn slowed_for(&self) -> Option<NodeId> {
         let is_low = |it: &&Account| !it.pace.is_free && it.credit < CREDIT_BYTES_MAX / 16;
         self.accounts.iter().find(is_low).map(|account| account.peer)
@@ -155,7 +159,7 @@ impl Throttle {
         }
     }
 
-    /// Opens, credits and closes accounts. One of the periodic checks.
+    /// Opens, credits and closes accounts. This is one of the periodic checks.
     pub(crate) fn update(
         &mut self,
         core: &Paxos,
@@ -176,7 +180,7 @@ impl Throttle {
 
         self.present.retain_mut(|presence| {
             let Some((row, age)) = core.peer_row(presence.peer) else { return false };
-            // A leader that has slept itself could hear nothing.
+            // If the leader itself was asleep, it could not have heard from the peer.
             if age < ABSENCE || elapsed >= ABSENCE {
                 presence.heard_at = now;
             }
@@ -210,7 +214,7 @@ impl Throttle {
             }
 
             let read = estimated_bytes(log, core, before, row.commit_slot);
-            // The step from a checkpoint into the log says nothing about the peer's pace.
+            // The jump from a checkpoint to the log says nothing about the peer's speed.
             let has_jumped =
                 before.next() < core.log_first() && row.commit_slot.next() >= core.log_first();
             let paced = if has_jumped { 0 } else { read };
@@ -242,7 +246,7 @@ impl Account {
     }
 
     fn earn(&mut self, bytes: u64, hold_max: Nanos, now: Nanos) {
-        // What a free period has proposed is no debt of the next one.
+        // What was proposed in a free period is not charged to the next period.
         let bytes = if self.pace.is_free { u64::MAX } else { bytes };
         self.credit = self.credit.saturating_add_unsigned(bytes).min(CREDIT_BYTES_MAX);
         if self.credit > 0 || now.since(self.solvent_at) >= hold_max {
@@ -252,7 +256,8 @@ impl Account {
     }
 }
 
-/// The size of the slots between two. Those that `log` has trimmed count as its average.
+/// Estimates the size of the slots after `above`, up to `through`. Slots that `log` has trimmed
+/// count at its average size.
 fn estimated_bytes(log: &Log, core: &Paxos, above: Slot, through: Slot) -> u64 {
     let first = core.log_first();
     let kept_slots = core.commit_slot().0.saturating_sub(first.0).max(1);
@@ -271,8 +276,9 @@ fn per_second(bytes: u64, elapsed: Nanos) -> u64 {
 mod tests {
     use super::*;
 
-    /// The bytes proposed in each second, by clients that want to write 100,000 per millisecond
-    /// from `load_from_ms` on. The peer reads `read_per_ms`, and applies it unless it restores.
+    /// Returns the bytes proposed in each second, when clients try to write 100,000 per millisecond
+    /// starting at `load_from_ms`. The peer reads `read_per_ms`, and applies it unless it is
+    /// restoring.
     fn rates(read_per_ms: u64, is_restoring: bool, load_from_ms: u64) -> [u64; 10] {
         let accounts = vec![Account::new(NodeId(2), &Row::default(), Nanos(0))];
         let mut throttle = Throttle { accounts, ..Throttle::default() };
@@ -315,7 +321,7 @@ mod tests {
 
     // Rule K10.
     #[test]
-    fn only_the_restore_of_what_was_received_is_progress_and_not_for_ever() {
+    fn only_restoring_a_fetched_checkpoint_is_progress_and_not_forever() {
         let mut throttle = Throttle::default();
         let is_catching_up_at = |throttle: &mut Throttle, seconds: u64| {
             throttle.on_restoring(Nanos::from_millis(1_000 * seconds));

@@ -1,13 +1,15 @@
-//! A replica without a cluster, and the act that creates one (rules N1, N2 and N8).
+//! Handles a replica that has no cluster yet, and the init request that creates one (rules N1, N2
+//! and N8).
 //!
-//! An empty directory is no evidence that no cluster exists: the replica may have lost its disk,
-//! and the members in its options may all have been replaced since. So it never writes a
-//! [`BootstrapRecord`] by itself. It announces itself as fresh, and joins the cluster of the first
-//! record that a peer sends. It votes there only if a configuration names its storage incarnation.
+//! An empty directory does not prove that no cluster exists. The replica may have lost its disk,
+//! and all the members in its options may have been replaced since. It therefore never writes a
+//! [`BootstrapRecord`] on its own initiative. Instead it announces itself as fresh, and joins the
+//! cluster in the first record that a peer sends. It only votes there once a configuration lists
+//! its storage incarnation.
 //!
-//! Only an [`Init`] of the operator creates a cluster. It lives in memory until its timeout, and
-//! needs all members connected and fresh. The member with the lowest ID writes the record, so acts
-//! at several members create one cluster.
+//! Only an operator's [`Init`] request creates a cluster. The request is kept in memory until it
+//! times out, and needs all members to be connected and fresh. The member with the lowest ID writes
+//! the record, so running init on several members still creates just one cluster.
 
 use crate::client::admin::INIT_GRACE;
 use crate::client::operations::{Init, Initialized};
@@ -19,11 +21,11 @@ use quorate_consensus::{
 };
 use std::collections::BTreeMap;
 
-/// Interval of the announcements of a replica without a bootstrap record.
+/// How often a replica without a bootstrap record announces itself.
 const ANNOUNCE_INTERVAL: Nanos = Nanos::from_millis(100);
 
-/// Maximum number of acts that wait at one replica.
-const ACTS_MAX: usize = 64;
+/// The maximum number of init requests that may wait on one replica.
+const INIT_REQUESTS_MAX: usize = 64;
 
 /// A replica without a bootstrap record.
 #[derive(Debug)]
@@ -32,42 +34,43 @@ pub(crate) struct Bootstrap {
     members: Vec<NodeId>,
     /// Connected members that have no record, each with the backup in its directory.
     fresh: BTreeMap<NodeId, (Incarnation, Option<Origin>)>,
-    /// Peers that have reached this replica although its options do not name them.
-    pub(crate) strangers: Vec<NodeId>,
-    /// When the last member or stranger appeared. The grace period begins again then, since the
-    /// members of an existing cluster have not had the time to reach that one.
+    /// Peers that have connected to this replica although its options do not list them.
+    pub(crate) unknown_peers: Vec<NodeId>,
+    /// When the last member or unknown peer appeared. The grace period restarts at that point,
+    /// because an existing cluster's members have not had time to reach the newcomer.
     changed_at: Nanos,
-    /// The last sign of a cluster that this replica cannot join. Its members repeat that sign.
+    /// The last sign of a cluster that this replica cannot join. That cluster's members keep
+    /// repeating it.
     refusal: Option<(Problem, Nanos)>,
-    acts: Vec<Act>,
+    init_requests: Vec<InitRequest>,
     announce_at: Nanos,
 }
 
-/// An [`Init`] that waits.
+/// A pending [`Init`].
 #[derive(Debug)]
-struct Act {
+struct InitRequest {
     init: Init,
     arrived_at: Nanos,
-    /// The ID of the cluster that it has asked for.
+    /// The cluster ID that this request has proposed.
     proposed: Option<u64>,
 }
 
 impl Bootstrap {
-    /// `members` include this replica. `origin` is the backup in its directory.
+    /// `members` includes this replica. `origin` is the backup in its directory, if any.
     pub(crate) fn new(own: Member, origin: Option<Origin>, members: Vec<NodeId>) -> Self {
         Self {
             node: own.node,
             members,
             fresh: BTreeMap::from([(own.node, (own.incarnation, origin))]),
-            strangers: Vec::new(),
+            unknown_peers: Vec::new(),
             changed_at: Nanos(0),
             refusal: None,
-            acts: Vec::new(),
+            init_requests: Vec::new(),
             announce_at: Nanos(0),
         }
     }
 
-    /// The backup in the directory of this replica.
+    /// The backup in this replica's directory, if any.
     pub(crate) fn own_origin(&self) -> Option<Origin> {
         self.fresh[&self.node].1
     }
@@ -85,9 +88,9 @@ impl Bootstrap {
         self.fresh.remove(&peer);
     }
 
-    /// A replica that the options do not name has become a peer.
-    pub(crate) fn on_stranger(&mut self, now: Nanos, peer: NodeId) {
-        self.strangers.push(peer);
+    /// Called when a replica that the options do not list has become a peer.
+    pub(crate) fn on_unknown_peer(&mut self, now: Nanos, peer: NodeId) {
+        self.unknown_peers.push(peer);
         self.changed_at = now;
     }
 
@@ -147,37 +150,38 @@ impl Bootstrap {
         })
     }
 
-    /// The record to write because an act asks for `cluster`. The ID shows that the act has seen
-    /// the same members with the same disks as this replica, so a late request creates nothing
-    /// from disks that the operator did not mean.
+    /// Returns the record to write when an init request asks for `cluster`. The ID proves that the
+    /// request saw the same members with the same disks as this replica does, so a delayed request
+    /// cannot create a cluster from disks that the operator did not intend.
     pub(crate) fn record_to_write(&self, now: Nanos, cluster: u64) -> Option<BootstrapRecord> {
         self.record(now).filter(|record| record.cluster == cluster && self.writer() == self.node)
     }
 
-    /// Takes an act of the operator.
+    /// Queues an operator's init request.
     pub(crate) fn on_init(&mut self, now: Nanos, init: Init) {
-        if self.acts.len() == ACTS_MAX {
+        if self.init_requests.len() == INIT_REQUESTS_MAX {
             return init.reply(Err(Failure::Rejected(Reason::Busy)));
         }
-        self.acts.push(Act { init, arrived_at: now, proposed: None });
+        self.init_requests.push(InitRequest { init, arrived_at: now, proposed: None });
     }
 
-    /// Ends the acts that are void. Returns the cluster that one of the others asks for, once its
-    /// grace period is over.
-    pub(crate) fn poll_acts(&mut self, now: Nanos) -> Option<u64> {
-        let is_void = |act: &mut Act| {
-            act.init.reply.is_closed() || now.since(act.arrived_at) >= nanos(act.init.timeout)
+    /// Fails the init requests that have timed out or were abandoned. Returns the cluster that one
+    /// of the remaining requests asks for, once its grace period is over.
+    pub(crate) fn poll_init_requests(&mut self, now: Nanos) -> Option<u64> {
+        let has_expired = |request: &mut InitRequest| {
+            request.init.reply.is_closed()
+                || now.since(request.arrived_at) >= nanos(request.init.timeout)
         };
-        for act in self.acts.extract_if(.., is_void).collect::<Vec<_>>() {
-            act.fail(Reason::NotInitialized(self.why_not_created(now)));
+        for request in self.init_requests.extract_if(.., has_expired).collect::<Vec<_>>() {
+            request.fail(Reason::NotInitialized(self.why_not_created(now)));
         }
 
         let cluster = self.record(now)?.cluster;
         let mut proposed = None;
-        for act in &mut self.acts {
-            if now.since(act.arrived_at.max(self.changed_at)) >= nanos(act.init.grace) {
+        for request in &mut self.init_requests {
+            if now.since(request.arrived_at.max(self.changed_at)) >= nanos(request.init.grace) {
                 proposed = Some(cluster);
-                act.proposed = proposed;
+                request.proposed = proposed;
             }
         }
         proposed
@@ -187,27 +191,29 @@ impl Bootstrap {
         let missing: Vec<String> = self.missing().iter().map(ToString::to_string).collect();
         match self.obstacle(now) {
             Some(problem) => problem.to_string(),
-            None if missing.is_empty() => "the members have only just connected, or not all of \
-                                           them list the same members and reach each other"
-                .into(),
+            None if missing.is_empty() => {
+                "the members have only just connected, or they do not all have the same member \
+                 list and reach each other. Check that, then retry"
+                    .into()
+            }
             None => format!(
-                "no contact to replica {}. A new cluster needs all of its members running",
+                "cannot reach replica {}. All members must be running to create a new cluster",
                 missing.join(", ")
             ),
         }
     }
 
-    /// Answers all acts: this replica now belongs to `cluster`.
+    /// Answers all init requests, now that this replica belongs to `cluster`.
     pub(crate) fn on_joined(&mut self, cluster: u64) {
-        for Act { init, proposed, .. } in self.acts.drain(..) {
+        for InitRequest { init, proposed, .. } in self.init_requests.drain(..) {
             init.reply(Ok(Initialized { cluster, is_new: proposed == Some(cluster) }));
         }
     }
 
-    /// Fails all acts.
-    pub(crate) fn fail_acts(&mut self, reason: &Reason) {
-        for act in self.acts.drain(..) {
-            act.fail(reason.clone());
+    /// Fails all init requests.
+    pub(crate) fn fail_init_requests(&mut self, reason: &Reason) {
+        for request in self.init_requests.drain(..) {
+            request.fail(reason.clone());
         }
     }
 
@@ -222,7 +228,7 @@ impl Bootstrap {
     }
 }
 
-impl Act {
+impl InitRequest {
     fn fail(self, reason: Reason) {
         self.init.reply(Err(match self.proposed {
             Some(_) => Failure::Unknown(reason),
@@ -252,7 +258,7 @@ mod tests {
 
     // Rule N2.
     #[test]
-    fn only_the_lowest_member_writes_and_only_for_the_disks_that_the_act_has_seen() {
+    fn only_the_lowest_member_writes_and_only_for_the_disks_that_init_has_seen() {
         let record = complete(2).record(NOW).unwrap();
         assert_eq!(record.configuration.voters, [1, 2, 3].map(member));
         assert_eq!(complete(2).record_to_write(NOW, record.cluster), None);

@@ -1,4 +1,4 @@
-//! Why a replica did not start.
+//! The errors that prevent a replica from starting.
 
 use crate::options::OptionError;
 use quorate_consensus::Slot;
@@ -13,71 +13,81 @@ pub enum NodeError {
     #[error(transparent)]
     Options(#[from] OptionError),
     /// The state machine panicked at startup, or is an incomplete wrapper.
-    #[error("the state machine cannot be used: {0}")]
+    #[error("cannot start the state machine: {0}")]
     StateMachine(std::io::Error),
     /// The transport could not allocate memory.
-    #[error("the transport could not allocate memory for its channels")]
+    #[error(
+        "cannot allocate memory for the connections to peers; free up memory, or use smaller rings"
+    )]
     Region(#[from] RegionError),
     /// The log is unreadable.
-    #[error("the log cannot be read")]
+    #[error("cannot read the log; check the disk and the data directory")]
     Log(#[from] LogError),
     /// The checkpoint store is unreadable.
-    #[error("the checkpoints beside the log cannot be read")]
+    #[error(
+        "cannot read the checkpoints in the data directory; check the disk and the file \
+         permissions"
+    )]
     Checkpoints(#[source] std::io::Error),
     /// The cluster uses a protocol version that this replica does not support.
     #[error(
-        "the cluster uses protocol version {active}, and this replica supports only {supported}: \
-         start a newer version, or remove the limit on its protocol version. The version of a \
-         cluster never decreases"
+        "the cluster uses protocol version {active}, but this replica only supports up to \
+         {supported}, and a cluster's version cannot be lowered. Upgrade the binary, or remove \
+         the limit on its protocol version"
     )]
     Protocol {
-        /// Active protocol version of the cluster.
+        /// The cluster's active protocol version.
         active: u16,
-        /// Newest protocol version that this replica supports.
+        /// The newest protocol version that this replica supports.
         supported: u16,
     },
-    /// The directory was restored from a backup, and its checkpoint is damaged or missing.
+    /// The directory was restored from a backup, but its checkpoint is corrupt or missing.
     #[error(
-        "the backup that was restored into the data directory cannot be read: empty the directory, \
-         and restore it again"
+        "cannot read the backup that was restored into the data directory; empty the directory \
+         and restore the backup again"
     )]
     Backup,
-    /// A recovery from quorum loss has changed the directory, and was not completed.
-    #[error("the recovery of this data directory from a quorum loss was interrupted: repeat it")]
-    InterruptedRecovery,
-    /// The position of a durable state machine is unreadable.
+    /// A recovery from quorum loss modified the directory but did not finish.
     #[error(
-        "the state machine cannot read its position: {0}. Repair its storage. If a peer has the \
-         state, the replica may also start with empty storage"
+        "a recovery from quorum loss was interrupted in this data directory; run the recovery \
+         again"
+    )]
+    InterruptedRecovery,
+    /// A durable state machine could not read its stored position.
+    #[error(
+        "the state machine cannot read its position from its storage: {0}. Repair the storage. If \
+         a peer has the state, you can also start the replica with empty storage"
     )]
     Storage(#[source] std::io::Error),
-    /// The storage of a durable state machine does not belong to the data directory.
+    /// A durable state machine's storage does not belong to this data directory.
     #[error(
-        "the storage of the state machine has the state of cluster {cluster:016x} at slot {slot}, \
-         which the log of this replica does not continue: start it with the data directory of that \
-         state, or restore a backup of the storage as a new cluster. Or move the storage away, if \
-         this cluster does not need what it contains"
+        "the state machine's storage does not match this data directory: it holds the state of \
+         cluster {cluster:016x} at slot {slot}, and this replica's log does not continue from \
+         there. Start the replica with the matching data directory, or back up the storage and \
+         restore that backup as a new cluster. If this cluster does not need the stored data, \
+         move the storage away"
     )]
     ForeignState {
-        /// The cluster that the position names.
+        /// The cluster ID in the stored position.
         cluster: u64,
-        /// The slot of the position.
+        /// The slot in the stored position.
         slot: Slot,
     },
-    /// The checkpoints are of a durable state machine and this one is not, or vice versa.
+    /// The directory was last used with a durable state machine and this one is in memory, or vice
+    /// versa.
     #[error(
-        "the data directory was used with a state machine {}: start that one, or use an empty \
-         directory",
-        if *is_durable { "in memory" } else { "that has its own storage" }
+        "the data directory belongs to a different kind of state machine ({}); start the replica \
+         with that state machine, or use an empty directory",
+        if *is_durable { "an in-memory one" } else { "one with its own storage" }
     )]
     MachineKind {
-        /// Whether the replica was started with a durable one.
+        /// Whether the replica was started with a durable state machine this time.
         is_durable: bool,
     },
-    /// The bootstrap record is unreadable.
+    /// The bootstrap record, which identifies the cluster, is unreadable.
     #[error(
-        "the bootstrap record in the data directory cannot be read: it is damaged, or a newer \
-         version wrote it. Start that version, or restore the directory"
+        "cannot read the cluster's identity (the bootstrap record) in the data directory: it is \
+         corrupt, or was written by a newer version. Run that version, or restore the directory"
     )]
     BootstrapRecord,
 }

@@ -1,4 +1,4 @@
-//! Startup: creates the consensus core from the bootstrap record and the recovered log.
+//! Starts a replica by creating the consensus core from the bootstrap record and the recovered log.
 
 pub(super) mod bootstrap;
 pub(super) mod error;
@@ -16,7 +16,7 @@ use crate::node::integrity::divergence::Divergence;
 use crate::node::integrity::scrub::Scrub;
 use crate::node::log::ReplicaLog;
 use crate::node::parts::{Parts, Running};
-use crate::node::requests::availability::{Monitor, Occupation};
+use crate::node::requests::availability::{BusyTimer, Monitor};
 use crate::node::requests::batcher::Batcher;
 use crate::node::requests::clients::Clients;
 use crate::node::requests::inbox::Inbox;
@@ -40,13 +40,13 @@ use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
     Restored, Slot, ValueKind,
 };
-use quorate_pmem_log::{CheckpointId, CheckpointStore, Damage, Log, LogError, Recovered};
+use quorate_pmem_log::{CheckpointId, CheckpointStore, Corruption, Log, LogError, Recovered};
 use quorate_transport::Transport;
 
 /// Payload bytes per read while the log is searched for configurations.
 const SEARCH_BYTES: usize = 1 << 20;
 
-/// The membership as the log and the newest checkpoint contain it.
+/// The membership according to the log and the newest checkpoint.
 struct MembershipHistory {
     configurations: Configurations,
     /// Configurations below this slot may be missing.
@@ -87,7 +87,7 @@ impl Parts {
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
             monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max)),
-            occupation: Occupation::default(),
+            busy_timer: BusyTimer::default(),
             batcher: Batcher::new(capabilities.unresolved),
             application: Application::new(machine, capabilities, &options.internal.buggify),
             env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
@@ -106,7 +106,7 @@ impl Parts {
         })
     }
 
-    /// Starts the core if the log contains a bootstrap record, else the bootstrap.
+    /// Starts the core if the log contains a bootstrap record. Otherwise starts the bootstrap.
     pub(crate) fn start(&mut self) -> Result<Phase, NodeError> {
         let identity = &self.log.recovered().identity;
         if let Some(document) = &identity.bootstrap_record {
@@ -166,14 +166,17 @@ impl Parts {
         if let Some(first) = members_from {
             tracing::warn!(
                 %first,
-                "the membership history below this slot may be incomplete; waiting for a snapshot"
+                "membership changes before this slot may be missing; waiting for a peer's snapshot"
             );
             core.on_membership_history_lost(first);
         }
         if needs_repair {
             let repair = self.log.repair();
-            tracing::warn!("the log is damaged; not voting until it is repaired. Check the disk");
-            for Damage { file, offset, what, .. } in &self.log.recovered().damaged {
+            tracing::warn!(
+                "the log is corrupt; this replica will not vote until its peers have repaired it. \
+                 Check the disk"
+            );
+            for Corruption { file, offset, what, .. } in &self.log.recovered().corrupted {
                 tracing::warn!(file = %file.display(), offset, "{what}");
             }
             core.repair(repair);
@@ -212,29 +215,29 @@ impl Parts {
         Err(NodeError::ForeignState { cluster, slot })
     }
 
-    /// The state of the core before the last stop, and the slot below which configurations may be
+    /// Returns the core's state as of the last stop, and the slot below which configurations may be
     /// missing.
     fn restored(&self, record: &BootstrapRecord) -> Result<(Restored, Option<Slot>), LogError> {
         let recovered = self.log.recovered();
-        // These slots are chosen, and their entries are not needed: a checkpoint covers them, or
-        // did before it was lost.
+        // These slots are chosen, and we don't need their entries, because a checkpoint covers them
+        // (or did before it was lost).
         let snapshot = self.checkpoints.newest_slot();
         let covered =
             snapshot.max(self.checkpoints.log_from().previous()).max(record.beginning().0);
 
-        // Above damage, the log may lack the newest accepted value of a slot. The repair supplies
-        // it, and this replica does not vote until then. A new disk is another voter: its state is
-        // intact, but no configuration lists it yet.
-        let damaged = self.log.get().first_damaged_above(covered);
+        // Past a corrupt record, the log may be missing a slot's newest accepted value. The repair
+        // supplies it, and this replica does not vote until then. A new disk is different: it
+        // counts as a new voter whose state is intact, but which no configuration lists yet.
+        let corrupted = self.log.get().first_corrupt_above(covered);
         let mut state_intact =
-            damaged.is_none() && !recovered.end_lost && !recovered.lost_by_reboot;
-        let intact_through = damaged.map_or(recovered.last_slot, Slot::previous);
+            corrupted.is_none() && !recovered.end_lost && !recovered.lost_by_reboot;
+        let intact_through = corrupted.map_or(recovered.last_slot, Slot::previous);
         let commit_slot = recovered.commit_slot.min(intact_through).max(covered);
 
         let accepted =
             if state_intact { self.log.accepted_above(commit_slot)? } else { Vec::new() };
 
-        // Entries behind a gap were trimmed below a checkpoint that is lost now.
+        // If there is a gap, its entries were trimmed below a checkpoint that has since been lost.
         let end = accepted.last().map_or(commit_slot, |entry| entry.slot);
         if end < recovered.last_slot {
             state_intact = false;
@@ -266,7 +269,7 @@ impl Parts {
         commit: Slot,
     ) -> Result<MembershipHistory, LogError> {
         let (covered, mut configurations) = match self.checkpoints.head_at_start() {
-            // The backup from which the cluster starts names the members of another cluster.
+            // The backup that the cluster starts from lists another cluster's members.
             Some(head) if head.id.cluster == NO_CLUSTER => record.beginning(),
             Some(head) => (head.id.slot, head.configurations.clone()),
             // In a restored cluster the history is then incomplete. The replica must not lead
@@ -274,7 +277,7 @@ impl Parts {
             None => (Slot::ZERO, record.beginning().1),
         };
 
-        // The log below the checkpoint is not needed, and may be damaged.
+        // The log below the checkpoint is not needed, and may be corrupt.
         let mut next = covered.next();
         let mut incomplete_below = None;
         let log_first = self.log.recovered().first_slot.max(self.checkpoints.log_from());
@@ -286,9 +289,9 @@ impl Parts {
         while next <= commit {
             let mut entries = Vec::new();
             match self.log.get().read(next, SEARCH_BYTES, &mut entries) {
-                // The newest checkpoint is missing and the log after the previous one is damaged. A
-                // peer's snapshot supplies the rest; until then this replica does not vote.
-                Err(LogError::Damaged { .. }) => break,
+                // The newest checkpoint is missing and the log after the previous one is corrupt. A
+                // peer's snapshot supplies the rest, and this replica does not vote until then.
+                Err(LogError::Corrupt { .. }) => break,
                 read => read?,
             };
             let (Some(first), Some(last)) = (entries.first(), entries.last()) else { break };
@@ -324,7 +327,7 @@ impl Parts {
 }
 
 impl Running<'_> {
-    /// Continues from the newest checkpoint, or from the position of a durable state machine.
+    /// Resumes from the newest checkpoint, or from a durable state machine's position.
     fn resume(&mut self) {
         let Parts { checkpoints, application, .. } = self.parts;
         let Some(storage) = checkpoints.storage_mut() else {
@@ -347,7 +350,7 @@ impl Running<'_> {
 
         if let Some(stored) = stored {
             let CheckpointId { slot, digest, .. } = stored.head.id;
-            tracing::info!(%slot, "the state machine continues from its storage");
+            tracing::info!(%slot, "resuming from the state machine's own storage");
             let limit = stored.head.limit;
             application.change(|state| state.resume(stored));
             self.parts.env.shared.publish_limit(limit);
@@ -360,8 +363,8 @@ impl Running<'_> {
 }
 
 impl Node {
-    /// The turn of a replica without a cluster: announces it, and continues the acts of the
-    /// operator.
+    /// Runs one iteration for a replica without a cluster, which announces itself and processes
+    /// pending init requests.
     pub(crate) fn continue_bootstrap(&mut self) {
         let parts = &mut self.parts;
         let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
@@ -379,10 +382,10 @@ impl Node {
             parts.check_requests(None);
         }
         if parts.log.has_failed() {
-            return bootstrap.fail_acts(&Reason::LogFailed);
+            return bootstrap.fail_init_requests(&Reason::LogFailed);
         }
 
-        let proposed = bootstrap.poll_acts(now);
+        let proposed = bootstrap.poll_init_requests(now);
         let writer = bootstrap.writer();
         if let Some(message) = bootstrap.announcement(now) {
             parts.post_to_all(&message);
@@ -395,7 +398,7 @@ impl Node {
         }
     }
 
-    /// An act at this replica or at a peer asks for `cluster` (rule N2).
+    /// Creates `cluster` because an init request on this replica or a peer asks for it (rule N2).
     pub(crate) fn create_cluster(&mut self, cluster: u64) {
         let Phase::Bootstrapping(bootstrap) = &self.phase else { return };
         if let Some(record) = bootstrap.record_to_write(self.parts.env.now(), cluster) {
@@ -404,9 +407,10 @@ impl Node {
         }
     }
 
-    /// A replica that is no peer has tried to connect (rule N10). It may be of the cluster that has
-    /// grown from this replica's lost disk, which the options do not describe.
-    pub(crate) fn on_stranger(&mut self, peer: NodeId, address: Option<String>) {
+    /// Called when an unknown replica has tried to connect (rule N10). It may belong to the cluster
+    /// that this replica was in before it lost its disk, which may since have gained members that
+    /// the options do not list.
+    pub(crate) fn on_unknown_peer(&mut self, peer: NodeId, address: Option<String>) {
         let Parts { links, env, .. } = &mut self.parts;
         if links.peers().any(|known| known == peer)
             || links.peers().count() >= Configuration::MEMBERS_MAX
@@ -419,11 +423,11 @@ impl Node {
             }
             (Phase::Bootstrapping(bootstrap), Some(address)) => {
                 if links.open_peer(peer, &address) {
-                    bootstrap.on_stranger(env.now(), peer);
+                    bootstrap.on_unknown_peer(env.now(), peer);
                 }
             }
             (Phase::Running { core, .. }, Some(address)) => {
-                if core.on_stranger(env.now(), peer) {
+                if core.on_unknown_peer(env.now(), peer) {
                     links.open_peer(peer, &address);
                 }
             }
@@ -431,8 +435,9 @@ impl Node {
         }
     }
 
-    /// Ends the bootstrap: persists the record, and only then participates and passes it on (rule
-    /// N3). A replica that forgot the record in a crash could help to bootstrap a second cluster.
+    /// Finishes the bootstrap. The replica persists the record before it participates or passes the
+    /// record on (rule N3), because a replica that forgot the record in a crash could help to
+    /// create a second cluster.
     fn join_cluster(&mut self, document: Bytes, record: BootstrapRecord) {
         let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
         let parts = &mut self.parts;
@@ -445,21 +450,21 @@ impl Node {
         if let Err(error) = parts.log.set_bootstrap_record(document.clone()) {
             return parts.stop_serving(&error.to_string());
         }
-        parts.env.options.internal.contacts.append(&mut bootstrap.strangers);
+        parts.env.options.internal.contacts.append(&mut bootstrap.unknown_peers);
         let cluster = record.cluster;
         match parts.start_core(record) {
             Ok(phase) => {
                 parts.links.on_joined(parts.env.now());
                 parts.post_to_all(&Message::BootstrapRecord { document });
                 let ended = std::mem::replace(&mut self.phase, phase);
-                // The caller of an act finds the cluster in the status.
+                // The caller of `init` must find the cluster in the status.
                 self.publish_status();
                 if let Phase::Bootstrapping(mut bootstrap) = ended {
                     bootstrap.on_joined(cluster);
                 }
             }
             Err(error) => {
-                tracing::error!(%error, "the replica cannot participate");
+                tracing::error!(%error, "this replica cannot join the cluster");
                 if matches!(error, NodeError::ForeignState { .. }) {
                     let cause = error.to_string();
                     parts.application.fail(Problem::StorageFailed { cause });
@@ -472,7 +477,10 @@ impl Node {
     /// A peer sent its bootstrap record.
     pub(crate) fn on_bootstrap_record(&mut self, from: NodeId, document: Bytes) {
         let Some(theirs) = BootstrapRecord::decode(&document) else {
-            self.parts.links.transport.reset(from, "its bootstrap record cannot be read");
+            self.parts.links.transport.reset(
+                from,
+                "the peer's bootstrap record is unreadable; it may be running a newer version",
+            );
             return;
         };
         self.join_cluster(document, theirs.clone());
@@ -484,34 +492,34 @@ impl Node {
         }
         parts.links.on_identified(from);
         parts.divergence.rollback.on_identified(from);
-        // An idle peer has not received the digests since its own start.
+        // An idle peer has not received our digests since it started.
         if let Some(digests) = parts.divergence.digests.message() {
             parts.links.post(from, &digests);
         }
     }
 }
 
-/// Why a peer of another cluster is rejected, and what to do.
+/// Explains why a peer from another cluster is rejected, and what to do about it.
 fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
     let our_cluster = ours.cluster;
     let their_cluster = theirs.cluster;
     if ours.lost_cluster() == Some(their_cluster) {
         return format!(
             "cluster {their_cluster:016x} lost its majority and was recovered as cluster \
-             {our_cluster:016x}: start the replica with an empty directory, then add it as a \
-             member"
+             {our_cluster:016x}. Restart the replica of the old cluster with an empty data \
+             directory, then add it as a member"
         );
     }
     if theirs.lost_cluster() == Some(our_cluster) {
         return format!(
-            "cluster {our_cluster:016x} of this replica lost its majority and was recovered as \
-             cluster {their_cluster:016x}: start this replica with an empty directory, then add it \
-             as a member"
+            "this replica's cluster {our_cluster:016x} lost its majority and was recovered as \
+             cluster {their_cluster:016x}. Restart this replica with an empty data directory, \
+             then add it as a member"
         );
     }
     format!(
-        "it belongs to cluster {their_cluster:016x}, this replica to cluster {our_cluster:016x}: \
-         check the peer addresses and the data directories"
+        "the peer belongs to cluster {their_cluster:016x}, but this replica belongs to cluster \
+         {our_cluster:016x}; check the peer addresses and the data directories"
     )
 }
 
@@ -526,12 +534,12 @@ fn open_checkpoints(
     let is_durable = machine.as_durable().is_some();
     let mut policy = options.checkpoint_policy(log.durability());
     if is_durable {
-        // Its state cannot be replayed.
+        // A durable state machine cannot be replayed.
         policy.history = Nanos(0);
     }
     if is_durable && policy.on_demand {
-        let message =
-            "a durable state machine needs a log that survives a restart: give it a directory";
+        let message = "a durable state machine needs a log that survives a restart; give the \
+                       replica a data directory";
         return Err(OptionError::new("medium", message).into());
     }
     let kept = match policy.history {
@@ -554,14 +562,16 @@ fn open_checkpoints(
         return Err(NodeError::MachineKind { is_durable });
     }
 
-    // Above damage, the log may lack the newest accepted value of a slot. Slots that the checkpoint
-    // covers are committed and never received again, so their entries must not be used.
+    // Past a corrupt record, the log may be missing a slot's newest accepted value. Slots that the
+    // checkpoint covers are committed and will never be received again, so their entries must not
+    // be used.
     let covered = steps.summary().installed.last().map_or(Slot::ZERO, |newest| newest.id.slot);
     if recovered.intact_through < covered {
         log_from = log_from.max(covered.next());
     }
 
-    // This can be slow, so it must not happen in a turn, which all shards of a host would wait for.
+    // This can be slow, so it must not happen in the event loop, where it would block all shards on
+    // the host.
     let position =
         machine.as_durable().map(|durable| guard_io(|| StoredPosition::stored_in(durable)));
     let storage = position.transpose().map_err(NodeError::Storage)?.map(Storage::new);

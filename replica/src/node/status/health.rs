@@ -1,4 +1,4 @@
-//! Health: selects the most important problem of a replica for its status.
+//! Picks the most urgent problem for the replica's status.
 
 use crate::node::Phase;
 use crate::node::integrity::divergence::Agreement;
@@ -6,15 +6,17 @@ use crate::node::parts::Parts;
 use crate::status::{Availability, PeerStatus, Problem};
 use quorate_consensus::{Nanos, Paxos};
 
-/// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
+/// The clock skew at which we report a problem. It is generous because rows can be a few seconds
+/// late under overload.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
 /// Work that makes no progress for this long is reported.
 pub(crate) const STALL_MAX: Nanos = Nanos::from_millis(2_000);
 
 impl Parts {
-    /// The most important problem. Causes come before their effects: a replica with a failed log
-    /// may have no leader either, but the operator has to look at the disk.
+    /// Returns the most urgent problem. Causes take priority over their effects. For example, a
+    /// replica with a failed log may also have no leader, but the operator needs to look at the
+    /// disk.
     pub(crate) fn problem(&self, phase: &Phase) -> Option<Problem> {
         if phase.core().is_none() && self.application.has_failed() {
             return self.application.failure().cloned();
@@ -56,7 +58,7 @@ impl Parts {
             return Some(Problem::LogFailed { cause: cause.into() });
         }
         if let Some(cause) = self.log.shortage() {
-            // The system's text begins with a capital letter.
+            // The operating system's message starts with a capital letter.
             let mut cause = cause.to_owned();
             if let Some(first) = cause.get_mut(..1) {
                 first.make_ascii_lowercase();
@@ -90,7 +92,7 @@ impl Parts {
         (waiting >= STALL_MAX && core.leader().is_some()).then_some(Problem::NoCommit { seconds })
     }
 
-    /// The replica cannot serve, for none of the reasons that it knows.
+    /// Reports that the replica is unavailable when none of the known causes applies.
     fn outage_problem(&self, core: &Paxos) -> Option<Problem> {
         if self.monitor.availability() != Availability::Unavailable {
             return None;
@@ -101,8 +103,8 @@ impl Parts {
     }
 
     fn scrub_problem(&self) -> Option<Problem> {
-        let is_replaced = self.scrub.damaged_slot() <= self.checkpoints.newest_slot();
-        (!is_replaced).then_some(Problem::ScrubFoundDamage)
+        let is_replaced = self.scrub.corrupt_slot() <= self.checkpoints.newest_slot();
+        (!is_replaced).then_some(Problem::ScrubFoundCorruption)
     }
 
     fn checkpoint_problem(&self) -> Option<Problem> {
@@ -126,8 +128,8 @@ impl Parts {
             return Some(Problem::WritesInDoubt);
         }
         if core.is_repairing() {
-            let parts = recovered.damaged.len().max(1);
-            return Some(Problem::LogDamaged { parts, end_lost: recovered.end_lost });
+            let parts = recovered.corrupted.len().max(1);
+            return Some(Problem::LogCorrupt { parts, end_lost: recovered.end_lost });
         }
         recovered.lost_by_reboot.then_some(Problem::LogLostByReboot)
     }
@@ -141,8 +143,8 @@ impl Parts {
         (stored.next() < log_first).then_some(Problem::StateMissing { stored, log_first })
     }
 
-    /// Whether this replica was a member and is none now. One that joins is not removed, although
-    /// it passes through configurations from before its time.
+    /// Whether this replica used to be a member but no longer is. A joining replica does not count
+    /// as removed, even though it replays configurations from before it was added.
     pub(crate) fn is_removed(&self, core: &Paxos) -> bool {
         self.was_member && core.is_removed()
     }
@@ -172,7 +174,7 @@ impl Parts {
     }
 }
 
-/// Whether `problem` is a reason to check that commands still come back (rule S16).
+/// Whether `problem` is a reason to check that commands still commit (rule S16).
 pub(crate) fn may_stop_commands(problem: &Problem) -> bool {
     use Problem::*;
     matches!(
@@ -189,11 +191,12 @@ pub(crate) fn may_stop_commands(problem: &Problem) -> bool {
     )
 }
 
-/// The first link that is not on its configured carrier. Any other problem is more important.
-pub(crate) fn carrier_problem(peers: &[PeerStatus]) -> Option<Problem> {
+/// Reports the first link that has fallen back from its configured transport. Any other problem
+/// takes priority.
+pub(crate) fn transport_problem(peers: &[PeerStatus]) -> Option<Problem> {
     let PeerStatus { node, link, .. } = peers.iter().find(|peer| peer.link.is_fallback())?;
-    let configured = link.configured_carrier.to_owned();
-    Some(Problem::CarrierFallback { peer: *node, configured, cause: link.last_error.clone() })
+    let configured = link.configured_transport.to_owned();
+    Some(Problem::TransportFallback { peer: *node, configured, cause: link.last_error.clone() })
 }
 
 fn is_learner(core: &Paxos) -> bool {

@@ -1,9 +1,9 @@
-//! The status of a replica.
+//! Builds and publishes the replica's status.
 
 use crate::client::request::Notification;
 use crate::node::environment::Environment;
 use crate::node::requests::members::completed;
-use crate::node::status::health::carrier_problem;
+use crate::node::status::health::transport_problem;
 use crate::node::{Node, Phase};
 use crate::options::NodeOptions;
 use crate::status::distribution::{Distribution, Quantiles};
@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, VecDeque};
 /// Interval at which the status is published.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
 
-/// The age at which the status no longer waits for a turn without work.
+/// Once the status is this old, we publish it without waiting for an idle iteration.
 pub(crate) const REPORT_AGE_MAX: Nanos = Nanos::from_millis(52);
 
 /// Counters and distributions since the start.
@@ -30,7 +30,8 @@ pub(crate) struct Metrics {
     pub(crate) histograms: Histograms,
     pub(crate) stages: Stages,
     pub(crate) commits: Commits,
-    /// Own proposals that are not applied, with their times, for the commit latency.
+    /// This replica's proposals that are not applied yet, with the times needed to measure commit
+    /// latency.
     pub(crate) proposed: VecDeque<(Slot, Nanos)>,
     /// The problem in the last published status, and the time of that status.
     pub(crate) problem: Option<Problem>,
@@ -60,14 +61,15 @@ impl Commits {
 }
 
 impl Metrics {
-    /// Whether a turn at `now` publishes the status.
+    /// Whether an iteration at `now` publishes the status.
     #[inline]
     fn is_report_due(&self, now: Nanos, busy: bool) -> bool {
         let age_max = if busy { REPORT_AGE_MAX } else { REPORT_INTERVAL };
         now.since(self.reported_at) >= age_max || self.counters.steps <= 1
     }
 
-    /// Whether the published status is that of `now` after this turn, even if the turn has work.
+    /// Whether the published status will be up to date as of `now` after this iteration, even if
+    /// the iteration is busy.
     pub(crate) fn is_current_after(&self, now: Nanos) -> bool {
         self.reported_at >= now || self.is_report_due(now, true)
     }
@@ -84,7 +86,7 @@ impl Metrics {
         }
     }
 
-    /// Notes the time for those of `stages` that the sampled batch has reached.
+    /// Records the time for each of `stages` that the sampled batch has reached.
     #[inline]
     pub(crate) fn sample(&mut self, stages: &[Stage], core: &Paxos, env: &Environment) {
         if let Some(slot) = self.stages.slot() {
@@ -111,7 +113,7 @@ impl Metrics {
     }
 }
 
-/// The status before the first turn.
+/// The status before the first iteration.
 pub(crate) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics) -> Status {
     Status {
         node: options.internal.node,
@@ -157,7 +159,8 @@ pub(crate) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
 }
 
 impl Node {
-    /// Publishes the status if it is due. A turn with work leaves it to one without, for a while.
+    /// Publishes the status if it is due. A busy iteration leaves this to an idle one, for a short
+    /// while.
     #[inline]
     pub(crate) fn report(&mut self, busy: bool) {
         if self.parts.metrics.is_report_due(self.parts.env.now(), busy) {
@@ -194,7 +197,8 @@ impl Node {
         }
     }
 
-    /// The current status, without latencies and batch sizes. [`crate::Handle::status`] has those.
+    /// The current status, without latencies and batch sizes. Use [`crate::Handle::status`] to get
+    /// those too.
     #[must_use]
     pub fn status(&self) -> Status {
         let mut status =
@@ -239,7 +243,7 @@ impl Node {
             status.digest = self.digest();
         }
         status.peers = self.parts.links.peers().map(|peer| self.peer_status(peer)).collect();
-        status.problem = status.problem.or_else(|| carrier_problem(&status.peers));
+        status.problem = status.problem.or_else(|| transport_problem(&status.peers));
         status
     }
 
@@ -257,8 +261,8 @@ impl Node {
         addresses.into_values().collect()
     }
 
-    /// The slot that a durable state machine has committed; 0 for any other. After a restart the
-    /// digest is that of this slot, until the core has reached it.
+    /// The slot that a durable state machine has committed, or 0 for an in-memory state machine.
+    /// After a restart, the digest refers to this slot until the core has caught up with it.
     #[must_use]
     pub fn stored_slot(&self) -> Slot {
         self.parts.checkpoints.stored_slot()

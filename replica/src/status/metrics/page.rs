@@ -1,4 +1,4 @@
-//! The text format of Prometheus.
+//! Writes metrics in the Prometheus text format.
 
 use crate::status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 use std::fmt::Write;
@@ -18,12 +18,12 @@ pub enum Kind {
     Histogram,
 }
 
-/// Metrics in the text format of Prometheus.
+/// A page of metrics in the Prometheus text format.
 #[derive(Clone, Debug, Default)]
 pub struct Page(String);
 
 impl Page {
-    /// The text, with the content type `text/plain; version=0.0.4`.
+    /// Returns the text. Serve it with the content type `text/plain; version=0.0.4`.
     #[must_use]
     pub fn into_text(self) -> String {
         self.0
@@ -43,14 +43,14 @@ impl Page {
         }
     }
 
-    /// Writes gauges without labels: name, help, value.
+    /// Writes unlabelled gauges, each given as `(name, help, value)`.
     pub fn gauges(&mut self, gauges: impl IntoIterator<Item = (&'static str, &'static str, f64)>) {
         for (name, help, value) in gauges {
             self.family(Kind::Gauge, name, help, [(String::new(), value)]);
         }
     }
 
-    /// Writes counters without labels: name, help, value.
+    /// Writes unlabelled counters, each given as `(name, help, value)`.
     pub fn counters(
         &mut self,
         counters: impl IntoIterator<Item = (&'static str, &'static str, u64)>,

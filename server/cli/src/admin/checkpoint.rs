@@ -23,7 +23,8 @@ pub fn run(args: &CheckpointArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lets replicas take a checkpoint, and waits until all have done so. Returns their statuses.
+/// Asks each replica to take a checkpoint, and waits until all of them have finished. Returns their
+/// statuses.
 ///
 /// # Errors
 /// When a replica is unreachable, does not support checkpoints, or fails to write one in time.
@@ -32,7 +33,9 @@ pub fn take(addresses: &[String], timeout: Duration) -> Result<Vec<Status>> {
     for address in addresses {
         let status = request(address, admin::required_status)?;
         if !status.checkpoints.supported {
-            bail!("{address}: its state machine does not support checkpoints");
+            bail!(
+                "the replica at {address} runs a state machine that does not support checkpoints"
+            );
         }
         request(address, admin::begin_checkpoint)?;
         before.push(status);
@@ -51,10 +54,13 @@ fn wait(address: &str, before: &Status, deadline: Instant) -> Result<Status> {
             return Ok(status.into());
         }
         if checkpoints.failed > before.checkpoints.failed {
-            bail!("{address}: the checkpoint failed: {}", checkpoints.error);
+            bail!("the checkpoint failed on {address}: {}", checkpoints.error);
         }
         if Instant::now() >= deadline {
-            bail!("{address}: timed out; the checkpoint continues in the background (--timeout)");
+            bail!(
+                "timed out waiting for the checkpoint on {address}. It continues in the \
+                 background; use --timeout to wait longer"
+            );
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -1,8 +1,9 @@
-//! The login and the CA that administrative commands use.
+//! Finds the login and the CA that administrative commands use.
 //!
-//! Environment variables come first. What they leave open comes from the configuration file that
-//! names the cluster. A command that is given only an address uses the default configuration file
-//! if that lists the address, so that the administrator's password never goes to another cluster.
+//! Environment variables take precedence. Anything they don't set comes from the configuration file
+//! that selected the cluster. If a command is given only an address, we use the default
+//! configuration file, but only if it lists that address. That way the admin password is never sent
+//! to a different cluster.
 
 use super::AdminError;
 use crate::config::Config;
@@ -30,12 +31,13 @@ fn config_for(address: &str) -> Option<&'static Config> {
     SELECTED.get().or_else(|| {
         let default = DEFAULT.get_or_init(read).as_ref()?;
         let is_listed = default.members.iter().any(|member| member.client == address);
-        // Selecting it covers the members that this one reports, too.
+        // Select the file, so that its credentials are also used for members that we discover
+        // through this replica.
         is_listed.then(|| SELECTED.get_or_init(|| default.clone()))
     })
 }
 
-/// What a request presents to a replica.
+/// The credentials to send to a replica.
 pub(super) struct Credentials {
     /// `USER:PASSWORD`, or the password of the default user.
     pub(super) login: Option<String>,
@@ -78,7 +80,7 @@ impl Credentials {
             if client.tls_only || login.is_some() {
                 ca = ca.or(replica.tls_ca.clone()).or(client.tls_ca.clone());
             }
-            // A password must not travel in plaintext to a replica that is known to have TLS.
+            // Never send a password in plaintext to a replica that is known to support TLS.
             if ca.is_none() && login.is_some() {
                 return Err(AdminError::NoTls);
             }

@@ -1,4 +1,4 @@
-//! `quorate init`: creates a new cluster of running replicas.
+//! `quorate init`: creates a new cluster from running replicas.
 
 use crate::admin::status::Report;
 use crate::admin::{self, AdminError, Poll, REPLY_TIMEOUT, code};
@@ -15,9 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The reply to `QUORATE INIT`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum InitReply {
-    /// The request has created the cluster with this ID.
+    /// The request created the cluster with this ID.
     Created(String),
-    /// The cluster with this ID existed.
+    /// A cluster with this ID already existed.
     Exists(String),
     /// There is no cluster yet, for this reason.
     TryAgain(String),
@@ -49,9 +49,11 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
     loop {
         match attempt(&addresses)? {
             InitReply::Created(cluster) => println!("created cluster {cluster}"),
-            InitReply::Exists(cluster) => println!("cluster {cluster} exists: nothing was changed"),
+            InitReply::Exists(cluster) => {
+                println!("cluster {cluster} already exists; nothing was changed")
+            }
             InitReply::TryAgain(reason) if Instant::now() >= deadline => {
-                bail!("timed out (--timeout): {reason}");
+                bail!("timed out before the cluster could be created (see --timeout): {reason}");
             }
             InitReply::TryAgain(_) => {
                 std::thread::sleep(POLL_INTERVAL);
@@ -62,8 +64,8 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
     }
 }
 
-/// Waits until every voter has the data, so that a script that continues after this command finds a
-/// cluster that survives the loss of a replica. After a restore, that includes copying the backup.
+/// Waits until every voter has the data, which after a restore includes copying the backup. A
+/// script that runs `quorate init` can then rely on the cluster surviving the loss of a replica.
 fn await_health(addresses: &[String], deadline: Instant) -> ExitCode {
     let mut has_explained = false;
     loop {
@@ -91,13 +93,14 @@ fn await_health(addresses: &[String], deadline: Instant) -> ExitCode {
     }
 }
 
-/// Whether a replica cannot join the cluster however long this command waits.
+/// Whether a replica will never join the cluster without help from the operator.
 fn needs_operator(status: &Status) -> bool {
     matches!(status.problem, Some(Problem::BackupNotUsed | Problem::BackupsDiffer { .. }))
 }
 
-/// Sends the request to the first replica that replies, unless any of them has a cluster: the two
-/// may be unable to reach each other.
+/// Sends the init request to the first replica that responds. If any replica already belongs to a
+/// cluster we send nothing, because the first replica may be unable to reach that one and would not
+/// know.
 fn attempt(addresses: &[String]) -> Result<InitReply> {
     let polls = admin::poll(addresses);
     if let Some(cluster) = polls.iter().filter_map(Poll::reachable).find_map(|it| it.cluster) {
@@ -111,20 +114,21 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
         let errors = polls.iter().filter_map(|it| Some((&it.address, it.status.as_ref().err()?)));
         let errors: Vec<_> =
             errors.map(|(address, error)| format!("{address} ({error})")).collect();
-        let reason = format!("no replica replies at {}: start all members", errors.join(", "));
+        let reason =
+            format!("no replica responds at {}: start all members first", errors.join(", "));
         return Ok(InitReply::TryAgain(reason));
     };
-    // A replica compares its members only with those that it lists. One that lists too few would
-    // create a cluster without the others.
+    // A replica only checks its member list against the peers on that list. If the list is too
+    // short, it would create a cluster without the other replicas.
     let listed = status.peers.len() + 1;
-    // Two addresses may lead to one replica.
+    // Two addresses may belong to the same replica.
     let replicas = polls.iter().map(|poll| poll.reachable().map(|it| it.node).ok_or(&poll.address));
     let expected = replicas.collect::<BTreeSet<_>>().len();
     if listed < expected {
-        // This is no error yet: a replica that is still starting reports no peers.
+        // Retry instead of failing, because a replica that is still starting reports no peers.
         return Ok(InitReply::TryAgain(format!(
-            "{address} lists {listed} member(s), but this command has {expected} addresses: give \
-             all replicas the same [[member]] tables, and restart them"
+            "{address} lists {listed} member(s), but this command was given {expected} addresses: \
+             configure the same [[member]] tables on every replica, then restart them"
         )));
     }
     match request(address, Grace::Wait) {

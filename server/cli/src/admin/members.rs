@@ -1,8 +1,8 @@
-//! `quorate member`: shows the members of a cluster and changes them.
+//! `quorate member`: lists and changes the members of a cluster.
 //!
-//! The steps of a change are those of the library ([`quorate::Handle::change_member`]), and run in
-//! the leader's process. A command only repeats its request until that is complete, and explains
-//! the wait. So each can be run again after an interruption.
+//! The library carries out each change ([`quorate::Handle::change_member`]) inside the leader's
+//! process. The commands here just retry their request until the change is complete and print what
+//! they are waiting for, so it is always safe to rerun one after an interruption.
 
 pub mod request;
 
@@ -21,17 +21,18 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// A learner that is this far behind is reported as caught up. The leader permits twice as much for
-/// a new voter.
+/// A learner that lags by at most this many slots counts as caught up. The leader allows twice as
+/// much lag for a new voter.
 const CAUGHT_UP_SLOTS: u64 = 512;
 
-/// A peer that the leader has not heard for this long counts as absent, whatever its link shows.
+/// A peer that the leader has not heard from for this long counts as absent, even if its link is
+/// up.
 const SILENCE_MAX_MS: u64 = 2_000;
 
 /// Runs the command.
 ///
 /// # Errors
-/// What prevented the change, and what to do.
+/// If the change is rejected or times out. The message says what to do.
 pub fn run(command: &MemberCommand) -> Result<ExitCode> {
     match command {
         MemberCommand::List(cluster) => return list(&cluster.addresses()?),
@@ -40,7 +41,7 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             let new = address(*node, Some(peer), client.as_ref());
             let members = cluster.change(&MemberChange::Learner(new))?;
             if is_voter(&members, NodeId(*node)) {
-                println!("nothing to do: replica {node} is a voter");
+                println!("nothing to do: replica {node} is already a voter");
                 return Ok(ExitCode::SUCCESS);
             }
             println!("replica {node} is a learner (configuration {})", members.id);
@@ -79,7 +80,10 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
         MemberCommand::Move { node, peer, client, args } => {
             let goal = MemberChange::Move(address(*node, Some(peer), client.as_ref()));
             let members = Client::new(args)?.change(&goal)?;
-            println!("replica {node} is reached at {peer} (configuration {})", members.id);
+            println!(
+                "replica {node} now has the peer address {peer} (configuration {})",
+                members.id
+            );
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -94,8 +98,8 @@ fn is_voter(members: &Configuration, node: NodeId) -> bool {
     members.voters.iter().any(|member| member.node == node)
 }
 
-/// Why `node` cannot vote yet, as its leader sees it; `None` if it is connected and has nearly all
-/// chosen slots.
+/// Returns why `node` cannot vote yet from the leader's point of view, or `None` if it is connected
+/// and has nearly all chosen slots.
 ///
 /// # Errors
 /// If waiting would not help.
@@ -116,12 +120,12 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
         }));
     }
     if peer.last_contact_ms.is_none_or(|age| age > SILENCE_MAX_MS) {
-        return Ok(Some(format!("replica {node} is connected, but silent")));
+        return Ok(Some(format!("replica {node} is connected but not responding")));
     }
     if peer.supported_protocol < leader.protocol {
         bail!(
-            "replica {node} supports protocol versions up to {}, but version {} is active: \
-             upgrade it",
+            "replica {node} only supports protocol versions up to {}, but the cluster uses \
+             version {}: upgrade that replica first",
             peer.supported_protocol,
             leader.protocol
         );
@@ -131,19 +135,20 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
         Some(lag) => {
             Some(format!("replica {node} is {} slots behind", slots_behind(leader, peer, lag)))
         }
-        None => Some(format!("the leader does not replicate to {node} yet")),
+        None => Some(format!("the leader is not replicating to replica {node} yet")),
     })
 }
 
-/// Slots that `peer` lacks. `lag` counts the votes that are missing under the current leader; a
-/// peer that catches up sends them last, long after it received most of the values.
+/// The number of slots that `peer` is missing. `lag` alone would overstate it, because it counts
+/// missing votes under the current leader, and a peer that is catching up sends those long after it
+/// has received most of the values.
 fn slots_behind(leader: &Status, peer: &PeerStatus, lag: u64) -> u64 {
     lag.min(leader.commit_slot.0.saturating_sub(peer.commit_slot.0))
 }
 
 /// A cluster whose members are being changed.
 struct Client {
-    /// Client addresses; grows with the addresses that replicas report.
+    /// Client addresses. We add every address that a replica reports.
     addresses: Vec<String>,
     deadline: Instant,
     last_progress: Instant,
@@ -163,11 +168,11 @@ impl Client {
     /// Pauses between two polls.
     ///
     /// # Errors
-    /// When the time is over.
+    /// If the deadline has passed.
     fn wait(&mut self, reason: impl FnOnce() -> String) -> Result<()> {
         let now = Instant::now();
         if now >= self.deadline {
-            bail!("timed out; the command resumes when it is run again: {}", reason());
+            bail!("timed out (run the command again to resume): {}", reason());
         }
         if now - self.last_progress >= PROGRESS_INTERVAL {
             self.last_progress = now;
@@ -192,7 +197,8 @@ impl Client {
             match leader {
                 Some(leader) => return Ok(leader),
                 None => self.wait(|| {
-                    admin::rejection(&polls).unwrap_or_else(|| "no leader replies".into())
+                    admin::rejection(&polls)
+                        .unwrap_or_else(|| "no leader is responding; check `quorate status`".into())
                 })?,
             }
         }
@@ -217,8 +223,9 @@ impl Client {
         }
     }
 
-    /// Waits until `node` has applied what was chosen before this call, and is not far behind. A
-    /// few slots can be many megabytes, so their number alone would not do.
+    /// Waits until `node` has applied everything that was chosen before this call and is not far
+    /// behind. Checking the lag in slots is not enough, because a few slots can hold many
+    /// megabytes.
     fn caught_up(&mut self, node: NodeId) -> Result<()> {
         let chosen = self.leader()?.1.commit_slot;
         loop {
@@ -231,34 +238,46 @@ impl Client {
         }
     }
 
-    /// Asks for `goal` until it is reached, and returns the finalized configuration.
+    /// Retries the request for `goal` until it is reached, and returns the finalized configuration.
     fn change(&mut self, goal: &MemberChange) -> Result<Configuration> {
         let mut has_joined = false;
         loop {
             let (address, _, members) = self.leader()?;
             match goal.staying() {
                 Some(at) if members.names(at.node) => has_joined = true,
-                Some(at) if has_joined => bail!("replica {} was removed meanwhile", at.node),
+                Some(at) if has_joined => bail!(
+                    "replica {} was removed from the cluster while this command was running: \
+                     check `quorate member list`",
+                    at.node
+                ),
                 Some(Address { node, peer, .. }) if peer.is_empty() => {
-                    bail!("replica {node} is not a member: add its peer address, HOST:PORT");
+                    bail!(
+                        "replica {node} is not a member yet, so its peer address (HOST:PORT) is \
+                         needed: see `quorate member add --help`"
+                    );
                 }
                 _ => {}
             }
 
             let (is_unchanged, reason) = match admin::change_member(&address, goal) {
-                // A leader that removes itself replies before its successor has finalized that.
+                // A leader that removes itself replies before its successor has finalized the
+                // change.
                 Ok(ChangeReply::Reached(id)) => return self.finalized(id),
-                Ok(ChangeReply::Rejected(reason)) => bail!("the leader rejected it: {reason}"),
+                Ok(ChangeReply::Rejected(reason)) => {
+                    bail!("the leader rejected the change: {reason}")
+                }
                 Ok(ChangeReply::TryAgain(reason)) => (false, reason),
-                Ok(ChangeReply::Unchanged) => (true, "the leader finds nothing to change".into()),
-                Err(error) => (false, format!("{address} does not reply: {error}")),
+                Ok(ChangeReply::Unchanged) => {
+                    (true, "the leader reports that there is nothing to change".into())
+                }
+                Err(error) => (false, format!("{address} is not responding: {error}")),
             };
 
-            // The status says more about a new member than the reply does.
+            // The leader's status explains a new member's progress better than the reply does.
             let (_, leader, _) = self.leader()?;
             let explained = goal.staying().map(|at| obstacle(&leader, at.node)).transpose()?;
             match explained.flatten() {
-                // A voter is connected with the disk that the configuration names.
+                // The voter is connected and still has the disk recorded in the configuration.
                 None if is_unchanged => return self.finalized(0),
                 explained => self.wait(|| explained.unwrap_or(reason))?,
             }
@@ -266,8 +285,9 @@ impl Client {
     }
 }
 
-/// Adds the members in `file` that the cluster lacks, and updates their addresses, one by one.
-/// With `prune` it then removes all others, so the cluster never shrinks below the file's members.
+/// Adds the members in `file` that are missing from the cluster and updates changed addresses, one
+/// member at a time. With `prune`, it removes all other members last, so the cluster never becomes
+/// smaller than the list in the file.
 fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
     let wanted = Config::read_members(file)?;
     let mut cluster = if args.cluster.is_empty() {
@@ -290,11 +310,14 @@ fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
             println!("{}", removal_notice(&members, node, true));
             changed += 1;
         } else {
-            println!("replica {node} is a member but not in {}: kept", file.display());
+            println!(
+                "keeping replica {node}, which is a member but is not listed in {}",
+                file.display()
+            );
         }
     }
     if changed == 0 {
-        println!("nothing to do: all {} replicas are members", wanted.len());
+        println!("nothing to do: all {} replicas are already members", wanted.len());
     }
     Ok(())
 }
@@ -320,7 +343,7 @@ fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
     // Without an address in the configuration, each replica uses the one in its own file.
     if members.address(wanted.node).is_some_and(|current| *current != wanted) {
         let members = cluster.change(&MemberChange::Move(wanted))?;
-        println!("replica {node} is reached at {peer} (configuration {})", members.id);
+        println!("replica {node} now has the peer address {peer} (configuration {})", members.id);
         return Ok(true);
     }
     Ok(false)
@@ -331,20 +354,24 @@ fn readmit(cluster: &mut Client, new: Address) -> Result<()> {
     let node = new.node;
     let before = cluster.finalized(0)?;
     if !is_voter(&before, node) {
-        bail!("replica {node} is not a voter: run `quorate member promote {node}`");
+        bail!(
+            "replica {node} is not a voter, so it cannot be re-added this way. If it is a \
+             learner, run `quorate member promote {node}`"
+        );
     }
 
     let members = cluster.change(&MemberChange::Replace { old: node, new })?;
     if members.voters == before.voters {
         println!("nothing to do: replica {node} has not lost its disk");
     } else {
-        println!("replica {node} votes again, with its new disk (configuration {})", members.id);
+        println!("replica {node} is voting again with its new disk (configuration {})", members.id);
     }
     Ok(())
 }
 
-/// A repeated command and a mistyped ID look alike. Neither may read as the permission to delete
-/// the data of the machine that the operator had in mind.
+/// The message printed after a removal. If `node` was not a member, we can't tell a rerun from a
+/// mistyped ID, so we must not say that it is safe to delete the data: the replica that the
+/// operator meant may still be a member.
 fn removal_notice(members: &Configuration, node: NodeId, was_member: bool) -> String {
     if !was_member {
         let nodes: Vec<_> = members.members().map(|member| member.node.to_string()).collect();
@@ -352,13 +379,14 @@ fn removal_notice(members: &Configuration, node: NodeId, was_member: bool) -> St
         return format!("nothing to do: replica {node} is not a member. The members are {nodes}");
     }
     format!(
-        "configuration {} is final and does not need replica {node}: it is safe to stop it and to \
-         delete its data",
+        "configuration {} is final and no longer includes replica {node}: it is safe to stop it \
+         and to delete its data",
         members.id
     )
 }
 
-/// Prints the members without waiting for a leader, because an outage is when they are needed.
+/// Prints the members without waiting for a leader, because operators need this list most during an
+/// outage.
 fn list(addresses: &[String]) -> Result<ExitCode> {
     let polls = admin::poll_members(addresses);
     let newest = admin::newest(&polls).and_then(|it| Some((it, it.configuration.as_ref()?)));
@@ -369,13 +397,18 @@ fn list(addresses: &[String]) -> Result<ExitCode> {
         if polls.iter().any(|poll| poll.status.is_ok()) {
             bail!("no running replica belongs to a cluster; `quorate status` shows why");
         }
-        bail!("no replica replies at {}: start them, or check the addresses", addresses.join(", "));
+        bail!(
+            "no replica responds at {}: start the replicas, or check the addresses",
+            addresses.join(", ")
+        );
     };
 
     let leader = admin::leader(&polls);
     let source = match leader {
         Some((address, _)) => format!("the leader at {address}"),
-        None => format!("replica {}; no leader replies, so it may be outdated", status.node),
+        None => {
+            format!("replica {}; no leader is responding, so this may be out of date", status.node)
+        }
     };
     print!("{}", table(&source, status, members));
     Ok(ExitCode::from(u8::from(leader.is_none())))

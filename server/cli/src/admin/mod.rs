@@ -1,4 +1,4 @@
-//! A blocking client for the administrative commands of a replica, over its Redis port.
+//! A blocking client that sends administrative commands to a replica's Redis port.
 
 pub mod checkpoint;
 pub mod credentials;
@@ -27,35 +27,35 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Timeout for connecting, for each write, and for a reply that a command can do without. It is
-/// short, so that one frozen replica does not hold up the report on the others.
+/// Timeout for connecting, for each write, and for optional replies. It is short so that one frozen
+/// replica does not delay the report on the others.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
-/// Timeout for a reply without which a command fails. It allows for a busy machine, and for the 3 s
-/// that a replica works on `QUORATE INIT`.
+/// Timeout for a reply that the command needs in order to succeed. It allows for a busy host, and
+/// for the 3 s that a replica may spend on `QUORATE INIT`.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much longer than the first replica another one may take to reply to a poll.
+/// How long a poll waits for the remaining replicas after the first one has replied.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Timeout for the next part of a backup. The replica reports its progress every second.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a replica works on `QUORATE MEMBERS`. The limit keeps a change from going on long after
-/// its command was interrupted.
+/// How long a replica works on one `QUORATE MEMBERS` request. The limit stops a change from
+/// continuing long after the operator has interrupted the command.
 pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(4);
-/// Maximum length of a reply of one line.
+/// Maximum length of a single-line reply.
 const LINE_BYTES_MAX: u64 = 4096;
-/// A status is a few kilobytes.
+/// Maximum size of a status reply, which is normally a few kilobytes.
 const STATUS_BYTES_MAX: usize = 1 << 20;
 /// Interval between polls while there is no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The first word of a reply to `QUORATE MEMBERS` or `QUORATE INIT`. The text after it may change.
 pub mod code {
-    /// The request has created the cluster.
+    /// The request created the cluster.
     pub const CREATED: &str = "CREATED";
-    /// The cluster existed, and the request had no effect.
+    /// The cluster already existed, so the request had no effect.
     pub const EXISTS: &str = "EXISTS";
-    /// The voter that was to continue with a new disk has no other one.
+    /// The request was to re-add a voter with a new disk, but its disk has not changed.
     pub const UNCHANGED: &str = "UNCHANGED";
-    /// The change is not complete, and may be later.
+    /// The change is not complete yet. Retry the request.
     pub const TRY_AGAIN: &str = "TRYAGAIN";
     /// The change is not possible.
     pub const REJECTED: &str = "REJECTED";
@@ -69,21 +69,21 @@ pub enum AdminError {
     /// The connection could not be opened, or it broke.
     #[error("{0}")]
     Io(#[source] io::Error),
-    /// A process has accepted the connection, but has not replied. It may be slow or frozen.
+    /// A process accepted the connection but did not reply. It may be slow or frozen.
     #[error("{0}")]
     NoReply(String),
-    /// The replica has users.
+    /// The replica requires a login, and we have none.
     #[error("the replica requires a login: set {LOGIN_VARIABLE}=USER:PASSWORD")]
     NoLogin,
     /// The replica does not accept the login.
     #[error(
-        "the replica refused the login: check the user and the password in {LOGIN_VARIABLE}, or \
-         without it in client.admin_login_file"
+        "the replica refused the login: check the user and password in {LOGIN_VARIABLE} or, if \
+         that is not set, in client.admin_login_file"
     )]
     WrongLogin,
-    /// The configuration names a file with the login, and it is unreadable.
+    /// The login file that the configuration refers to cannot be read.
     #[error(
-        "cannot read the login in {}: {error}. Run this command as the file's owner, or set \
+        "cannot read the login from {}: {error}. Run this command as the file's owner, or set \
          {LOGIN_VARIABLE}=USER:PASSWORD",
         .file.display()
     )]
@@ -94,7 +94,10 @@ pub enum AdminError {
         error: io::Error,
     },
     /// The replica accepts only TLS.
-    #[error("the replica requires TLS: set {CA_VARIABLE}=FILE to the CA of its certificate")]
+    #[error(
+        "the replica requires TLS: set {CA_VARIABLE}=FILE to the certificate of the CA that \
+         signed the replica's certificate"
+    )]
     NoTls,
     /// The replica accepts only clients with a certificate.
     #[error(
@@ -102,10 +105,10 @@ pub enum AdminError {
          {KEY_VARIABLE}=FILE"
     )]
     NoCertificate,
-    /// There is no TLS connection, for this reason.
+    /// The TLS connection could not be set up, for this reason.
     #[error("{0}")]
     Tls(String),
-    /// The reply is an error, or not from a compatible replica.
+    /// The replica replied with an error, or the peer is not a compatible replica.
     #[error("unexpected reply: {0}")]
     Reply(String),
 }
@@ -122,8 +125,8 @@ impl From<io::Error> for AdminError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             _ if client::is_certificate_missing(&error) => Self::NoCertificate,
-            // Linux reports the timeout of a socket as "Resource temporarily unavailable".
-            io::ErrorKind::WouldBlock => Self::NoReply("no reply in time".into()),
+            // Linux reports a socket timeout as "Resource temporarily unavailable".
+            io::ErrorKind::WouldBlock => Self::NoReply("timed out waiting for a reply".into()),
             _ => Self::Io(error),
         }
     }
@@ -143,9 +146,9 @@ impl From<HandshakeError> for AdminError {
 pub enum ChangeReply {
     /// The change is complete, in the configuration with this ID.
     Reached(u64),
-    /// The voter that was to continue with a new disk has no other one.
+    /// The request was to re-add a voter with a new disk, but its disk has not changed.
     Unchanged,
-    /// The change is not complete, and may be later, for this reason.
+    /// The change is not complete yet, for this reason. Retry the request.
     TryAgain(String),
     /// The change was rejected, for this reason.
     Rejected(String),
@@ -178,13 +181,15 @@ fn column_width<'a>(addresses: impl Iterator<Item = &'a String>) -> usize {
 /// The reply to a request.
 type Reply = BufReader<Box<dyn Stream>>;
 
-/// Sends one request to the replica at `address`. `timeout` is that of each read.
+/// Sends one request to the replica at `address`. `timeout` applies to each read.
 fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
     let mut resolved = address.to_socket_addrs()?;
-    let target = resolved.next().ok_or_else(|| io::Error::other("the name has no address"))?;
+    let target = resolved
+        .next()
+        .ok_or_else(|| io::Error::other("the host name does not resolve to any address"))?;
     let stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
     let Credentials { login, tls } = Credentials::find(address)?;
-    // The reply to a login waits for up to a second after failed ones.
+    // After failed logins, the replica delays its reply to a login by up to a second.
     stream.set_read_timeout(Some(if login.is_some() { timeout + TIMEOUT } else { timeout }))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     let mut stream = client::secure(stream, address, tls.as_ref())?;
@@ -208,7 +213,7 @@ fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, Ad
 fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
     let mut line = String::new();
     if reader.take(LINE_BYTES_MAX).read_line(&mut line)? == 0 {
-        return Err(AdminError::Io(io::Error::other("the connection ended without a reply")));
+        return Err(AdminError::Io(io::Error::other("the connection was closed without a reply")));
     }
     if line.starts_with("-NOAUTH") {
         return Err(AdminError::NoLogin);
@@ -236,8 +241,8 @@ fn request_ok(address: &str, words: &[&str], timeout: Duration) -> Result<(), Ad
     Err(AdminError::Reply(line.trim_start_matches("-ERR ").to_owned()))
 }
 
-/// Requests a leadership transfer from the leader at `address`; without `to`, to the most suitable
-/// follower.
+/// Asks the leader at `address` to transfer leadership to `to`, or to the most suitable follower if
+/// `to` is `None`.
 ///
 /// # Errors
 /// [`AdminError`], for example if the replica is not the leader.
@@ -248,10 +253,10 @@ pub fn transfer(address: &str, to: Option<u16>) -> Result<(), AdminError> {
     request_ok(address, &words, REPLY_TIMEOUT)
 }
 
-/// Has the replica at `address` work on a membership change, for at most [`CHANGE_TIME_MAX`].
+/// Asks the replica at `address` to work on a membership change for at most [`CHANGE_TIME_MAX`].
 ///
 /// # Errors
-/// [`AdminError`]: any part of the change may have been made.
+/// [`AdminError`]. The change may still have been made, partly or completely.
 pub fn change_member(address: &str, change: &MemberChange) -> Result<ChangeReply, AdminError> {
     let words = ["QUORATE", "MEMBERS", &members::request::format(change)];
     ChangeReply::parse(&read_line(&mut request(address, &words, CHANGE_TIME_MAX + TIMEOUT)?)?)
@@ -273,7 +278,7 @@ pub fn begin_rebuild(address: &str) -> Result<(), AdminError> {
     request_ok(address, &["QUORATE", "REBUILD"], REPLY_TIMEOUT)
 }
 
-/// Asks the leader at `address` to set replicated time back to the clocks of a majority.
+/// Asks the leader at `address` to move replicated time back to match a majority's clocks.
 ///
 /// # Errors
 /// [`AdminError`].
@@ -286,7 +291,7 @@ pub fn begin_time_reset(address: &str) -> Result<(), AdminError> {
 /// # Errors
 /// [`AdminError`].
 pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
-    // Its error explains a missing login or missing TLS.
+    // Fetch the status first, because that gives a clear error if a login or TLS is missing.
     required_status(address)?;
     request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)
 }
@@ -307,12 +312,14 @@ pub fn status(address: &str) -> Result<ServerStatus, AdminError> {
     fetch_status(address, "STATUS", TIMEOUT)
 }
 
-/// [`status`] for a command that cannot go on without this replica, and so waits longer.
+/// Like [`status`], but with a longer timeout, for commands that cannot continue without this
+/// replica.
 fn required_status(address: &str) -> Result<ServerStatus, AdminError> {
     fetch_status(address, "STATUS", REPLY_TIMEOUT)
 }
 
-/// [`status`] with the replica's health verdict, for which it may commit a no-op write.
+/// Like [`status`], but includes the health verdict. The replica may commit a no-op write to
+/// compute it.
 fn health(address: &str) -> Result<ServerStatus, AdminError> {
     fetch_status(address, "HEALTH", EVIDENCE_TIMEOUT + TIMEOUT)
 }
@@ -366,8 +373,7 @@ pub fn poll(addresses: &[String]) -> Vec<Poll> {
     poll_until(addresses, None)
 }
 
-/// Asks the replicas that have replied for their health verdicts, concurrently, and renews their
-/// statuses.
+/// Concurrently fetches the health verdict of every replica that replied, and refreshes its status.
 pub fn add_verdicts(polls: &mut [Poll]) {
     std::thread::scope(|scope| {
         for poll in polls.iter_mut().filter(|poll| poll.status.is_ok()) {
@@ -376,13 +382,13 @@ pub fn add_verdicts(polls: &mut [Poll]) {
     });
 }
 
-/// The lookup of a name has no timeout, and may be slow for all names. So the first reply sets the
-/// `deadline` for the others, unless there is one already.
+/// Polls until `deadline`. If there is none, the first reply starts one for the other replicas. We
+/// can't use a fixed timeout, because DNS lookups have none and may be slow for every name.
 fn poll_until(addresses: &[String], mut deadline: Option<Instant>) -> Vec<Poll> {
     let (sender, results) = mpsc::channel();
     let mut polls = Vec::new();
     for (index, address) in addresses.iter().cloned().enumerate() {
-        let late = io::Error::other("no reply in time: the lookup of its name may hang");
+        let late = io::Error::other("timed out waiting for a reply; the DNS lookup may be hanging");
         polls.push(Poll { address: address.clone(), status: Err(AdminError::Io(late)) });
         let sender = sender.clone();
         std::thread::spawn(move || drop(sender.send((index, status(&address)))));
@@ -399,7 +405,7 @@ fn poll_until(addresses: &[String], mut deadline: Option<Instant>) -> Vec<Poll> 
     polls
 }
 
-/// The first running replica that does not accept this client, and what to do.
+/// The error from the first running replica that rejects this client, including what to do.
 #[must_use]
 pub fn rejection(polls: &[Poll]) -> Option<String> {
     let errors = polls.iter().filter_map(|poll| Some((&poll.address, poll.status.as_ref().err()?)));
@@ -407,8 +413,8 @@ pub fn rejection(polls: &[Poll]) -> Option<String> {
     rejections.next().map(|(address, error)| format!("{address}: {error}"))
 }
 
-/// Fetches the status of all members of the cluster. `addresses` are those of some replicas, which
-/// report the others.
+/// Fetches the status of all members of the cluster. `addresses` only needs to cover some replicas,
+/// because they report the addresses of the rest.
 #[must_use]
 pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
     let started = Instant::now();
@@ -420,7 +426,7 @@ pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
         if unseen.is_empty() {
             return polls;
         }
-        // The lookup of these names may be as slow as that of the earlier ones.
+        // These DNS lookups may be as slow as the first ones.
         let deadline = Instant::now() + started.elapsed() + STRAGGLER_TIMEOUT;
         polls.extend(poll_until(&unseen, Some(deadline)));
     }
@@ -434,7 +440,7 @@ fn unreached<'a>(polls: &'a [Poll], status: &'a Status) -> impl Iterator<Item = 
     members.map(|(_, address)| address)
 }
 
-/// The status with the newest configuration: that of the leader, if there is one.
+/// The status with the newest configuration. This is the leader's, if there is a leader.
 #[must_use]
 pub fn newest(polls: &[Poll]) -> Option<&Status> {
     let id = |status: &Status| status.configuration.as_ref().map(|members| members.id);
@@ -465,7 +471,10 @@ pub fn wait_for_leader(addresses: &[String], timeout: Duration) -> Result<String
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    bail!("the cluster has no leader after {} s", timeout.as_secs())
+    bail!(
+        "the cluster still has no leader after {} s: run `quorate status` to see why",
+        timeout.as_secs()
+    )
 }
 
 #[cfg(test)]

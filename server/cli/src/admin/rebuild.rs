@@ -1,4 +1,4 @@
-//! `quorate rebuild`: replaces the state of a diverged replica by that of its peers.
+//! `quorate rebuild`: replaces a diverged replica's state with a copy from its peers.
 
 use crate::admin;
 use crate::arguments::RebuildArgs;
@@ -19,7 +19,11 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
     let before = admin::required_status(address).with_context(failed)?;
     if !before.diverged {
-        bail!("replica {} is not known to differ from a majority: nothing to rebuild", before.node);
+        bail!(
+            "replica {} has not detected any divergence from the majority, so there is nothing to \
+             rebuild",
+            before.node
+        );
     }
     admin::begin_rebuild(address).with_context(failed)?;
 
@@ -28,12 +32,13 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
         let status = admin::required_status(address).with_context(failed)?;
         if !status.diverged {
             let slot = status.checkpoints.newest_slot;
-            println!("replica {} is rebuilt from a peer's checkpoint at slot {slot}", status.node);
+            println!("replica {} was rebuilt from a peer's checkpoint at slot {slot}", status.node);
             return Ok(ExitCode::SUCCESS);
         }
         if Instant::now() >= deadline {
             bail!(
-                "timed out after {} checkpoint(s) of peers (--timeout). Replica {} reports: {}",
+                "timed out waiting for the rebuild (see --timeout) after {} checkpoint(s) were \
+                 received from peers. Replica {} reports: {}",
                 status.checkpoints.received.saturating_sub(before.checkpoints.received),
                 status.node,
                 explain(&status)

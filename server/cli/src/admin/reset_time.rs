@@ -1,4 +1,4 @@
-//! `quorate reset-time`: sets replicated time back to the clocks of a majority.
+//! `quorate reset-time`: moves replicated time back to match a majority's clocks.
 
 use crate::admin::{self, Poll};
 use crate::arguments::ClusterAddressArgs;
@@ -6,9 +6,9 @@ use anyhow::{Context, Result, bail};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// A smaller lead ends by itself within ten seconds.
+/// If replicated time is ahead by less than this, it corrects itself within ten seconds.
 const AHEAD_MS_MIN: i64 = 1_000;
-/// Every replica moves all deadlines before it reports the new time.
+/// This is long because every replica has to shift all deadlines before it reports the new time.
 const RESET_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -20,7 +20,8 @@ pub fn run(cluster: &ClusterAddressArgs) -> Result<ExitCode> {
     let addresses = cluster.addresses()?;
     let mut polls = admin::poll_members(&addresses);
     admin::leader(&polls).with_context(|| {
-        let reason = "the reachable replicas have no leader: run `quorate status`";
+        let reason =
+            "none of the reachable replicas is the leader: run `quorate status` to see why";
         admin::rejection(&polls).unwrap_or_else(|| reason.into())
     })?;
     let Some(ahead_ms) = lead_ms(&polls) else {
@@ -32,28 +33,32 @@ pub fn run(cluster: &ClusterAddressArgs) -> Result<ExitCode> {
     let mut asked = None;
     while polls.iter().all(|poll| poll.reachable().is_none()) || lead_ms(&polls).is_some() {
         if Instant::now() >= deadline {
-            bail!("timed out: run `quorate status`. It is safe to run this command again");
+            bail!(
+                "timed out waiting for the time reset: check `quorate status`. It is safe to run \
+                 this command again"
+            );
         }
-        // A request can be lost with the leadership, so each leader gets one.
+        // The request can be lost in a leader change, so we send it once to each new leader.
         if let Some((address, leader)) = admin::leader(&polls)
             && asked.replace(leader.ballot) != Some(leader.ballot)
         {
             admin::begin_time_reset(address).with_context(|| {
-                format!("replica {} at {address} rejected the reset", leader.node)
+                format!("replica {} at {address} rejected the time reset", leader.node)
             })?;
         }
         std::thread::sleep(POLL_INTERVAL);
         polls = admin::poll_members(&addresses);
     }
     println!(
-        "replicated time was {} s ahead, and agrees with the clocks again. Each key keeps its time \
-         to live",
+        "replicated time was {} s ahead and now matches the clocks again. Every key keeps its \
+         remaining time to live",
         ahead_ms / 1_000
     );
     Ok(ExitCode::SUCCESS)
 }
 
-/// The most by which the time of a reachable replica is ahead, if that is worth a reset.
+/// The furthest that any reachable replica's time is ahead, or `None` if that is too little to need
+/// a reset.
 fn lead_ms(polls: &[Poll]) -> Option<i64> {
     let statuses = polls.iter().filter_map(Poll::reachable);
     statuses.map(|status| status.time_skew_ms).max().filter(|lead_ms| *lead_ms >= AHEAD_MS_MIN)

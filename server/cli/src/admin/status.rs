@@ -1,4 +1,5 @@
-//! `quorate status`: the state of a cluster as a table, its problems, and what to do about them.
+//! `quorate status`: prints a table of the replicas, followed by any problems and what to do about
+//! them.
 
 use crate::admin::{self, AdminError, Poll};
 use crate::arguments::{Requirement, StatusArgs};
@@ -22,7 +23,7 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// When there are no addresses to ask.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
     let mut polls = admin::poll_members(&args.cluster.addresses()?);
-    // Nothing is known about the cluster then, so this must not look like an outage.
+    // We know nothing about the cluster in this case, so don't report it as an outage.
     if let Some(Err(error @ AdminError::LoginFile { .. })) = polls.first().map(|it| &it.status) {
         bail!("{error}");
     }
@@ -46,18 +47,19 @@ pub fn run(args: &StatusArgs) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!passes)))
 }
 
-/// The replicas' verdicts, and the explanations that need a view of all replicas.
+/// The replicas' health verdicts, plus problems that only show up when you compare all replicas.
 #[derive(Debug)]
 pub(crate) struct Report {
-    /// Whether every voter has replied and says so. No rule of this command can make it true.
+    /// Whether every voter replied and reported that it is safe to stop one. This command never
+    /// infers that on its own.
     safe_to_stop: bool,
-    /// What makes a restart unsafe or affects clients, worst first, each with what to do.
+    /// Problems that make a restart unsafe or affect clients, worst first. Each says what to do.
     pub(crate) problems: Vec<String>,
     warnings: Vec<String>,
 }
 
 impl Report {
-    /// Only the current members count, whichever addresses were polled.
+    /// Builds the report. Only current members count, no matter which addresses were polled.
     pub(crate) fn new(polls: &[Poll]) -> Self {
         let newest = admin::newest(polls);
         let members = || polls.iter().filter(|poll| is_member(poll, newest));
@@ -79,7 +81,7 @@ impl Report {
             problems.extend(replication_problems(polls));
         }
         if problems.is_empty() {
-            // Each replica names the same culprit in other words, so one reason is enough.
+            // All replicas blame the same culprit in different words, so one reason is enough.
             let mut verdicts = voters().filter_map(Poll::verdict);
             problems.extend(verdicts.find(|it| !it.safe_to_stop).map(|it| it.reason.clone()));
         }
@@ -106,7 +108,7 @@ fn notices(poll: &Poll) -> (Vec<String>, Vec<String>) {
     }
 }
 
-/// Each distinct text of these replicas once, after the replicas that have reported it.
+/// Lists each distinct message once, prefixed with the replicas that reported it.
 fn attributed<'a>(
     polls: impl Iterator<Item = &'a Poll>,
     texts: impl Fn(&Poll) -> Vec<String>,
@@ -178,11 +180,13 @@ pub fn text(polls: &[Poll]) -> String {
     out
 }
 
-/// The stages of recent writes at the leader, in the order in which they were reached.
+/// The latency of recent writes at the leader, broken down by stage in chronological order.
 pub(crate) fn stages(polls: &[Poll]) -> String {
     let leader = admin::leader(polls).map(|(_, status)| status);
     let Some(leader) = leader.filter(|leader| !leader.stages.is_empty()) else {
-        return "No stages: they are sampled from the writes at a leader.\n".into();
+        return "No stage timings are available. They are only sampled while a leader is handling \
+             writes.\n"
+            .into();
     };
     let mut stages: Vec<_> = leader.stages.iter().collect();
     stages.sort_by_key(|(_, latency)| latency.p50);
@@ -219,7 +223,7 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
     for other in others(polls) {
         let _ = writeln!(out, "Not a member: {other}");
     }
-    // Whoever looks for it has just made a mistake, so it is also shown next to problems.
+    // Show this even if there are problems, because people look for it right after a mistake.
     out.push_str(&history(polls).unwrap_or_default());
 
     if safe_to_stop {
@@ -228,13 +232,14 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
     } else if admin::leader(polls).is_some() && polls.iter().any(|it| it.verdict().is_some()) {
         out.push_str("It is NOT safe to stop another replica.\n");
     } else if problems.is_empty() {
-        // `quorate top` asks for no verdicts, because their probes would show up in its rates.
+        // `quorate top` does not request verdicts, because their probe writes would show up in its
+        // rates.
         out.push_str("No replica reports a problem.\n");
     }
     out
 }
 
-/// How far back a point-in-time restore can go, at the replica whose log reaches furthest.
+/// How far back a point-in-time restore can go, using the replica with the longest history.
 fn history(polls: &[Poll]) -> Option<String> {
     let cluster = admin::newest(polls)?.cluster;
     let has_log = |it: &&ServerStatus| {
@@ -248,14 +253,14 @@ fn history(polls: &[Poll]) -> Option<String> {
         })
         .min()?;
     let start = match time_ms {
-        _ if slot.0 == 0 => "the creation of the cluster".into(),
+        _ if slot.0 == 0 => "the cluster was created".into(),
         Some(ms) => {
             let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
             format!("{time} (slot {slot})")
         }
         None => format!("slot {slot}"),
     };
-    Some(format!("The log of replica {node} can restore any point since {start}.\n"))
+    Some(format!("Replica {node}'s log allows a restore to any point since {start}.\n"))
 }
 
 /// What an acknowledged write survives at the least durable replica.
@@ -263,7 +268,7 @@ fn durability(polls: &[Poll]) -> &'static str {
     match polls.iter().filter_map(Poll::reachable).map(|status| status.durability).min() {
         Some(Durability::PowerFailure) => "Acknowledged writes are on stable storage.\n",
         Some(Durability::ProcessCrash) => {
-            "Acknowledged writes survive a crash of the processes, but not of the machines.\n"
+            "Acknowledged writes survive process crashes, but not host crashes.\n"
         }
         _ => "Acknowledged writes are kept in memory, and are lost if a majority restarts.\n",
     }
@@ -298,16 +303,17 @@ fn row(status: &ServerStatus, leader: Option<&Status>) -> String {
     )
 }
 
-/// What carries this replica's traffic now, such as `rdma`, or `rdma+tcp` after a partial fallback.
+/// The transports that this replica is using now, such as `rdma`, or `rdma+tcp` after a partial
+/// fallback.
 fn transports(status: &Status) -> String {
     let links = status.peers.iter().map(|peer| &peer.link);
     let channels =
-        links.flat_map(|it| [(it.data_up, it.carrier), (it.control_up, it.control_carrier)]);
+        links.flat_map(|it| [(it.data_up, it.transport), (it.control_up, it.control_transport)]);
     let names: BTreeSet<_> = channels.filter_map(|(is_up, name)| is_up.then_some(name)).collect();
     if names.is_empty() { "-".into() } else { Vec::from_iter(names).join("+") }
 }
 
-/// The active protocol version, and the replicas that prevent a newer one.
+/// The active protocol version, and the replicas that are holding back a newer one.
 fn protocol(polls: &[Poll]) -> String {
     let replicas = || polls.iter().filter_map(Poll::reachable);
     let active = replicas().map(|status| status.protocol).max().unwrap_or(0);
@@ -321,23 +327,23 @@ fn protocol(polls: &[Poll]) -> String {
         .map(|status| format!("replica {} ({})", status.node, status.supported_protocol))
         .collect();
     if old.is_empty() {
-        format!("Protocol version {active}; {newest} becomes active soon.\n")
+        format!("Protocol version {active}. Version {newest} will become active soon.\n")
     } else {
         format!(
-            "Protocol version {active}; {newest} becomes active when these are upgraded: {}.\n",
+            "Protocol version {active}. Version {newest} will become active once you upgrade {}.\n",
             old.join(", ")
         )
     }
 }
 
-/// The problems that the replicas report, and those that only a comparison of them shows.
+/// The problems that the replicas report, plus those we find by comparing their statuses.
 fn explanations(polls: &[Poll]) -> Vec<String> {
     let newest = admin::newest(polls);
     let mut problems = replicas_of_a_lost_cluster(polls);
     problems.extend(newest.iter().flat_map(|newest| replicas_of_another_cluster(polls, newest)));
 
-    // The followers may have a leader that this command cannot reach, and a replica that rejects it
-    // may be the leader.
+    // Don't claim that there is no leader if the followers have one that we can't reach, or if a
+    // replica that rejects our login might be the leader.
     if !is_led(polls) && admin::rejection(polls).is_none() {
         problems.push(no_leader(polls, newest));
         problems.extend(newest.and_then(|newest| recovery_source(polls, newest)));
@@ -369,18 +375,18 @@ fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
             problem: Some(Problem::VoteLost { .. } | Problem::RolledBack { .. }),
             ..
         }) if !is_led(polls) => format!(
-            "replica {node} ({}) lost its voting state, and can be re-added only once there is a \
-             leader",
+            "replica {node} ({}) lost its voting state and cannot be re-added until the cluster \
+             has a leader",
             poll.address
         ),
         Ok(status) => reason(poll, status),
         Err(error) if error.is_rejection() => format!("{}: {error}", poll.address),
         Err(error) => {
             let commits = polls.iter().filter_map(Poll::verdict).any(|verdict| verdict.ready);
-            let others = if commits { "The others continue without it. " } else { "" };
+            let others = if commits { "The other replicas continue without it. " } else { "" };
             format!(
-                "{} is unreachable ({error}). {others}Restart it with its own data directory; it \
-                 catches up automatically",
+                "{} is unreachable ({error}). {others}Restart it with its existing data \
+                 directory, and it will catch up automatically",
                 poll.address
             )
         }
@@ -394,8 +400,8 @@ fn replication_problems(polls: &[Poll]) -> Vec<String> {
     peers.filter_map(|peer| lagging(polls, leader, peer)).collect()
 }
 
-/// Why replicas that have no leader are not connected to others that run. The cause is often in
-/// their configuration, such as another secret, and only the end that dials learns of it.
+/// Connection errors between running replicas that have no leader. The cause is often a
+/// configuration mistake, such as mismatched secrets, and only the connecting side sees the error.
 fn link_errors(polls: &[Poll]) -> Vec<String> {
     let running = || polls.iter().filter_map(Poll::reachable);
     let mut errors = Vec::new();
@@ -415,7 +421,8 @@ fn link_errors(polls: &[Poll]) -> Vec<String> {
     errors
 }
 
-/// A line about the voters that a healthy cluster cannot do without, by its configuration.
+/// A warning line if the configuration has a voter that the cluster cannot afford to lose, even
+/// when healthy.
 fn indispensable_voters(polls: &[Poll]) -> Option<String> {
     let configuration = admin::leader(polls)?.1.configuration.as_ref()?;
     let is_needed = |node: &NodeId| !configuration.is_quorum(|member| member.node != *node);
@@ -423,16 +430,19 @@ fn indispensable_voters(polls: &[Poll]) -> Option<String> {
     let needed: Vec<String> = needed.map(|node| node.to_string()).collect();
     (!needed.is_empty()).then(|| {
         let needed = needed.join(" or ");
-        format!("The cluster has no voter to spare: stopping replica {needed} interrupts writes.\n")
+        format!(
+            "The cluster has no spare voter, so stopping replica {needed} would interrupt \
+             writes.\n"
+        )
     })
 }
 
-/// A replica that waits to join the cluster of `newest`, and is not among its members.
+/// Reports a replica that is waiting to join `newest`'s cluster but has not been added yet.
 fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
     let status = poll.reachable().filter(|status| !is_named(newest, status.node))?;
     matches!(status.problem, Some(Problem::NoCluster { .. } | Problem::NotMember)).then(|| {
         format!(
-            "replica {} ({}) is not a member of the cluster of replica {} yet: run `quorate member \
+            "replica {} ({}) is not a member of replica {}'s cluster yet: run `quorate member \
              add`, or `quorate member ensure FILE` to add every replica in a configuration file",
             status.node, poll.address, newest.node
         )
@@ -443,12 +453,13 @@ fn reason(poll: &Poll, status: &Status) -> String {
     format!("replica {} ({}): {}", status.node, poll.address, explain(status))
 }
 
-/// Whether `node` is a member of the cluster of `newest`.
+/// Whether `node` is a member of `newest`'s cluster.
 fn is_named(newest: &Status, node: NodeId) -> bool {
     newest.configuration.as_ref().is_none_or(|members| members.names(node))
 }
 
-/// Whether the polled replica is a current member. All are before the bootstrap.
+/// Whether the polled replica is a current member. Before the cluster is initialized, every replica
+/// counts as one.
 fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
     let Some(newest) = newest else { return true };
     match &poll.status {
@@ -473,7 +484,7 @@ fn is_learner(poll: &Poll, newest: Option<&Status>) -> bool {
     learners.any(|learner| Some(learner.node) == node)
 }
 
-/// Replicas that replied and are not members: removed ones, mostly.
+/// Replicas that replied but are not members, usually because they were removed.
 fn others(polls: &[Poll]) -> impl Iterator<Item = String> {
     let newest = admin::newest(polls);
     let is_waiting = move |poll| newest.is_some_and(|newest| not_joined(poll, newest).is_some());
@@ -481,7 +492,7 @@ fn others(polls: &[Poll]) -> impl Iterator<Item = String> {
     others.filter_map(|poll| Some(reason(poll, poll.reachable()?)))
 }
 
-/// Replicas whose data directory belongs to another cluster than that of `newest`.
+/// Replicas whose data directory belongs to a different cluster than `newest`'s.
 fn replicas_of_another_cluster(polls: &[Poll], newest: &Status) -> Vec<String> {
     let replicas = polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
     let is_lost = |status: &Status| newest.recovered_from == status.cluster;
@@ -490,8 +501,8 @@ fn replicas_of_another_cluster(polls: &[Poll], newest: &Status) -> Vec<String> {
     });
     let problem = |(poll, status): (&Poll, &Status)| {
         format!(
-            "replica {} ({}) belongs to cluster {}, the others to cluster {}: check its address \
-             and its data directory",
+            "replica {} ({}) belongs to cluster {}, but the others belong to cluster {}: check \
+             that its address and data directory are correct",
             status.node,
             poll.address,
             hexadecimal(status.cluster),
@@ -505,7 +516,8 @@ fn hexadecimal(cluster: Option<u64>) -> String {
     format!("{:016x}", cluster.unwrap_or(0))
 }
 
-/// Running replicas of a cluster from which another one in the list was recovered.
+/// Replicas that still belong to an old cluster, although another polled replica has been recovered
+/// from it.
 fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
     let replicas = || polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
     let successor = |lost: &Status| {
@@ -517,7 +529,7 @@ fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
         let successor = successor(status)?;
         Some(format!(
             "replica {} ({}) belongs to cluster {}, which lost its quorum and was recovered as \
-             cluster {}: stop it and restart it with an empty directory",
+             cluster {}: stop this replica and restart it with an empty directory",
             status.node,
             poll.address,
             hexadecimal(status.cluster),
@@ -537,37 +549,40 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
     let replicas = || polls.iter().filter_map(Poll::reachable).filter(is_voter);
     let up = replicas().count();
     let voting = replicas().filter(|status| status.votes).count();
-    // Replicas without another problem report that there is no leader.
+    // A replica reports `NoLeader` only if it has no more specific problem.
     let has_cause =
         replicas().any(|status| !matches!(status.problem, None | Some(Problem::NoLeader)));
 
-    // Only then is there nothing left to save.
+    // The data is certainly lost only if all replicas are up and none of them uses a disk.
     let is_lost = up == total && replicas().all(|status| status.durability == Durability::Volatile);
     if replicas().any(|status| status.cluster.is_none()) && up >= majority {
-        "NO LEADER: some replicas belong to no cluster yet. They report the reason".to_string()
+        "NO LEADER: some replicas do not belong to a cluster yet. Their messages below say why"
+            .to_string()
     } else if up >= majority && voting < majority && !is_lost {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and \
-             {majority} are needed. Start all replicas with their own data directories, and empty \
-             none: they may hold the only copies of acknowledged writes. If that does not help, \
-             see `quorate recover --help`"
+             {majority} are needed. Start all replicas with their existing data directories. Do \
+             not empty any directory, because it may hold the only copy of acknowledged writes. \
+             If that does not help, see `quorate recover --help`"
         )
     } else if up >= majority && voting < majority {
         format!(
-            "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their voting \
-             state, and {majority} are needed. With `memory` durability, a majority that restarted \
-             has lost the data; a replica that has not restarted still answers after `QUORATE READ \
-             STALE`. Stop all replicas, restart them, and run `quorate init`. The new cluster is \
-             empty, unless you restore a backup first"
+            "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their \
+             voting state, and {majority} are needed. With `memory` durability, the cluster loses \
+             its data when a majority restarts. You can still read from a replica that has not \
+             restarted by sending `QUORATE READ STALE` first. To start over, stop all replicas, \
+             start them again, and run `quorate init`. The new cluster will be empty unless you \
+             restore a backup first"
         )
     } else if voting < majority {
         format!(
-            "NO LEADER: {voting} of {total} replicas are up and can vote, {majority} are needed. \
-             Reads and writes fail. Start the missing replicas with their own data directories; no \
-             acknowledged write is lost. If their data is gone, see `quorate recover --help`"
+            "NO LEADER: {voting} of {total} replicas are up and can vote, but {majority} are \
+             needed, so reads and writes fail. Start the missing replicas with their existing \
+             data directories, and no acknowledged write will be lost. If their data is gone, see \
+             `quorate recover --help`"
         )
     } else if has_cause {
-        "NO LEADER: reads and writes fail. The replicas report the reason".to_string()
+        "NO LEADER: reads and writes fail. The replicas' messages below say why".to_string()
     } else {
         "NO LEADER: an election is in progress, or the replicas cannot reach each other. If this \
          persists for more than a few seconds, check the network between the peer addresses"
@@ -575,7 +590,7 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
     }
 }
 
-/// Names the replica to run `quorate recover` on, if too few voters are up for a quorum.
+/// Suggests which replica to run `quorate recover` on, if too few voters are up for a quorum.
 fn recovery_source(polls: &[Poll], newest: &Status) -> Option<String> {
     let members = newest.configuration.as_ref()?;
     let replicas = polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
@@ -595,7 +610,7 @@ fn recovery_source(polls: &[Poll], newest: &Status) -> Option<String> {
     ))
 }
 
-/// What is wrong with the replication from the leader to a peer.
+/// Reports a problem with replication from the leader to `peer`, if there is one.
 fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String> {
     let own = polls.iter().filter_map(Poll::reachable).find(|status| status.node == peer.node);
     // The replica's own status may be newer than what the leader last received from it.
@@ -606,14 +621,14 @@ fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String>
     if peer.link.data_up && behind > LAG_SLOTS_MAX {
         return Some(format!(
             "replica {} is {behind} slots behind and catching up: do not stop another replica \
-             before it has finished",
+             until it has finished",
             peer.node
         ));
     }
     if !peer.link.data_up && !leader.client_addresses().any(|(node, _)| node == peer.node) {
         return Some(format!(
-            "replica {} has no client address, and the leader has no connection to it: start it, \
-             or check the network",
+            "the leader has no connection to replica {}, whose client address is unknown: start \
+             that replica, or check the network",
             peer.node
         ));
     }

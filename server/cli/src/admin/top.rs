@@ -1,4 +1,4 @@
-//! `quorate top`: a live view of a cluster, with the numbers of `quorate status --json`.
+//! `quorate top`: a live view of a cluster, based on the same data as `quorate status --json`.
 
 mod view;
 
@@ -24,18 +24,21 @@ struct Sample {
     polls: Vec<Poll>,
 }
 
-/// Runs the command until a signal ends it. It changes no mode of the terminal, so there is
-/// nothing to restore.
+/// Runs until a signal terminates the process. We never change the terminal mode, so there is
+/// nothing to restore on exit.
 ///
 /// # Errors
 /// When there are no addresses to ask, or no terminal.
 pub fn run(args: &TopArgs) -> Result<ExitCode> {
     let initial = args.cluster.addresses()?;
     if !io::stdout().is_terminal() {
-        bail!("standard output is not a terminal: use `quorate status`");
+        bail!(
+            "`quorate top` needs a terminal, but standard output is not one: use `quorate status` \
+             instead"
+        );
     }
 
-    // The first process of a container ignores signals that have no handler.
+    // As PID 1 in a container, we would ignore signals that have no handler.
     ctrlc::set_handler(|| std::process::exit(0))?;
 
     let mut addresses = initial.clone();
@@ -56,8 +59,8 @@ pub fn run(args: &TopArgs) -> Result<ExitCode> {
     }
 }
 
-/// The addresses of the user, and those of the current members: the replicas that the user named
-/// may be down at the next poll.
+/// The addresses that the user gave, plus those of all current members, in case the user's replicas
+/// are down at the next poll.
 fn next_addresses(initial: &[String], polls: &[Poll]) -> Vec<String> {
     let newest = admin::newest(polls);
     let is_member = |address: &String| {

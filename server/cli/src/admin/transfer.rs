@@ -6,7 +6,8 @@ use anyhow::{Context, Result, bail};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// The leader abandons a transfer after one election timeout, so the request is repeated.
+/// The leader abandons a transfer after one election timeout, so we retry the request at this
+/// interval.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -17,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     let addresses = args.cluster.addresses()?;
     let (address, old) = leader(&addresses).with_context(|| {
-        let reason = "the reachable replicas have no leader: run `quorate status`";
+        let reason =
+            "none of the reachable replicas is the leader: run `quorate status` to see why";
         admin::rejection(&admin::poll(&addresses)).unwrap_or_else(|| reason.into())
     })?;
     if args.to == Some(old) {
@@ -28,7 +30,10 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     if let Some((to, members)) = args.to.zip(members)
         && members.voters.iter().all(|voter| voter.node.0 != to)
     {
-        eprintln!("replica {to} is not a voter: see `quorate member list`");
+        eprintln!(
+            "replica {to} is not a voter, so it cannot become the leader: see `quorate member \
+             list`"
+        );
         return Ok(ExitCode::from(1));
     }
     if let Err(error) = admin::transfer(&address, args.to) {
@@ -40,7 +45,7 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     let mut requested_at = Instant::now();
     let mut is_last = false;
     while !is_last {
-        // A poll may take long, and shows the state at its beginning.
+        // Check the deadline first, because a slow poll reports the state from when it started.
         is_last = Instant::now() >= deadline;
         match leader(&addresses) {
             Some((_, new)) if is_done(new) => {
@@ -57,9 +62,9 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         std::thread::sleep(POLL_INTERVAL);
     }
     eprintln!(
-        "leadership transfer timed out; replica {old} is still the leader. The new one may be \
-         unreachable, lagging, without a vote or not eligible: see `quorate status` and \
-         the leader's log"
+        "leadership transfer timed out, and replica {old} is still the leader. The target may be \
+         unreachable, lagging, unable to vote or not eligible to lead: check `quorate status` and \
+         the leader's log output"
     );
     Ok(ExitCode::from(1))
 }

@@ -1,4 +1,4 @@
-//! What an agent finds out about its host and its links.
+//! Collects information about an agent's host and tests its network links.
 
 use super::protocol::Setup;
 use anyhow::{Context, Result, ensure};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
-/// A host, as the report describes it.
+/// The description of a host in the report.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Machine {
     pub(super) address: IpAddr,
@@ -40,7 +40,7 @@ pub fn describe(socket: SocketAddr) -> Result<Machine> {
     std::net::UdpSocket::bind((address, 0))
         .with_context(|| format!("{address} is not an address of this host: see `ip address`"))?;
     TcpListener::bind(socket)
-        .with_context(|| format!("cannot use {socket}; try another --port"))?;
+        .with_context(|| format!("cannot listen on {socket}; try another --port"))?;
     let cpus = read("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name\t: "));
     let load = read("/proc/loadavg").and_then(|text| text.split(' ').next()?.parse().ok());
@@ -75,7 +75,8 @@ fn nic(address: IpAddr) -> Result<Nic> {
     let software = match attribute("node_desc").unwrap_or_default() {
         _ if adapter.device().instance().is_none() => Some("simulated"),
         text if text.contains("Software iWARP") => Some("Soft-iWARP"),
-        // Only rxe has this attribute. A daemon may have replaced its description.
+        // Only rxe devices have this attribute. We can't rely on the description, because a daemon
+        // may have replaced it.
         _ => attribute("parent").map(|_| "Soft-RoCE"),
     };
     // Few drivers name the model, but the PCI ID always identifies it.
@@ -109,7 +110,15 @@ pub fn check_link(setup: &Setup) -> Result<()> {
     println!(
         "fence: access revoked {fences} times during writes; memory changed after {late} of them"
     );
-    ensure!(late == 0, "writes landed after the fence: do not use passive followers");
-    ensure!(fences > 0, "the link fell back to TCP before its fence was tested");
+    ensure!(
+        late == 0,
+        "RDMA writes still changed memory after access was revoked, so fencing is not reliable on \
+         this link: do not use passive followers"
+    );
+    ensure!(
+        fences > 0,
+        "the link fell back to TCP before RDMA fencing could be tested: run `quorate doctor` on \
+         both hosts, and check the network"
+    );
     Ok(())
 }

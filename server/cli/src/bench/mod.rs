@@ -1,8 +1,10 @@
-//! `quorate bench`: checks hosts, compares RDMA with TCP on them, and writes a report.
+//! `quorate bench`: checks a set of hosts, benchmarks RDMA against TCP on them, and writes a
+//! report.
 //!
-//! The binary copies itself to each host and runs there as an agent. Each round starts a new
-//! cluster in each mode, measures it and kills its leader. The modes are interleaved, so background
-//! load affects them alike. Each duration is measured on one host, so the clocks need not agree.
+//! The binary copies itself to each host and runs there as an agent. In every round, we start a new
+//! cluster for each mode, measure it, and kill its leader to time the failover. The modes are
+//! interleaved so that background load affects them equally. Each duration is measured on a single
+//! host, so the hosts' clocks don't have to be synchronized.
 
 pub mod hardware;
 mod plot;
@@ -24,34 +26,36 @@ use std::time::{Duration, Instant, SystemTime};
 const START_TIMEOUT: Duration = Duration::from_secs(40);
 /// A mode is abandoned after failing in this many consecutive rounds.
 const FAILURES_MAX: u32 = 2;
-/// Each command size: its name, its bytes, and the commands in flight when measuring throughput.
+/// The command sizes to measure: the label, the size in bytes, and the number of commands in flight
+/// during the throughput test.
 const SIZES: [(&str, usize, usize); 3] =
     [("64 B", 64, 1024), ("4 KiB", 4096, 256), ("1 MiB", 1 << 20, 8)];
 
 /// Arguments of `quorate bench`.
 #[derive(Debug, Args)]
 pub struct BenchArgs {
-    /// Two or three hosts, by the addresses of their RDMA interfaces. If SSH needs another name,
-    /// write `root@node1=10.0.0.1`. Timing a failover takes three hosts.
+    /// Two or three hosts, given as the addresses of their RDMA interfaces. If SSH needs a
+    /// different name, write `root@node1=10.0.0.1`. Measuring failover needs three hosts.
     #[arg(num_args = 2..=3, action = clap::ArgAction::Set, value_name = "HOST")]
     hosts: Vec<String>,
     /// New or empty directory for the report [default: quorate-report-TIME].
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
-    /// Command that logs in without a prompt. Its arguments are a host and a shell command.
+    /// Command that logs in to a host without prompting. It is called with the host and a shell
+    /// command as arguments.
     #[arg(
         long,
         default_value = "ssh -o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=10",
         value_name = "COMMAND"
     )]
     ssh: String,
-    /// Where each host gets a temporary directory for the binary and the logs.
+    /// Directory on each host in which to create a temporary directory for the binary and the logs.
     #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
     dir: PathBuf,
-    /// TCP port for the replicas. Without hosts, free ports are used.
+    /// TCP port for the replicas. If you give no hosts, free ports are chosen automatically.
     #[arg(long, default_value_t = 17_700, value_parser = value_parser!(u16).range(1..))]
     port: u16,
-    /// How often each measurement is repeated. 0 runs only the checks.
+    /// Number of times to repeat each measurement. Use 0 to run only the checks.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Duration of each measurement.
@@ -60,20 +64,21 @@ pub struct BenchArgs {
     /// Skip each device's fence test and conformance suite.
     #[arg(long)]
     quick: bool,
-    /// Where the logs are kept: memory, emulated, file or dax.
+    /// Storage backend for the logs: memory, emulated, file or dax.
     #[arg(long, default_value = "memory", value_name = "MEDIUM")]
     durability: MediumKind,
-    /// Raise this for hosts that pause [default: 200ms, or 4s with emulated devices].
+    /// Election timeout. Raise it if the hosts pause for long periods [default: 200ms, or 4s with
+    /// emulated devices].
     #[arg(long, value_parser = duration, value_name = "TIME")]
     election_timeout: Option<Duration>,
-    /// Traffic class of the RDMA packets [default: each host's].
+    /// Traffic class for RDMA packets [default: each host's own setting].
     #[arg(long, value_name = "CLASS", requires = "hosts")]
     traffic_class: Option<u8>,
 }
 
 fn duration(text: &str) -> Result<Duration> {
     let time = humantime::parse_duration(text)?;
-    ensure!((1..=20_000).contains(&time.as_millis()), "choose a time from 1ms to 20s");
+    ensure!((1..=20_000).contains(&time.as_millis()), "the time must be between 1ms and 20s");
     Ok(time)
 }
 
@@ -95,7 +100,11 @@ pub fn run(args: &BenchArgs) -> Result<ExitCode> {
         format!("cannot write the report to {}; choose another --report", directory.display())
     })?;
 
-    ensure!(args.rounds > 0 || !args.hosts.is_empty(), "without hosts, --rounds 0 checks nothing");
+    ensure!(
+        args.rounds > 0 || !args.hosts.is_empty(),
+        "--rounds 0 only runs the host checks, but no hosts were given: list the hosts, or use at \
+         least one round"
+    );
     remote::catch_interrupts()?;
     let hosts = Host::install_all(args)?;
     let report = Report { date, is_local: args.hosts.is_empty(), ..Report::default() };
@@ -107,17 +116,21 @@ pub fn run(args: &BenchArgs) -> Result<ExitCode> {
     run.measure(&modes)?;
 
     println!("\n{}", run.report.summary(args));
-    println!("The report is {}", run.report.write(directory, args)?.display());
+    println!("Report written to {}", run.report.write(directory, args)?.display());
     Ok(ExitCode::from(u8::from(!run.report.problems.is_empty())))
 }
 
-/// Finds a bad directory before the run, but creates nothing that an interrupt would leave behind.
+/// Checks the report directory before the run. It creates nothing, so an interrupt leaves nothing
+/// behind.
 fn check_writable(directory: &Path) -> Result<()> {
     let directory = std::path::absolute(directory)?;
     let existing =
         directory.ancestors().find(|it| it.symlink_metadata().is_ok()).unwrap_or(&directory);
     ensure!(existing.is_dir(), "{} is not a directory", existing.display());
-    ensure!(existing != directory || existing.read_dir()?.next().is_none(), "it is not empty");
+    ensure!(
+        existing != directory || existing.read_dir()?.next().is_none(),
+        "the directory is not empty"
+    );
     Ok(rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)?)
 }
 
@@ -128,7 +141,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Records a problem, unless an interrupt has caused it.
+    /// Records a problem, unless it was caused by an interrupt.
     fn problem(&mut self, text: String) -> Result<()> {
         remote::check_interrupt()?;
         if !self.report.problems.contains(&text) {
@@ -227,10 +240,12 @@ impl Run<'_> {
         let mut agents = self.start(&Vec::from_iter(self.hosts), mode, Request::Start)?;
         agents.iter_mut().try_for_each(Agent::receive::<()>)?;
         let states = wait_until_connected(&mut agents)?;
-        let leader = states.iter().position(|state| state.leads).context("there is no leader")?;
+        let leader = states.iter().position(|state| state.leads).context(
+            "the benchmark cluster has no leader: check the network, or raise --election-timeout",
+        )?;
         if mode != Mode::Tcp && states.iter().any(|state| state.sends_messages_over_tcp) {
             self.problem(
-                "on this iWARP device only the log uses RDMA, and elections use TCP".into(),
+                "on this iWARP device, only log replication uses RDMA; elections use TCP".into(),
             )?;
         }
 
@@ -252,14 +267,14 @@ impl Run<'_> {
             agents[0].call::<()>(&Request::AwaitFailover)?;
             leader.send(&Request::Kill)?;
             let pause: Duration = agents[0].receive()?;
-            // This fails if the survivors have fallen back meanwhile.
+            // This fails if the surviving replicas have fallen back to TCP in the meantime.
             poll_states(&mut agents)?;
             self.report.failovers.push(Failover { mode, pause_us: pause.as_secs_f64() * 1e6 });
         }
         Ok(())
     }
 
-    /// Starts an agent on each host, and sends it its part in a new cluster.
+    /// Starts an agent on each host, and tells it which replica of the new cluster to run.
     fn start(
         &self,
         hosts: &[&Host],
@@ -290,7 +305,7 @@ fn poll_states(agents: &mut [Agent]) -> Result<Vec<State>> {
     agents.iter_mut().map(Agent::receive).collect()
 }
 
-/// Waits until the cluster runs in its mode, and two polls agree.
+/// Waits until the cluster uses the requested mode and two consecutive polls agree.
 fn wait_until_connected(agents: &mut [Agent]) -> Result<Vec<State>> {
     let deadline = Instant::now() + START_TIMEOUT;
     let mut previous = Vec::new();
@@ -301,7 +316,10 @@ fn wait_until_connected(agents: &mut [Agent]) -> Result<Vec<State>> {
             return Ok(states);
         }
         if Instant::now() >= deadline {
-            bail!("after {START_TIMEOUT:?}: {}", obstacle.unwrap_or("the links are not stable"));
+            bail!(
+                "the benchmark cluster is still not ready after {START_TIMEOUT:?}: {}",
+                obstacle.unwrap_or("the links are not stable")
+            );
         }
         previous = states;
     }

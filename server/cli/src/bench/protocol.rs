@@ -1,6 +1,9 @@
-//! The messages between `quorate bench` and its agents, one line of JSON each. Both sides are the
-//! same binary, so there are no versions.
-#![allow(missing_docs, reason = "it is public only for the agent, and the fields name their units")]
+//! The messages between `quorate bench` and its agents, encoded as one line of JSON each. Both
+//! sides run the same binary, so the protocol is not versioned.
+#![allow(
+    missing_docs,
+    reason = "only public for the agent, and the field names include their units"
+)]
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -8,7 +11,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Precedes a reply. An agent's other output is text for the report.
+/// Marks a line as a reply. Any other output from an agent is text for the report.
 pub(super) const REPLY_PREFIX: &str = "quorate-reply ";
 
 /// How a cluster replicates.
@@ -38,7 +41,7 @@ impl fmt::Display for Mode {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Replies with the hardware behind this address.
+    /// Replies with a description of the host and NIC that have this address.
     Describe(SocketAddr),
     /// Runs `quorate doctor` on one device, and replies with its summary.
     Doctor { device: String, quick: bool },
@@ -50,9 +53,10 @@ pub enum Request {
     State,
     /// Replies with a [`Sample`].
     Load(Load),
-    /// Replies twice: once commands commit, and with the pause once the leader has changed.
+    /// Replies once when commands commit, and again after the leader has changed, with the length
+    /// of the outage.
     AwaitFailover,
-    /// Ends the agent with `SIGKILL`.
+    /// Kills the agent with `SIGKILL`.
     Kill,
 }
 
@@ -103,7 +107,7 @@ impl Setup {
     }
 }
 
-/// What must not change during a measurement.
+/// The state that must stay the same during a measurement for the result to count.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct State {
     pub leads: bool,

@@ -1,5 +1,5 @@
-//! Runs copies of this binary on the hosts. Each process there exits when its standard input
-//! closes, so nothing is left behind even if this one is killed.
+//! Runs copies of this binary on the remote hosts. Each remote process exits when its standard
+//! input closes, so nothing is left behind even if the local process is killed.
 
 use super::BenchArgs;
 use super::protocol::{REPLY_PREFIX, Request};
@@ -15,16 +15,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// The longest request is the conformance suite on an emulated device.
+/// Long enough for the slowest request, which is the conformance suite on an emulated device.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(600);
-/// How often the operator is told which host is slow.
+/// How often to tell the operator which host we are still waiting for.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 const INTERRUPT_CHECK: Duration = Duration::from_millis(100);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Makes a signal fail the current request, so that the hosts are clean when this process exits.
+/// Makes a signal fail the current request instead of killing us, so that we clean up the hosts
+/// before exiting.
 pub(super) fn catch_interrupts() -> Result<()> {
     let on_signal = || {
         IS_INTERRUPTED.store(true, Ordering::Relaxed);
@@ -48,9 +49,12 @@ fn parse_hosts(hosts: &[String], port: u16) -> Result<Vec<(&str, SocketAddr)>> {
         let (destination, name) = host.rsplit_once('=').unwrap_or((host, without_user));
         let address = (name, port).to_socket_addrs().ok().and_then(|mut all| all.next());
         let Some(address) = address.filter(|_| !destination.is_empty()) else {
-            bail!("cannot resolve '{host}': name a host as 10.0.0.1 or root@node1=10.0.0.1");
+            bail!("cannot resolve '{host}': specify a host like 10.0.0.1 or root@node1=10.0.0.1");
         };
-        ensure!(parsed.iter().all(|(_, other)| *other != address), "{name} is named twice");
+        ensure!(
+            parsed.iter().all(|(_, other)| *other != address),
+            "the host {name} is listed twice: give each host only once"
+        );
         parsed.push((destination, address));
     }
     Ok(parsed)
@@ -148,7 +152,7 @@ pub(super) struct Agent {
 
 impl Agent {
     fn start(ssh: Option<&str>, destination: &str, script: &str) -> Result<Self> {
-        // The login shell may have another syntax.
+        // Run the script with `sh`, because the login shell may use a different syntax.
         let remote = format!("exec sh -c {}", quoted(Path::new(script)));
         let mut command = Command::new("sh");
         match ssh {
@@ -157,7 +161,8 @@ impl Agent {
             }
             None => command.args(["-c", &format!("{remote} 2>&1")]),
         };
-        // Ctrl-C must not reach SSH, whose exit shows that the host has cleaned up.
+        // Keep Ctrl-C away from SSH, because we wait for it to exit to know that the host has
+        // cleaned up.
         command.process_group(0);
         let mut ssh = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
 
@@ -192,7 +197,11 @@ impl Agent {
                 notice_after += NOTICE_INTERVAL;
             }
         }
-        bail!("{}: no reply for {REPLY_TIMEOUT:?}", self.destination)
+        bail!(
+            "{} did not reply within {REPLY_TIMEOUT:?}: check that the host is still up and \
+             reachable",
+            self.destination
+        )
     }
 
     pub(super) fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T> {
@@ -214,7 +223,7 @@ impl Agent {
                 Err(RecvTimeoutError::Disconnected) => {
                     let status = self.ssh.wait()?;
                     bail!(
-                        "{}: the process has exited ({status}). {}",
+                        "{}: the process exited unexpectedly ({status}). {}",
                         self.destination,
                         self.output()
                     )
@@ -228,14 +237,14 @@ impl Agent {
         }
     }
 
-    /// What the process has printed during the last request.
+    /// The process's output during the last request.
     pub(super) fn output(&self) -> String {
         self.output.join("\n")
     }
 }
 
 impl Drop for Agent {
-    /// Waits for the end of the remote process, whose successor needs its ports.
+    /// Waits for the remote process to exit, because the next one needs the same ports.
     fn drop(&mut self) {
         drop(self.ssh.stdin.take());
         let deadline = Instant::now() + EXIT_TIMEOUT;

@@ -1,4 +1,4 @@
-//! The report: a Markdown page, its plots, and all samples as JSON.
+//! Writes the benchmark report: a Markdown page, its plots, and all samples as JSON.
 
 use super::hardware::{Machine, Nic};
 use super::plot::{self, Row};
@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Polling needs a core each for the replica, the load and the kernel.
+/// Polling needs one core each for the replica, the load generator and the kernel.
 const CORES_PER_REPLICA: usize = 3;
 
 #[derive(Default, Serialize)]
@@ -166,8 +166,9 @@ impl Report {
             "Written by `quorate bench` {} at {}.\n\n\
              - The durability is `{}`, the election timeout is {:?}, and the state machine does \
              nothing.\n\
-             - Each measurement takes {:?}. Rounds: {}, with the transports interleaved.\n\
-             - Tables show medians across rounds, and [samples.json](samples.json) has each one.\n",
+             - Each measurement takes {:?}. The transports are interleaved over {} round(s).\n\
+             - Tables show medians across rounds, and [samples.json](samples.json) has the \
+             individual samples.\n",
             env!("CARGO_PKG_VERSION"),
             self.date,
             args.durability,
@@ -183,9 +184,13 @@ impl Report {
             (args.quick && !self.is_local, "**The conformance suite was skipped.**"),
             (
                 !self.is_local && !self.measurements.iter().any(|it| it.mode == Mode::PassiveRdma),
-                "Passive followers need durability `memory` and a passed fence test.",
+                "Passive followers were not measured. They need durability `memory` and a device \
+                 that has passed the fence test.",
             ),
-            (self.machines.len() == 2, "Two replicas cannot fail over, so that was not timed."),
+            (
+                self.machines.len() == 2,
+                "Failover was not measured, because a cluster of two replicas cannot fail over.",
+            ),
         ];
         text.extend(notes.iter().filter(|it| it.0).map(|(_, note)| format!("- {note}\n")));
         text.extend(args.traffic_class.map(|class| format!("- The traffic class is {class}.\n")));
@@ -233,7 +238,8 @@ impl Report {
         Section {
             file: "latency.svg",
             title: "Commit latency",
-            explanation: "From `Handle::propose` at the leader to the reply, one command at a time.",
+            explanation: "Time from `Handle::propose` on the leader until the reply, with one command in \
+                 flight.",
             columns: ["p50", "p99"],
             label: time,
             detail: "samples",
@@ -255,7 +261,8 @@ impl Report {
         Section {
             file: "throughput.svg",
             title: "Throughput",
-            explanation: "Committed payload, with 1024, 256 and 8 commands in flight by size.",
+            explanation: "Committed payload per second, with 1024, 256 and 8 commands in flight, from the \
+                 smallest size to the largest.",
             columns: ["median", "best round"],
             label: |kilobytes| scaled(kilobytes, ["kB/s", "MB/s", "GB/s"]),
             detail: "commands/s",
@@ -276,9 +283,11 @@ impl Report {
         Section {
             file: "failover.svg",
             title: "Failover",
-            explanation: "The longest gap between two replies at a follower when the leader is \
-                          killed. Its kernel closes\nthe connections, so no timer runs. Losing a \
-                          whole host takes an election timeout instead.",
+            explanation: "The longest gap between two replies on a follower when the leader's process is \
+                 killed. The leader's\n\
+                 kernel closes its connections, so the followers notice without waiting for a \
+                 timeout. If the whole\n\
+                 host fails, they have to wait for an election timeout instead.",
             columns: ["median", "maximum"],
             label: time,
             detail: "kills",

@@ -1,12 +1,12 @@
-//! Where the configuration file is, and what its paths are relative to.
+//! Locates the configuration file and resolves the paths in it.
 //!
-//! Paths are relative to the file, so that a directory from `quorate setup` works both where it was
-//! written and in `/etc/quorate`.
+//! Relative paths are resolved against the file's directory, so the output of `quorate setup` works
+//! both in place and after it is copied to `/etc/quorate`.
 
 use super::Config;
 use std::path::{Path, PathBuf};
 
-/// Environment variable with the configuration file for commands that name none.
+/// Environment variable that sets the default configuration file.
 pub const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";
 /// The configuration file of the packaged service.
 pub const PACKAGED_CONFIG: &str = "/etc/quorate/replica.toml";
@@ -45,9 +45,9 @@ impl Config {
     }
 }
 
-/// Where a replica that is configured in `base` keeps its data by default.
+/// The default data location for a replica whose configuration file is in `base`.
 fn state_directory(base: &Path) -> PathBuf {
-    // Every spelling of the path must lead to the same data.
+    // Canonicalize, so that every way of writing the path leads to the same data directory.
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     match real(base).strip_prefix(real(Path::new(PACKAGED_CONFIG_DIRECTORY))) {
         Ok(below) => Path::new(PACKAGED_STATE_DIRECTORY).join(below),

@@ -1,4 +1,4 @@
-//! The memory of a replica, and the default limit for its data.
+//! Works out how much memory a replica may use, and derives the default limit for its data set.
 
 use crate::config::{CONNECTIONS_MAX, Config};
 use quorate_resp::BufferScale;
@@ -8,27 +8,29 @@ use std::path::Path;
 
 /// Address space that a replica uses without data: its log, buffers and threads.
 const ADDRESS_SPACE_BYTES: u64 = 768 << 20;
-/// Memory without any information about the machine.
+/// The amount of memory to assume if we can't find out.
 const UNKNOWN_BYTES: u64 = 2 << 30;
 
-/// The most that the queues and buffers of a replica of three hold together, with default limits:
-/// a fixed part, and one that shrinks on a small machine. `docs/memory.md` has the sum.
+/// The worst-case total of all queues and buffers in a three-replica cluster with default limits.
+/// It has a fixed part and a part that is scaled down on small hosts. `docs/reference/limits.md`
+/// has the breakdown.
 const FIXED_BYTES: u64 = 360 << 20;
 const SCALED_BYTES: usize = 1920 << 20;
-/// What each connection beyond the default number adds.
+/// Extra memory for each connection above the default connection limit.
 const CONNECTION_BYTES: u64 = 64 << 10;
 
-/// The limit for the data, if a replica may use `bytes`: the formula of `docs/memory.md`, solved
-/// for `memory_max`. Where the buffers alone would not fit, it assumes that they are not all full.
+/// The data limit for a replica that may use `bytes` of memory. This is the formula in
+/// `docs/reference/limits.md`, solved for `memory_max`. If the buffers alone would not fit, we
+/// assume that they are never all full at once.
 fn limit_within(bytes: u64, connections: Option<usize>) -> u64 {
     let scale = BufferScale::new(bytes);
     let further = connections.unwrap_or(0).saturating_sub(scale.of(CONNECTIONS_MAX));
     let buffers = FIXED_BYTES + scale.of(SCALED_BYTES) as u64 + CONNECTION_BYTES * further as u64;
-    // Three copies of the data up to its ceiling, which is a sixteenth above the limit.
+    // Allow for three copies of the data at its hard limit, which is 1/16 above the soft limit.
     (bytes.saturating_sub(buffers) / (3 * 17) * 16).max(bytes / 8)
 }
 
-/// The limit for the data of a new cluster, in bytes; 0 for none.
+/// The data limit for a new cluster, in bytes; 0 for no limit.
 #[must_use]
 pub fn memory_max(config: &Config) -> u64 {
     let bytes = config.limits.memory_bytes.unwrap_or_else(|| available_bytes(1));
@@ -43,28 +45,28 @@ pub fn capacity(config: &Config) -> u64 {
     (bytes.saturating_sub(FIXED_BYTES) / 17 * 16).max(bytes / 2)
 }
 
-/// The memory for each of `replicas` on this machine.
+/// The memory available to each replica if `replicas` of them share this host.
 #[must_use]
 pub fn available_bytes(replicas: u64) -> u64 {
     let address_space = getrlimit(Resource::As).current;
     let limits = [
         machine_bytes().map(|bytes| bytes / replicas),
-        control_group_bytes().map(|bytes| bytes / replicas),
+        cgroup_bytes().map(|bytes| bytes / replicas),
         address_space.map(|bytes| bytes.saturating_sub(ADDRESS_SPACE_BYTES)),
     ];
     limits.into_iter().flatten().min().unwrap_or(UNKNOWN_BYTES)
 }
 
-/// `MemTotal` of proc_meminfo(5).
+/// `MemTotal` from proc_meminfo(5).
 fn machine_bytes() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kilobytes| kilobytes * 1024)
 }
 
-/// The lowest limit of the control groups of this process and their parents (cgroups(7), versions 1
-/// and 2). In a container the own group is the root of the mount.
-fn control_group_bytes() -> Option<u64> {
+/// The lowest memory limit among this process's cgroups and their ancestors (cgroups(7), v1 and
+/// v2). Inside a container, our own cgroup is the root of the mount.
+fn cgroup_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let limits = groups.lines().filter_map(|line| {
         let (root, file, path) = match line.split_once(':')?.1.split_once(':')? {
@@ -91,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn default_solves_the_formula_and_leaves_room_on_a_small_machine() {
+    fn default_solves_the_formula_and_leaves_headroom_on_a_small_machine() {
         let mebibytes =
             [1, 4, 8, 16, 64].map(|gibibytes| limit_within(gibibytes << 30, None) >> 20);
         assert_eq!(mebibytes, [158, 971, 2_055, 4_424, 19_845]);

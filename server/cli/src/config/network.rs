@@ -1,9 +1,9 @@
-//! The network between replicas that a configuration describes.
+//! Sets up the network between replicas from a configuration.
 
 use super::{Config, RdmaConfig, TransportKind};
 use quorate::{Builder, Replica};
 
-/// A replica with the network of the configuration.
+/// Returns a replica builder with the network settings from `config`.
 pub fn network(config: &Config) -> Builder {
     let builder = Replica::builder(config.replica.node);
     let mut builder = replicate_over(builder, config.replica.transport, &config.rdma);
@@ -17,7 +17,7 @@ pub fn network(config: &Config) -> Builder {
     builder
 }
 
-/// Selects the transport between replicas, which [`crate::config::check_transport`] has accepted.
+/// Selects the transport between replicas. It must have passed [`crate::config::check_transport`].
 fn replicate_over(builder: Builder, transport: TransportKind, _rdma: &RdmaConfig) -> Builder {
     match transport {
         #[cfg(feature = "rdma")]
@@ -28,9 +28,9 @@ fn replicate_over(builder: Builder, transport: TransportKind, _rdma: &RdmaConfig
     }
 }
 
-/// The file that all replicas of this user share. Its name has the PID namespace, since processes
-/// of another one, such as a container, cannot be reached. It also has the version of the layout,
-/// since the file outlasts an upgrade; replicas with different files use TCP.
+/// The file shared by all of this user's replicas. Its name includes the PID namespace, because we
+/// can't reach processes in another namespace, such as a container. It also includes the layout
+/// version, because the file survives upgrades. Replicas that end up with different files use TCP.
 #[cfg(feature = "shm")]
 fn shared_memory_file() -> std::path::PathBuf {
     use std::os::unix::fs::MetadataExt;

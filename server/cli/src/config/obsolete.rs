@@ -1,4 +1,5 @@
-//! Keys that were renamed or removed, so that an old file gets an error that says what to write.
+//! Recognizes renamed and removed keys, so that an old configuration file gets an error that says
+//! what to write instead.
 
 use toml::Table;
 
@@ -27,12 +28,18 @@ const CHANGES: &[(&str, Change)] = &[
     ("limits.batch_bytes_max", Moved("unstable.batch_bytes_max")),
     ("limits.window_bytes_max", Moved("unstable.window_bytes_max")),
     ("limits.cache_bytes_max", Removed("the cache size is derived from limits.memory_bytes")),
-    ("limits.slow_writes_for_catch_up", Removed("the leader always lets a replica catch up")),
+    (
+        "limits.slow_writes_for_catch_up",
+        Removed("the leader now always lets a lagging replica catch up"),
+    ),
     ("rdma.stall_ms", Duration("rdma.stall_timeout", "ms")),
     ("checkpoints.slots", Moved("unstable.checkpoint_slots")),
     (
         "checkpoints.interval_s",
-        Removed("checkpoints are at least hourly; checkpoints.replay_time bounds the restart time"),
+        Removed(
+            "a checkpoint is taken at least hourly, and checkpoints.replay_time bounds the \
+             restart time",
+        ),
     ),
     ("checkpoints.replay_s", Duration("checkpoints.replay_time", "s")),
     ("checkpoints.log_tail_bytes", Removed("the log tail is derived from checkpoints.log_bytes")),
@@ -44,7 +51,9 @@ pub(super) fn instructions(file: &Table) -> Vec<String> {
         let (table, key) = old.split_once('.')?;
         let value = file.get(table)?.get(key)?;
         let (new, value) = match change {
-            Removed(instead) => return Some(format!("{old} was removed, so delete it: {instead}")),
+            Removed(instead) => {
+                return Some(format!("{old} no longer exists, so delete it ({instead})"));
+            }
             Duration(new, unit) if !value.is_str() => (new, format!("\"{value}{unit}\"")),
             Duration(new, _) | Moved(new) => (new, value.to_string()),
         };

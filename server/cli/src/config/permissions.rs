@@ -1,4 +1,4 @@
-//! Checks who can read the files that a configuration names.
+//! Checks the permissions of the files that a configuration refers to.
 
 use super::Config;
 use crate::shell::quoted;
@@ -17,13 +17,13 @@ fn is_open_to_everybody(file: &Path) -> bool {
 }
 
 fn open_to_everybody(file: &Path) -> String {
-    format!("every user of this machine has access to {0}: run `chmod o= {0}`", quoted(file))
+    format!("{0} is accessible to every user on this host: run `chmod o= {0}`", quoted(file))
 }
 
-/// Fails if the mode of a private key gives access to every user.
+/// Checks that no private key is accessible to every user.
 ///
 /// # Errors
-/// The file, and the command that fixes it.
+/// If one is. The message gives the file and the command that fixes it.
 pub fn check_keys_are_private(config: &Config) -> Result<()> {
     let mut keys = [&config.replica.tls_key, &config.client.tls_key].into_iter().flatten();
     match keys.find(|key| is_open_to_everybody(key)) {
@@ -32,7 +32,7 @@ pub fn check_keys_are_private(config: &Config) -> Result<()> {
     }
 }
 
-/// Logs a warning for each other file with credentials whose mode gives access to every user.
+/// Logs a warning for every other credentials file that is accessible to every user.
 pub fn warn_about_open_credentials(config: &Config) {
     let Config { replica, client, .. } = config;
     let files = [&replica.secret_file, &client.users, &client.admin_login_file];
@@ -41,14 +41,14 @@ pub fn warn_about_open_credentials(config: &Config) {
     }
 }
 
-/// Checks that the service can read `config_file` and the files that it names.
+/// Checks that the service can read `config_file` and the files that it refers to.
 ///
-/// Root can read everything, so a check by root says nothing about the service. We take the owner
-/// of the data directory for the service's user, and open the files as that user. For any other
+/// Root can read everything, so a check by root says nothing about the service. We assume that the
+/// service runs as the owner of the data directory, and open the files as that user. For any other
 /// caller, this function does nothing.
 ///
 /// # Errors
-/// The unreadable files, and the commands that fix them.
+/// If any file is unreadable. The message lists the files and the commands that fix them.
 pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()> {
     let Config { replica, client, .. } = config;
     check_data_owner(&replica.directory)?;
@@ -65,20 +65,25 @@ pub fn check_service_can_read(config_file: &Path, config: &Config) -> Result<()>
     let (user, group) = (owner.uid(), owner.gid());
     // On Linux each thread has its own credentials.
     let unreadable = std::thread::spawn(move || unreadable_by(user, group, files)).join();
-    let unreadable = unreadable.map_err(|_| anyhow!("cannot check the file permissions"))?;
+    let unreadable = unreadable.map_err(|_| {
+        anyhow!(
+            "cannot check the file permissions because the checking thread panicked; please report \
+         this bug"
+        )
+    })?;
     let Some(unreadable) = unreadable.filter(|files| !files.is_empty()) else { return Ok(()) };
     let directories: BTreeSet<_> = unreadable.iter().filter_map(|file| file.parent()).collect();
     let directories = directories.into_iter().map(quoted).collect::<Vec<_>>().join(" ");
     let files = unreadable.iter().map(|file| quoted(file)).collect::<Vec<_>>().join(" ");
     bail!(
-        "the service cannot read {files}. It runs as user {user}, the owner of {}. To fix that:\n  \
-         chgrp {group} {directories} {files}\n  chmod g+rX {directories} {files}",
+        "the service cannot read {files}, because it runs as user {user} (the owner of {}). To \
+         fix this, run:\n  chgrp {group} {directories} {files}\n  chmod g+rX {directories} {files}",
         data.display()
     )
 }
 
-/// Fails if root owns the data directory, but the service owns its parent. A restore by root leaves
-/// it like that.
+/// Fails if root owns the data directory but the service owns its parent, which is what happens
+/// when root runs a restore.
 fn check_data_owner(directory: &Path) -> Result<()> {
     let owner = |path: &Path| path.metadata().ok().map(|metadata| metadata.uid());
     let is_packaged = directory.starts_with(super::location::PACKAGED_STATE_DIRECTORY);
@@ -93,7 +98,8 @@ fn check_data_owner(directory: &Path) -> Result<()> {
     }
 }
 
-/// Changes the user of the calling thread for good. Returns `None` if that is not permitted.
+/// Permanently switches the calling thread to `user` and returns the files that it cannot open.
+/// Returns `None` if switching is not permitted.
 fn unreadable_by(user: u32, group: u32, files: Vec<PathBuf>) -> Option<BTreeSet<PathBuf>> {
     // Keys often belong to a supplementary group such as ssl-cert.
     let listed = Command::new("id").args(["-G", &user.to_string()]).output();

@@ -1,4 +1,4 @@
-//! Files that are accepted, and the errors of the others.
+//! Tests of valid configuration files, and of the errors for invalid ones.
 
 use super::*;
 
@@ -48,7 +48,7 @@ fn misspelt_key_is_rejected_with_the_nearest_one() {
 }
 
 #[test]
-fn a_negative_dedicated_core_counts_from_the_last_permitted_processor() {
+fn a_negative_dedicated_core_counts_from_the_last_permitted_cpu() {
     let own = rustix::thread::sched_getcpu();
     let mut only = CpuSet::new();
     only.set(own);
@@ -58,7 +58,7 @@ fn a_negative_dedicated_core_counts_from_the_last_permitted_processor() {
     config.replica.dedicated_core = Some(-1);
     assert_eq!(config.node_options().dedicated_core, Some(own));
     config.replica.dedicated_core = Some(-2);
-    assert!(config.check().unwrap_err().to_string().contains("fewer processors"));
+    assert!(config.check().unwrap_err().to_string().contains("does not have that many CPUs"));
 }
 
 fn parse_with(keys: &str) -> Result<Config> {
@@ -122,7 +122,7 @@ fn inconsistent_values_are_rejected() {
     let text = MINIMAL.replace("directory =", "durability = \"disk\"\ndirectory =");
     assert!(Config::parse(&text).unwrap_err().to_string().contains("`disk`"));
     let text = format!("{MINIMAL}\n[timers]\nheartbeat = '100ms'\n");
-    assert!(of(&text).contains("three heartbeats"));
+    assert!(of(&text).contains("three times the heartbeat"));
     let text = format!("{MINIMAL}\n[client]\non_follower = \"drop\"\n");
     assert!(Config::parse(&text).unwrap_err().to_string().contains("redirect"));
     let text = format!("{MINIMAL}\n[rdma]\nstall_timeout = '49ms'\n");
@@ -181,8 +181,7 @@ fn passive_followers_require_rdma_and_memory_durability() {
 
 #[test]
 fn documented_example_parses() {
-    let page = include_str!("../../../../docs/configuration.md");
-    let rows = page.lines().chain(include_str!("../../../../docs/tuning.md").lines());
+    let page = include_str!("../../../../docs/reference/configuration.md");
     let example = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
     let config = Config::parse(example).unwrap();
     assert!(config.check().unwrap_err().to_string().contains("[rdma] has no effect"));
@@ -231,15 +230,15 @@ fn documented_example_parses() {
     let ReplicaConfig { directory, listen_peer, .. } = replica.clone();
     assert_eq!(replica, ReplicaConfig { directory, listen_peer, ..minimal });
 
-    // The example and the tables have every key, with the same defaults.
+    // Every key is in the example and has an entry in the reference, with the same default.
     let tables =
         ["replica", "client", "metrics", "timers", "limits", "rdma", "checkpoints", "unstable"];
-    // A copy of the example must not hold back the protocol version of a cluster, occupy a core,
-    // or admit clients without TLS.
+    // Someone who copies the example must not end up pinning the protocol version, occupying a
+    // core, or admitting clients without TLS.
     let is_in_example =
         |key: &String| !["protocol_max", "dedicated_core", "listen_rdma"].contains(&&**key);
-    assert!(page.contains("\n| `listen_rdma` |"));
-    assert!(page.contains("\n| `dedicated_core` |"));
+    assert!(page.contains("\n- **`listen_rdma`**"));
+    assert!(page.contains("\n- **`dedicated_core`**"));
     let keys = tables
         .into_iter()
         .flat_map(|table| suggestion::known_keys(&format!("[{table}]")))
@@ -247,17 +246,20 @@ fn documented_example_parses() {
     for key in keys {
         let line = example.lines().find_map(|line| line.strip_prefix(&format!("{key} = ")));
         let value = line.unwrap_or_else(|| panic!("`{key}` is not in the example"));
-        let row = rows.clone().find(|line| line.starts_with(&format!("| `{key}` |")));
-        let row = row.unwrap_or_else(|| panic!("`{key}` is in no table"));
+        let name = format!("**`{key}`**");
+        let entry = page.lines().find(|line| line.starts_with("- ") && line.contains(&name));
+        let entry = entry.unwrap_or_else(|| panic!("`{key}` has no entry in the reference"));
 
         let value = value.split_whitespace().next().unwrap().trim_matches('"');
-        let default = row.split(" | ").nth(2).unwrap_or_default().replace([',', ' '], "");
+        let default = entry.split("Default: ").nth(1);
+        assert!(default.is_some() || entry.contains("Required"), "`{key}` has no default");
+        let default = default.unwrap_or_default().replace([',', ' '], "");
         if default.starts_with(|first: char| first.is_ascii_digit()) {
             let rest =
                 default.strip_prefix(value).filter(|rest| !rest.starts_with(char::is_numeric));
             assert!(
                 rest.is_some(),
-                "`{key}` is {value} in the example, but {default} in its table"
+                "`{key}` is {value} in the example, but {default} in its entry"
             );
         }
     }

@@ -45,7 +45,8 @@ pub(super) mod size {
     }
 }
 
-/// A string with a unit. Only 0 needs none, because any other bare number would be ambiguous.
+/// A string with a unit. Only 0 may omit the unit, because any other bare number would be
+/// ambiguous.
 pub(super) mod duration {
     use super::*;
     use std::time::Duration;

@@ -1,4 +1,5 @@
-//! `quorate doctor`: which transports and durabilities this machine supports, and what others need.
+//! `quorate doctor`: checks which transports and storage backends work on this host, and what is
+//! missing for the rest.
 
 use crate::arguments::DoctorArgs;
 #[cfg(feature = "rdma")]
@@ -12,13 +13,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Clock readings for the measurement of its resolution.
+/// How many times to read the clock when measuring its resolution.
 const READINGS: usize = 20_000;
 /// The fsync measurement ends after this many writes, or after this time.
 const FSYNC_SAMPLES: usize = 50;
 const FSYNC_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The lines of the output, which are printed at once.
+/// The output so far. Each line is also printed immediately.
 #[derive(Debug, Default)]
 struct Findings(Vec<String>);
 
@@ -41,7 +42,7 @@ impl Findings {
     }
 }
 
-/// The results that other programs act on.
+/// The results in a form that `quorate bench` can use.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct Summary {
     /// Whether a device has passed the fence test.
@@ -54,7 +55,7 @@ pub struct Summary {
 /// Prints one line per check, and a summary.
 ///
 /// # Errors
-/// A file or directory that the arguments name cannot be used.
+/// If a file or directory given in `args` cannot be used.
 pub fn examine(args: &DoctorArgs) -> Result<Summary> {
     let mut found = Findings::default();
     found.line(format!("quorate {} on {}", env!("CARGO_PKG_VERSION"), system()));
@@ -66,7 +67,7 @@ pub fn examine(args: &DoctorArgs) -> Result<Summary> {
     Ok(summary)
 }
 
-/// Kernel and processor architecture.
+/// The kernel version and CPU architecture.
 pub(crate) fn system() -> String {
     let system = rustix::system::uname();
     let text = |part: &std::ffi::CStr| part.to_string_lossy().into_owned();
@@ -79,7 +80,8 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
     let data = config.iter().flat_map(|it| it.replica.directory.ancestors()).find(|it| it.is_dir());
     let media = media(args.dir.as_deref().or(data), found)?;
     clock(found);
-    // Naming a device asks for RDMA, so a dead or mistyped NIC must not pass.
+    // Passing `--device` implies that RDMA is required, so a dead or mistyped NIC must fail the
+    // check.
     let of_device = args.device.as_ref().map(|_| TransportKind::Rdma);
     let wanted =
         args.transport.or(of_device).or(config.as_ref().map(|config| config.replica.transport));
@@ -122,7 +124,8 @@ fn join(words: &[String]) -> String {
     words.join(", ")
 }
 
-/// Opens each medium in a temporary directory within `parent`. Returns those that work.
+/// Tries each storage backend in a temporary directory under `parent`, and returns the ones that
+/// work.
 fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_path_buf);
     let scratch = parent.join(format!("quorate-doctor-{}", std::process::id()));
@@ -139,16 +142,10 @@ fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
     ];
     let mut supported = Vec::new();
     for (kind, result) in results {
-        let survives = match kind {
-            MediumKind::Memory => "no restart".to_string(),
-            _ => kind.durability().to_string(),
-        };
+        let guarantee = kind.durability().guarantee();
         match result {
             Ok(()) => {
-                found.good(&format!(
-                    "durability {kind} in {}: survives {survives}",
-                    parent.display()
-                ));
+                found.good(&format!("durability {kind} in {}: {guarantee}", parent.display()));
                 supported.push(kind.to_string());
             }
             Err(error) => found.bad(&format!(
@@ -173,8 +170,8 @@ fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
     Ok(supported)
 }
 
-/// Times small durable writes to allocated blocks, as the log makes them. Returns at least one
-/// time, in ascending order.
+/// Times small durable writes to preallocated blocks, which is how the log writes. Returns at least
+/// one sample, sorted in ascending order.
 fn fsync_times(path: &Path) -> std::io::Result<Vec<Duration>> {
     const BLOCK_BYTES: usize = 4096;
     let file = std::fs::File::create(path)?;
@@ -222,7 +219,7 @@ fn clock(found: &mut Findings) {
     if step < Duration::from_millis(1) {
         found.good(&text);
     } else {
-        found.bad(&format!("{text}: too coarse for leases, keep lease = 0"));
+        found.bad(&format!("{text}: too coarse for leases, so leave timers.lease at 0"));
     }
 }
 
@@ -236,7 +233,9 @@ fn selection(file: &Path, config: &Config, found: &mut Findings) -> Result<Optio
         let selected = quorate_transport_rdma::diagnosis::selection(&options);
         match &selected {
             Ok(selected) => found.good(&format!("{name}: selects {selected}")),
-            Err(error) => found.bad(&format!("{name}: selects no RDMA device: {error}")),
+            Err(error) => {
+                found.bad(&format!("{name}: no RDMA device matches this configuration: {error}"))
+            }
         }
         let device = selected.as_ref().ok().and_then(|text| text.split(' ').next());
         return Ok(Some(format!("rdma on {}", device.unwrap_or("the configured device"))));
@@ -270,7 +269,7 @@ fn transports(args: &DoctorArgs, found: &mut Findings) -> (Vec<String>, Result<S
         (None, false) if args.quick => {
             Err(anyhow!("the fence test was skipped: run without --quick"))
         }
-        (None, false) => Err(anyhow!("iWARP devices cannot have them")),
+        (None, false) => Err(anyhow!("iWARP devices do not support them")),
     };
     (supported, passive, diagnosis.failed.is_empty())
 }

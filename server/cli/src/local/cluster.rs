@@ -23,15 +23,17 @@ use std::time::{Duration, Instant};
 
 /// Interval between updates of the status line.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
-/// A problem is reported after this time. Starts and elections cause shorter ones.
+/// A problem is reported only once it has lasted this long, because startups and elections cause
+/// brief ones.
 const PROBLEM_DELAY: Duration = Duration::from_secs(5);
-/// Maximum length of the status line: a terminal overwrites only the last line of a wrapped text.
+/// Maximum length of the status line. If it wrapped, the terminal would overwrite only its last
+/// row.
 const LINE_COLUMNS: usize = 79;
 
 /// Runs the command until it is interrupted.
 ///
 /// # Errors
-/// What prevented the start of the cluster, and what to do. Nothing remains of a new cluster then.
+/// If the cluster cannot start. If it was a new cluster, its files are removed again.
 pub fn run(args: &ClusterArgs, log_filter: &str) -> Result<ExitCode> {
     if std::env::var_os(CA_VARIABLE).is_some() {
         bail!("{CA_VARIABLE} is set, but a local cluster does not use TLS: unset the variable");
@@ -57,7 +59,7 @@ fn run_in(
     if locked.is_new {
         locked.request_init()?;
     }
-    // No replica of an earlier cluster has a secret that does not exist yet.
+    // If the secret does not exist yet, no replica from an earlier cluster can have it.
     let has_secret = directory.join(Manifest::SECRET_FILE_NAME).exists();
     let grace = if has_secret { Grace::Wait } else { Grace::Skip };
     Manifest::create_secret(directory)?;
@@ -65,12 +67,12 @@ fn run_in(
     manifest.write(directory)?;
     print_overview(&manifest, directory, &cluster)?;
 
-    // With `memory` the cluster has ended with the last run of this command.
+    // With `memory` durability, the previous cluster was lost when this command last exited.
     let is_volatile = manifest.durability == MediumKind::Memory;
     let mut needs_init = locked.needs_init() || is_volatile;
     let mut display = Display::default();
     while !interrupted.load(Ordering::Acquire) {
-        // What prevents the cluster appears among the problems of the replicas.
+        // We can ignore a failure here, because the replicas report its cause as a problem.
         if needs_init
             && let Ok(reply @ (InitReply::Created(_) | InitReply::Exists(_))) =
                 init::request(&manifest.client_address(1), grace)
@@ -78,7 +80,9 @@ fn run_in(
             locked.on_initialized()?;
             needs_init = false;
             if is_volatile && matches!(reply, InitReply::Created(_)) {
-                display.line.interrupt("this is a new, empty cluster: `memory` keeps no data");
+                display.line.interrupt(
+                    "this is a new, empty cluster, because `memory` keeps no data across restarts",
+                );
             }
         }
         if !display.update(&manifest, &mut cluster) {
@@ -94,7 +98,7 @@ fn run_in(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The cluster in the directory, or a new one, with the options of the command line.
+/// Loads the cluster in `directory`, or describes a new one, and applies the command-line options.
 fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
     check_transport(args.transport).context("--transport")?;
 
@@ -132,7 +136,7 @@ fn check_matches(args: &ClusterArgs, existing: &Manifest, directory: &Path) -> R
         && *durability != existing.durability
     {
         bail!(
-            "the cluster in {directory} has the durability `{}`, not `{durability}`: omit \
+            "the cluster in {directory} uses durability `{}`, not `{durability}`: omit \
              --durability, or choose another directory with --dir",
             existing.durability
         );
@@ -154,14 +158,14 @@ fn print_overview(manifest: &Manifest, directory: &Path, cluster: &ClusterProces
             replica.id(),
         ));
     }
-    print(format_args!("an acknowledged write survives: {}\n", medium.durability()));
+    print(format_args!("durability: {}\n", medium.durability().guarantee()));
     print(format_args!("status page: {}\n", manifest.status_page_url()));
     let port = manifest.base_port;
     print(format_args!("try: redis-cli -p {port} set hello world   (Ctrl-C stops all)\n"));
     Ok(())
 }
 
-/// What the command has shown of the cluster's state.
+/// Tracks what we have printed about the cluster's state.
 #[derive(Default)]
 struct Display {
     line: StatusLine,
@@ -169,9 +173,9 @@ struct Display {
     has_answered: bool,
     /// Whether there was a leader.
     has_led: bool,
-    /// Exits of replicas that are not shown yet.
+    /// Replica exits that have not been printed yet.
     exits: Vec<String>,
-    /// Since when there has been a problem, and whether it was reported.
+    /// When the current problem started, and whether we have reported it.
     problem: Option<(Instant, bool)>,
 }
 
@@ -185,10 +189,11 @@ impl Display {
         }
 
         let polls = admin::poll(&manifest.client_addresses());
-        // A replica that was restarted by hand is no process of this cluster, but replies.
+        // A replica that was restarted by hand is not one of our child processes, but it still
+        // replies.
         let is_reachable = polls.iter().any(|poll| poll.reachable().is_some());
         self.has_answered |= is_reachable;
-        // If no replica starts, one error is enough: see `check_started`.
+        // If no replica starts at all, `check_started` prints a single error instead.
         if self.has_answered {
             for notice in self.exits.drain(..) {
                 self.line.interrupt(&notice);
@@ -208,11 +213,12 @@ impl Display {
         if self.has_answered {
             return Ok(());
         }
-        // The others fail for the same reason, or for the next one.
+        // Report only the first replica's error. The others most likely failed for the same or a
+        // related reason.
         bail!("no replica started: {}", last_error(&cluster.replicas[0].log));
     }
 
-    /// Reports problems that last, once.
+    /// Reports persistent problems, once each.
     fn report_problems(&mut self, polls: &[Poll]) {
         let reasons = polls.iter().filter_map(Poll::reachable).map(|status| {
             let problem = status.problem.as_ref()?.with_hint();
@@ -249,13 +255,13 @@ impl Display {
 }
 
 fn exit_notice(replica: &ReplicaProcess, exit: ExitStatus) -> String {
-    let program = std::env::current_exe().unwrap_or_else(|_| "quorate".into());
+    let binary = std::env::current_exe().unwrap_or_else(|_| "quorate".into());
     format!(
-        "replica {} (process {}) ended: {exit}. {}\n  restart it with: {} serve --config {}",
+        "replica {} (process {}) exited: {exit}. {}\n  restart it with: {} serve --config {}",
         replica.node,
         replica.id(),
         last_error(&replica.log),
-        quoted(&program),
+        quoted(&binary),
         quoted(&replica.config)
     )
 }
@@ -272,17 +278,18 @@ fn last_error(log: &Path) -> String {
             hint = format!(". {text}");
         }
     }
-    format!("Its log is {}", log.display())
+    format!("See its log at {}", log.display())
 }
 
-/// Writes to standard output, and ignores a closed pipe or a full disk: the replicas must continue.
-/// `println!` would panic.
+/// Writes to standard output. Unlike `println!`, it doesn't panic on a closed pipe or a full disk,
+/// because the replicas must keep running.
 fn print(text: std::fmt::Arguments<'_>) {
     let mut output = std::io::stdout().lock();
     let _ = output.write_fmt(text).and_then(|()| output.flush());
 }
 
-/// One line that a terminal overwrites. Other outputs get a new line when the state changes.
+/// A status line that is overwritten in place on a terminal. For other outputs, we print a new line
+/// whenever the state changes.
 struct StatusLine {
     terminal: bool,
     state: String,

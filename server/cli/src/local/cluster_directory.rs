@@ -1,4 +1,4 @@
-//! The directory of a local cluster: only one command uses it at a time.
+//! A local cluster's directory, locked so that only one command uses it at a time.
 
 use crate::local::manifest::Manifest;
 use anyhow::{Context, Result, bail};
@@ -6,14 +6,14 @@ use quorate_resp::files;
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
-/// A file that exists from the creation of the directory until that of its cluster. Empty logs
-/// cannot show this: they may be lost ones.
+/// A marker file that exists from when the directory is created until the cluster is initialized.
+/// We can't infer this from empty logs, because logs are also empty after they were lost.
 const NEW_FILE_NAME: &str = "new";
 
 /// A locked directory.
 #[derive(Debug)]
 pub struct ClusterDirectory {
-    /// Where it is.
+    /// The directory's path.
     pub path: PathBuf,
     /// Whether it contained no cluster when it was locked.
     pub(crate) is_new: bool,
@@ -36,10 +36,12 @@ impl ClusterDirectory {
 
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => bail!(
-                "a `quorate cluster` uses {}: choose another directory with --dir, or stop it",
+                "another `quorate cluster` is already using {}: stop it, or choose another \
+                 directory with --dir",
                 path.display()
             ),
-            // Some file systems have no locks. The logs detect a second replica there.
+            // Some file systems don't support locks. There we rely on each log to detect a second
+            // replica.
             Ok(()) | Err(TryLockError::Error(_)) => {}
         }
         let is_new = !path.join(Manifest::FILE_NAME).exists() && replicas(&path).is_empty();
@@ -53,7 +55,7 @@ impl ClusterDirectory {
         File::open(path).is_ok_and(is_locked)
     }
 
-    /// Records durably that the cluster of this directory is still to be created.
+    /// Records durably that this directory's cluster still has to be initialized.
     ///
     /// # Errors
     /// When the file cannot be written.
@@ -63,7 +65,7 @@ impl ClusterDirectory {
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Whether the cluster of this directory is still to be created.
+    /// Whether this directory's cluster still has to be initialized.
     pub(crate) fn needs_init(&self) -> bool {
         self.path.join(NEW_FILE_NAME).exists()
     }
@@ -90,7 +92,7 @@ impl ClusterDirectory {
             return;
         }
 
-        // What cannot be removed does not prevent the next start.
+        // Ignore errors, because leftovers don't prevent the next start.
         for home in replicas {
             let _ = fs::remove_dir_all(home);
         }

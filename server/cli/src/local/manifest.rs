@@ -1,4 +1,4 @@
-//! The description of a local cluster, in a file in its data directory.
+//! The manifest file that describes a local cluster, stored in its data directory.
 
 use crate::config::memory::available_bytes;
 use crate::config::{
@@ -30,7 +30,7 @@ pub struct Manifest {
     /// because a crash closes their connections.
     #[serde(skip)]
     pub quiesce: bool,
-    /// Timers of the protocol. Like `quiesce`, they are chosen again at each start.
+    /// Protocol timers. Like `quiesce`, they can change on every start.
     #[serde(skip)]
     pub timers: TimerConfig,
 }
@@ -53,14 +53,14 @@ impl Default for Manifest {
 impl Manifest {
     /// Name of the file.
     pub const FILE_NAME: &str = "cluster.toml";
-    /// Name of the file with the secret of the replicas.
+    /// Name of the file with the replicas' shared secret.
     pub const SECRET_FILE_NAME: &str = "secret";
     /// Default number of replicas.
     pub const REPLICAS: u16 = 3;
     /// Default client port of replica 1.
     pub const BASE_PORT: u16 = 7000;
 
-    /// Reads the manifest of `directory`; none if there is no cluster.
+    /// Reads the manifest in `directory`. Returns `None` if there is no cluster.
     ///
     /// # Errors
     /// When the file is unreadable or malformed.
@@ -74,7 +74,10 @@ impl Manifest {
             }
         };
         toml::from_str(&text).map(Some).with_context(|| {
-            format!("{} does not describe a cluster: choose another directory", path.display())
+            format!(
+                "{} is not a valid cluster manifest: choose another directory with --dir",
+                path.display()
+            )
         })
     }
 
@@ -194,13 +197,16 @@ impl Manifest {
 pub fn directory(chosen: Option<&Path>) -> Result<PathBuf> {
     if let Some(chosen) = chosen {
         // Replicas may run in another working directory.
-        return std::path::absolute(chosen).context("the directory's path is invalid");
+        return std::path::absolute(chosen).context("the path given with --dir is invalid");
     }
 
     // XDG Base Directory Specification: the user's data, or its default under the home directory.
     let named = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let data = named("XDG_DATA_HOME")
         .or_else(|| named("HOME").map(|home| home.join(".local/share")))
-        .context("there is no home directory for the data: use --dir DIR")?;
+        .context(
+            "cannot choose a default data directory because there is no home directory: use --dir \
+             DIR",
+        )?;
     Ok(data.join("quorate").join("cluster"))
 }

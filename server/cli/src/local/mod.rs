@@ -1,4 +1,4 @@
-//! `quorate cluster`: a cluster of processes on this machine.
+//! `quorate cluster`: runs a cluster of processes on this host.
 
 pub mod cluster;
 pub mod cluster_directory;

@@ -1,4 +1,4 @@
-//! The processes of a local cluster, one per replica.
+//! Starts and stops the processes of a local cluster, one per replica.
 
 use crate::local::manifest::Manifest;
 use anyhow::{Context, Result, bail};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// Replicas that have not stopped after this long are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between checks whether a process has ended.
+/// How often to check whether a process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The process of one replica.
@@ -26,12 +26,12 @@ pub struct ReplicaProcess {
 }
 
 impl ReplicaProcess {
-    /// `quorate serve` of this program, with its output in `log`.
+    /// Runs this binary's `serve` command, with its output redirected to `log`.
     fn spawn(node: u16, config: PathBuf, log: PathBuf, log_filter: &str) -> Result<Self> {
-        let program = std::env::current_exe().context("cannot find the path of this program")?;
+        let binary = std::env::current_exe().context("cannot find the path of this binary")?;
         let output = File::options().create(true).append(true).open(&log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
-        let child = Command::new(program)
+        let child = Command::new(binary)
             .args(["--log", log_filter, "serve", "--stop-with-stdin", "--config"])
             .arg(&config)
             .stdin(Stdio::piped())
@@ -48,13 +48,13 @@ impl ReplicaProcess {
         self.child.id()
     }
 
-    /// Whether the process has ended, as of the last call of [`Self::poll_exit`].
+    /// Whether the process had exited at the last call to [`Self::poll_exit`].
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.exit.is_some()
     }
 
-    /// The exit status, once: when the process has ended since the last call.
+    /// Returns the exit status if the process has exited since the last call.
     pub fn poll_exit(&mut self) -> Option<ExitStatus> {
         if self.exit.is_some() {
             return None;
@@ -106,13 +106,13 @@ impl ClusterProcesses {
     /// Kills a replica, as `kill -9` does.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If the signal cannot be sent.
     pub fn kill(&mut self, node: u16) -> Result<()> {
         let replica = &mut self.replicas[usize::from(node) - 1];
         replica.kill().with_context(|| format!("cannot kill replica {node}"))
     }
 
-    /// Restarts a replica that has ended.
+    /// Restarts a replica that has exited.
     ///
     /// # Errors
     /// See [`ClusterProcesses::start`].
@@ -136,7 +136,7 @@ impl ClusterProcesses {
             while !replica.has_ended() {
                 replica.poll_exit();
                 if !replica.has_ended() && Instant::now() > deadline {
-                    // An error means that it has ended in the meantime.
+                    // An error means that the process has already exited.
                     let _ = replica.kill();
                     break;
                 }

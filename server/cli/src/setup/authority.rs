@@ -9,13 +9,14 @@ use sha2::{Digest, Sha256};
 use std::time::{Duration, SystemTime};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The lifetime of the CA's certificate, and so the limit for a replica's.
+/// The lifetime of the CA certificate, which also caps the lifetime of replica certificates.
 pub const CA_DAYS: u16 = 3650;
 /// Certificates are backdated by this much, for hosts whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(3600);
 
-/// A CA. Everything but the dates of its certificate follows from its key, so we can sign without
-/// parsing that certificate, and a renewed one is interchangeable with the old.
+/// A CA. Everything in its certificate except the dates is derived from its key. This lets us sign
+/// without parsing the certificate, and makes a renewed certificate interchangeable with the old
+/// one.
 pub(super) struct Authority {
     key: KeyPair,
 }
@@ -57,7 +58,7 @@ fn params(common_name: &str, hosts: Vec<String>, days: u16) -> Result<Certificat
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
-    // The default is derived from the key, which a renewal keeps.
+    // The default serial number is derived from the key, so it would repeat after a renewal.
     params.serial_number = Some(quorate::random().into());
     let now = date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed()?;
     params.not_before = now - BACKDATING;

@@ -1,4 +1,4 @@
-//! A host on the command line of `quorate setup`, and its ports.
+//! Parses the hosts given to `quorate setup`, and assigns their ports.
 
 use crate::config::MemberConfig;
 use anyhow::{Context, Error, Result, ensure};
@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 /// The client, peer and metrics ports of a host that is given without a port.
 const DEFAULT_PORTS: [u16; 3] = [6379, 7101, 9101];
-/// Their distances from any other client port, as in `quorate cluster`.
+/// Their offsets from an explicit client port, as in `quorate cluster`.
 const PORT_OFFSETS: [u16; 3] = [0, 100, 200];
 
 /// Where one replica runs: `HOST` or `HOST:PORT`.
@@ -44,7 +44,8 @@ impl Host {
         self.address(self.ports()[2])
     }
 
-    /// The name of its directory. Without a port that is the host, which suits a shell loop.
+    /// The name of the host's directory. Without a port this is just the host name, which is
+    /// convenient in shell loops.
     pub(super) fn directory_name(&self) -> String {
         if self.client_port == DEFAULT_PORTS[0] {
             return self.name.clone();
@@ -78,7 +79,8 @@ impl FromStr for Host {
         if let Ok(ip) = bracketed.unwrap_or(name).parse::<IpAddr>() {
             ensure!(
                 !ip.is_unspecified() && !ip.is_multicast(),
-                "use the address at which the other replicas and the clients reach this host"
+                "a wildcard or multicast address does not identify a host: use the address at \
+                 which clients and other replicas can reach it"
             );
             return Ok(Self { name: ip.to_canonical().to_string(), client_port });
         }

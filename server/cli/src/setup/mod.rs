@@ -1,4 +1,4 @@
-//! `quorate setup`: writes the files of a secured cluster.
+//! `quorate setup`: generates the configuration and credentials for a secure cluster.
 //!
 //! ```text
 //! DIR/                 mode 0700; stays with the operator
@@ -9,11 +9,12 @@
 //!   HOST/              copies of these three, replica.{toml,crt,key} and admin.login
 //! ```
 //!
-//! Each run creates what is missing, so an interrupted one can be repeated. Keys, passwords and the
-//! secret are generated once and never replaced.
+//! Each run only creates what is missing, so it is safe to rerun after an interruption. Keys,
+//! passwords and the secret are generated once and never replaced.
 //!
 //! The service's files are readable by their group. `/etc/quorate` is setgid, so a plain `scp` or
-//! `cp` gives them the service's group without a `chown`. Here, the directory's mode protects them.
+//! `cp` gives them the service's group without a `chown`. Until they are copied, the mode of `DIR`
+//! protects them.
 
 mod authority;
 mod host;
@@ -83,31 +84,43 @@ impl Roster {
     /// Applies the command line, and returns the new members.
     fn update(&mut self, args: &SetupArgs) -> Result<Vec<MemberConfig>> {
         for host in &args.remove {
-            ensure!(!args.hosts.contains(host), "{host} is both added and removed");
+            ensure!(
+                !args.hosts.contains(host),
+                "cannot add and remove {host} at the same time: pass it either as a host or to \
+                 --remove"
+            );
             let count = self.members.len();
             self.members.retain(|member| member.host != *host);
-            // A directory remains from an earlier run of the same command.
+            // If its directory exists, an earlier run of the same command already removed the host.
             let was_member = count != self.members.len() || args.host_directory(host).is_dir();
-            ensure!(was_member, "{host} is not in {}", args.dir.join(ROSTER).display());
+            ensure!(
+                was_member,
+                "cannot remove {host}, because it is not listed in {}",
+                args.dir.join(ROSTER).display()
+            );
         }
 
         let mut added = Vec::new();
         for (index, host) in args.hosts.iter().enumerate() {
             ensure!(
                 !args.hosts[..index].contains(host),
-                "{host} is given twice: replicas on one machine need different ports (HOST:PORT)"
+                "{host} is given twice: replicas on the same host need different ports (HOST:PORT)"
             );
             if self.members.iter().any(|member| member.host == *host) {
                 continue;
             }
             self.check_addition(host, args)?;
-            self.last_node = self.last_node.checked_add(1).context("no replica ID is left")?;
+            self.last_node = self.last_node.checked_add(1).context(
+                "all replica IDs up to 65535 have been used, and IDs are never reused: generate a \
+                 new cluster in another --dir",
+            )?;
             self.members.push(Member { node: self.last_node, host: host.clone() });
             added.push(host.member(self.last_node));
         }
         ensure!(
             !self.members.is_empty(),
-            "{} would have no hosts: name them, or choose another --dir",
+            "the cluster in {} would have no hosts: list the hosts on the command line, or choose \
+             another --dir",
             args.dir.display()
         );
         Ok(added)
@@ -129,7 +142,8 @@ impl Roster {
         let directory = args.host_directory(host);
         ensure!(
             !directory.exists(),
-            "{} exists, but {host} is not a member: move the directory away first",
+            "{} already exists, but {host} is not a member: move that directory out of the way \
+             first",
             directory.display()
         );
         Ok(())
@@ -154,15 +168,15 @@ impl SetupArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// The hosts conflict, a key that is needed is missing, or a file cannot be written.
+/// If the hosts conflict, a required key is missing, or a file cannot be written.
 pub fn run(args: &SetupArgs) -> Result<ExitCode> {
     // Invalid arguments should not leave a directory behind.
     if !args.dir.exists() {
         ensure!(
             args.dir.is_absolute()
                 || !(Path::new(ROSTER).exists() && Path::new(CA_CERTIFICATE).exists()),
-            "the current directory holds a generated cluster: add `--dir .` to change it, or run \
-             this command elsewhere to generate another one"
+            "the current directory already contains a generated cluster: add `--dir .` to change \
+             it, or run this command somewhere else to generate a new one"
         );
         Roster::default().update(args)?;
     }
@@ -173,22 +187,32 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
     let added = roster.update(args)?;
 
     if is_new {
-        // The roster is written before any host's directory, so it must have been lost.
+        // The roster is written before any host directory, so if one exists, the roster was lost.
         let mut entries = fs::read_dir(&args.dir)?.flatten();
         ensure!(
             !entries.any(|entry| entry.path().join(ADMIN_LOGIN).exists()),
-            "{} is missing: put it back. Without it, new hosts would get IDs that are in use",
+            "{} is missing: restore it from a backup. Without it, new hosts would get IDs that \
+             are already in use",
             args.dir.join(ROSTER).display()
         );
         create_shared_files(&args.dir)?;
     }
-    // A new secret or CA would silently cut the new files off from the running cluster.
+    // Never regenerate the secret or the CA, because the new files would not work with the running
+    // cluster.
     let signs = args.renew || !added.is_empty();
     for name in SHARED.iter().chain(&[ADMIN_PASSWORD]).chain(signs.then_some(&CA_KEY)) {
         let path = args.dir.join(name);
-        ensure!(path.exists(), "{} is missing: put it back, and try again", path.display());
+        ensure!(
+            path.exists(),
+            "{} is missing: restore it from a backup, and try again",
+            path.display()
+        );
         let is_empty = read_existing(&path)?.trim().is_empty();
-        ensure!(!is_empty, "{} is empty: restore it from a host or a backup", path.display());
+        ensure!(
+            !is_empty,
+            "{} is empty: restore it from one of the hosts or from a backup",
+            path.display()
+        );
     }
     warn_about_unknown_password(&args.dir)?;
     let renews_ca = signs && renew_ca_if_due(args)?;
@@ -218,7 +242,10 @@ fn lock(directory: &Path) -> Result<File> {
     create_directory(directory)?;
     let lock = File::open(directory).with_context(|| directory.display().to_string())?;
     if let Err(TryLockError::WouldBlock) = lock.try_lock() {
-        bail!("another command is using {}", directory.display());
+        bail!(
+            "another command is using {}: wait for it to finish, and try again",
+            directory.display()
+        );
     }
     Ok(lock)
 }
@@ -227,7 +254,8 @@ fn create_shared_files(directory: &Path) -> Result<()> {
     let ca_certificate = directory.join(CA_CERTIFICATE);
     ensure!(
         !ca_certificate.exists() || directory.join(CA_KEY).exists(),
-        "{} exists without its key: choose an empty directory",
+        "{} exists, but its private key is missing: restore the key, or choose an empty directory \
+         with --dir",
         ca_certificate.display()
     );
     create(&directory.join(CA_KEY), OPERATOR, new_key)?;
@@ -252,7 +280,7 @@ fn create_shared_files(directory: &Path) -> Result<()> {
     .map(drop)
 }
 
-/// Warns if the administrator's password was edited, but the users were not.
+/// Warns if the admin password file was edited but the users file was not.
 fn warn_about_unknown_password(directory: &Path) -> Result<()> {
     let password = read_existing(&directory.join(ADMIN_PASSWORD))?;
     let password = password.trim_end();
@@ -260,7 +288,7 @@ fn warn_about_unknown_password(directory: &Path) -> Result<()> {
     let is_password = |word: &str| word == hash || word.strip_prefix('>') == Some(password);
     if !read_existing(&directory.join(USERS))?.split_whitespace().any(is_password) {
         eprintln!(
-            "warning: no user in {} has the password in {ADMIN_PASSWORD}, so administrative \
+            "warning: no user in {} has the password from {ADMIN_PASSWORD}, so administrative \
              commands will fail to log in. Add {hash} to the user `admin`",
             directory.join(USERS).display()
         );
@@ -318,8 +346,8 @@ fn write_host(
                 None => fs::remove_file(&files.certificate)?,
             }
             return Err(error).context(format!(
-                "cannot sign with {CA_KEY}: it and {CA_CERTIFICATE} must be the ones that `quorate \
-                 setup` created"
+                "cannot sign with {CA_KEY}: {CA_KEY} and {CA_CERTIFICATE} must be the original \
+                 files that `quorate setup` created"
             ));
         }
     }
@@ -339,8 +367,8 @@ fn write_host(
 /// A configuration file without its members.
 fn initial_settings(node: u16, host: &Host) -> String {
     format!(
-        r#"# Written by `quorate setup`, which later changes only the [[member]] tables.
-# Paths are relative to this file. The data is in /var/lib/quorate/log if this file is in
+        r#"# Generated by `quorate setup`. You can edit it: later runs only update the [[member]] tables.
+# Paths are relative to this file. Data is stored in /var/lib/quorate/log if this file is in
 # /etc/quorate, and otherwise in `log` next to it. Set `directory` in [replica] to change that.
 
 [replica]
@@ -402,7 +430,10 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
             file(CA_CERTIFICATE),
             file(APP_PASSWORD)
         );
-        println!("\nKeep {} private, and back it up: it has the CA's key.", args.dir.display());
+        println!(
+            "\nKeep {} private and back it up, because it contains the CA's key.",
+            args.dir.display()
+        );
     } else if !added.is_empty() || !args.remove.is_empty() {
         println!("\nThe running cluster has not changed yet. Next:");
         if !added.is_empty() {
@@ -451,7 +482,7 @@ fn read(path: &Path) -> Result<Option<String>> {
 }
 
 fn read_existing(path: &Path) -> Result<String> {
-    read(path)?.with_context(|| format!("{} is missing: put it back", path.display()))
+    read(path)?.with_context(|| format!("{} is missing: restore it from a backup", path.display()))
 }
 
 /// Writes a file unless it exists. Returns whether it did.
@@ -464,7 +495,9 @@ fn copy(source: &Path, text: &str, target: &Path, mode: u32) -> Result<bool> {
     let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
     if read(target)?.is_some_and(|old| old != text) && modified(target)? > modified(source)? {
         let [target, source] = [target, source].map(Path::display);
-        eprintln!("warning: kept {target}, which differs from {source} and is newer");
+        eprintln!(
+            "warning: did not overwrite {target}, because it differs from {source} and is newer"
+        );
         return Ok(false);
     }
     write(target, text, mode)

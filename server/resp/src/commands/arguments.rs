@@ -1,7 +1,8 @@
-//! Parses `SELECT`, and `CONFIG SET` of the replicated settings.
+//! Parses `SELECT`, and `CONFIG SET` for replicated settings.
 //!
-//! The store parses the arguments of the commands in its table itself. These two have variants of
-//! their own in `Command`, so the front end validates them before they enter the log.
+//! For the commands in its own table, the store parses the arguments itself. These two commands
+//! have dedicated `Command` variants instead, so the front end validates them before they enter the
+//! log.
 
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER};
 use crate::wire::keyword::is;
@@ -10,8 +11,8 @@ use quorate_store::{Args, Command, DATABASES, Setting, TIME_LIMIT_RANGE_MS, pars
 
 type Parsed<'a> = Result<Command<'a>, ErrorText>;
 
-/// Whether a `SET` is large, and all its work is to store its value: it has few options, and none
-/// that returns the old value.
+/// Whether this is a large `SET` that does nothing but store its value. That means it has few
+/// options, and none that returns the old value.
 pub(crate) fn is_large_set(set: &Command<'_>) -> bool {
     const ARGUMENTS_MAX: usize = 6;
 
@@ -20,12 +21,12 @@ pub(crate) fn is_large_set(set: &Command<'_>) -> bool {
             if args.len() <= ARGUMENTS_MAX && !args.iter().skip(2).any(|word| is(word, "get")))
 }
 
-/// Whether `CONFIG SET` of this setting changes the state of the store.
-pub(super) fn is_of_store(setting: &[u8]) -> bool {
+/// Whether this setting is part of the store's replicated state.
+pub(super) fn is_store_setting(setting: &[u8]) -> bool {
     is(setting, "maxmemory") || is(setting, "command-time-limit")
 }
 
-/// `CONFIG SET` of a setting that satisfies [`is_of_store`].
+/// Parses `CONFIG SET` for a setting that satisfies [`is_store_setting`].
 pub(super) fn config_set(args: Args<'_>) -> Parsed<'_> {
     if args.len() != 4 {
         return Err(super::config::UNSUPPORTED.into());
@@ -39,12 +40,15 @@ pub(super) fn config_set(args: Args<'_>) -> Parsed<'_> {
     let ms = parse_integer(args.at(3)).and_then(|ms| u64::try_from(ms).ok());
     let ms = ms.filter(|ms| TIME_LIMIT_RANGE_MS.contains(ms)).ok_or_else(|| {
         let (min, max) = TIME_LIMIT_RANGE_MS.into_inner();
-        format!("ERR CONFIG SET failed - command-time-limit takes {min} to {max} milliseconds")
+        format!(
+            "ERR CONFIG SET failed - command-time-limit must be between {min} and {max} \
+             milliseconds"
+        )
     })?;
     Ok(Command::Configure(Setting::TimeLimitMs(ms)))
 }
 
-/// An amount of memory with an optional unit, as in Redis: `kb` is 1024 bytes, `k` is 1000.
+/// Parses a memory size with an optional unit. As in Redis, `kb` is 1024 bytes and `k` is 1000.
 pub(super) fn memory_bytes(text: &[u8]) -> Option<u64> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (number, unit) = text.split_at(digits);

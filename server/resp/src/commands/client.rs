@@ -1,10 +1,11 @@
-//! `CLIENT`: the name and the reply mode of this connection, and listing or closing the other
-//! connections of this replica (`clients.rs`).
+//! The `CLIENT` command. It sets this connection's name and reply mode, and lists or closes the
+//! replica's other connections (see `clients.rs`).
 //!
-//! `resolve` has checked the subcommand and its number of arguments before any function here runs.
+//! By the time any function here runs, `resolve` has already checked the subcommand and its
+//! argument count.
 
 use crate::clients::{Client, address_text};
-use crate::sequel::Sequel;
+use crate::next_action::NextAction;
 use crate::session::{ReplyMode, Session};
 use crate::users::permissions::Call;
 use crate::wire::errors::{ErrorText, SYNTAX_ERROR};
@@ -17,7 +18,8 @@ pub(super) const INVALID_NAME: &str =
     "ERR Client names cannot contain spaces, newlines or special characters.";
 /// Maximum length of a connection or library name.
 const MAX_NAME_BYTES: usize = 1_024;
-/// Maximum number of filters. Each is compared with every connection.
+/// Maximum number of filters. It is bounded because each filter is checked against every
+/// connection.
 const FILTERS_MAX: usize = 16;
 
 pub(super) fn is_valid_name(name: &[u8]) -> bool {
@@ -28,10 +30,10 @@ pub(super) fn run(
     session: &mut Session,
     args: Args<'_>,
     writer: &mut Writer<'_>,
-) -> Option<Sequel> {
+) -> Option<NextAction> {
     let word = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
-    // The list of clients is updated after each batch, but `INFO` and `LIST` must also show what
-    // the earlier requests of this batch have changed.
+    // The client list is normally updated after each batch, but `INFO` and `LIST` must also reflect
+    // the earlier requests in this batch.
     session.update_client(std::time::Instant::now());
     match word.as_str() {
         "id" => writer.int(session.client.id as i64),
@@ -49,15 +51,16 @@ pub(super) fn run(
             Err(text) => writer.error(&text),
         },
         "kill" => match kill(session, args.from(2), writer) {
- Ok(sequel) => return sequel,
- Err(text) => writer.error(&text),
-},
+            Ok(next_action) => return next_action,
+            Err(text) => writer.error(&text),
+        },
         "reply" => set_reply_mode(session, args.at(2), writer),
         "no-evict" if is(args.at(2), "on") => writer.error(
-            "ERR no connection is exempt from the limit of memory for clients: read replies promptly",
+            "ERR CLIENT NO-EVICT ON is not supported, because the client memory limit applies to \
+             every connection. Read replies promptly to avoid being disconnected",
         ),
-        // `NO-TOUCH` and `NO-EVICT OFF` remain, and have nothing to change. Keys have no time of
-        // last access, since they are never evicted.
+        // That leaves `NO-TOUCH` and `NO-EVICT OFF`, which are no-ops. We never evict keys, so we
+        // don't track when they were last accessed.
         _ if is(args.at(2), "on") || is(args.at(2), "off") => writer.ok(),
         _ => writer.error(&SYNTAX_ERROR),
     }
@@ -83,7 +86,7 @@ fn retain(clients: &mut Vec<Arc<Client>>, name: &[u8], value: &[u8]) -> Result<(
         b"type" if is(value, "normal") || is(value, "pubsub") => {
             clients.retain(|client| client.state().is_subscriber() == is(value, "pubsub"));
         }
-        // Replicas are no clients of each other.
+        // Replicas never connect to each other as Redis clients.
         b"type" if ["master", "replica", "slave"].iter().any(|it| is(value, it)) => clients.clear(),
         b"type" => {
             return Err(format!("ERR Unknown client type '{}'", value.escape_ascii()).into());
@@ -93,7 +96,8 @@ fn retain(clients: &mut Vec<Arc<Client>>, name: &[u8], value: &[u8]) -> Result<(
     Ok(())
 }
 
-/// `CLIENT LIST [TYPE type | ID id …]`. A user that may not close connections sees only its own.
+/// `CLIENT LIST [TYPE type | ID id …]`. A user who is not allowed to close connections sees only
+/// their own.
 fn list(session: &mut Session, options: Args<'_>) -> Result<String, ErrorText> {
     let mut clients = session.statistics.clients.all();
     let kill = Call { command: "client", argument: b"kill", categories: super::KILL_CATEGORIES };
@@ -122,7 +126,7 @@ fn kill(
     session: &mut Session,
     filters: Args<'_>,
     writer: &mut Writer<'_>,
-) -> Result<Option<Sequel>, ErrorText> {
+) -> Result<Option<NextAction>, ErrorText> {
     let mut clients = session.statistics.clients.all();
     if filters.len() == 1 {
         retain(&mut clients, b"addr", filters.at(0))?;
@@ -142,12 +146,13 @@ fn kill(
         writer.int(clients.len() as i64);
     }
 
-    // The caller's own connection is closed by a sequel, so that it still receives this reply.
+    // The caller's own connection is closed later by a `NextAction`, so that it still receives this
+    // reply.
     let own = clients.extract_if(.., |client| client.id == session.client.id).next();
     for client in clients {
         session.statistics.clients.kill(&client);
     }
-    Ok(own.map(|_| Sequel::CLOSE))
+    Ok(own.map(|_| NextAction::CLOSE))
 }
 
 fn set_info(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {

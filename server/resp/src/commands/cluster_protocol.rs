@@ -1,22 +1,22 @@
-//! The gate for commands that are newer than the cluster's protocol version.
+//! Rejects commands that are newer than the cluster's active protocol version.
 
 use crate::wire::errors::ErrorText;
 
 /// The protocol versions of a cluster, as one replica sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterProtocol {
-    /// The active version. It only rises.
+    /// The active version. It never decreases.
     pub active: u16,
-    /// Each replica's number and the newest version that it supports.
+    /// Each replica's ID and the newest version that it supports.
     pub supported: Vec<(u16, u16)>,
 }
 
 impl ClusterProtocol {
-    /// Rejects a command whose version is not active yet: older replicas cannot execute it, and
+    /// Rejects a command whose version is not active yet. Older replicas could not execute it, so
     /// their states would diverge.
     ///
     /// # Errors
-    /// The text of an error reply that names the replicas to upgrade.
+    /// Returns an error reply that lists the replicas to upgrade.
     pub fn check(&self, command: &str, introduced_in: u16) -> Result<(), ErrorText> {
         if introduced_in <= self.active {
             return Ok(());
@@ -25,15 +25,15 @@ impl ClusterProtocol {
         let older = self.supported.iter().filter(|(_, newest)| *newest < introduced_in);
         let older: Vec<String> = older.map(|(node, _)| node.to_string()).collect();
         let remedy = match older.len() {
-            0 => "all replicas support it, try again soon".to_owned(),
-            1 => format!("upgrade replica {}", older[0]),
-            _ => format!("upgrade replicas {}", older.join(", ")),
+            0 => "All replicas already support the new version, so retry shortly".to_owned(),
+            1 => format!("Upgrade replica {}", older[0]),
+            _ => format!("Upgrade replicas {}", older.join(", ")),
         };
 
         let command = command.to_ascii_uppercase();
         Err(format!(
-            "ERR {command} needs protocol version {introduced_in} on all replicas; the cluster \
-             uses {}: {remedy}",
+            "ERR {command} requires protocol version {introduced_in}, but the cluster is still on \
+             version {}. {remedy}",
             self.active
         )
         .into())
@@ -51,14 +51,14 @@ mod tests {
         let rejected = cluster.check("setbit", 2).unwrap_err();
         assert_eq!(
             rejected,
-            "ERR SETBIT needs protocol version 2 on all replicas; the cluster uses 1: upgrade \
-             replicas 2, 3"
+            "ERR SETBIT requires protocol version 2, but the cluster is still on version 1. \
+             Upgrade replicas 2, 3"
         );
 
         // All replicas are upgraded, but the leader has not activated the version yet.
         cluster.supported = vec![(1, 2), (2, 2), (3, 2)];
         let rejected = cluster.check("setbit", 2).unwrap_err();
-        assert!(rejected.ends_with("all replicas support it, try again soon"), "{rejected}");
+        assert!(rejected.ends_with("the new version, so retry shortly"), "{rejected}");
 
         cluster.active = 2;
         assert_eq!(cluster.check("setbit", 2), Ok(()));

@@ -1,13 +1,19 @@
-//! `CONFIG`: the Redis settings that tools read, and those that can be changed.
+//! The `CONFIG` command. It reports the Redis settings that tools look at, and lets a few of them
+//! be changed.
 //!
-//! `CONFIG SET` takes one of three ways. `maxmemory` and `command-time-limit` are commands of the
-//! store, which `resolve` sends to `arguments.rs`. `proto-max-bulk-len` is changed for the cluster
-//! by the backend, after the batch. The others apply to this replica until it restarts. One request
-//! cannot mix these, and a setting of the cluster must be its only one.
+//! `CONFIG SET` handles three kinds of settings:
+//!
+//! - `maxmemory` and `command-time-limit` live in the store. `resolve` routes them to
+//!   `arguments.rs`, which turns them into store commands.
+//! - `proto-max-bulk-len` is also cluster-wide. The backend changes it after the batch has run.
+//! - All other settings apply to this replica only, until it restarts.
+//!
+//! A single request cannot mix these kinds, and a cluster-wide setting must be the only setting in
+//! its request.
 
 use crate::backend::Backend;
+use crate::next_action::{Deferred, NextAction};
 use crate::pubsub::Notifications;
-use crate::sequel::{Deferred, Sequel};
 use crate::session::Session;
 use crate::slow_log::LEN_MAX;
 use crate::wire::errors::{ErrorText, SYNTAX_ERROR};
@@ -15,11 +21,11 @@ use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use quorate_store::{Args, DATABASES, glob, parse_integer};
 
-pub(crate) const UNSUPPORTED: &str = "ERR CONFIG SET supports maxmemory, command-time-limit or \
-     proto-max-bulk-len by itself, notify-keyspace-events, slowlog-log-slower-than and \
-     slowlog-max-len: the other settings are read from the configuration when the server starts";
+pub(crate) const UNSUPPORTED: &str = "ERR CONFIG SET supports only maxmemory, command-time-limit and proto-max-bulk-len (each in a \
+     command of its own), and notify-keyspace-events, slowlog-log-slower-than and \
+     slowlog-max-len. Other settings are read from the configuration file at startup";
 
-/// Whether these arguments of `CONFIG` change the cluster's limit on values.
+/// Whether these `CONFIG` arguments change the cluster's maximum value size.
 pub(crate) fn sets_max_bulk_bytes(args: Args<'_>) -> bool {
     args.len() == 4 && is(args.at(1), "set") && is(args.at(2), "proto-max-bulk-len")
 }
@@ -29,7 +35,7 @@ pub(super) fn run(
     args: Args<'_>,
     backend: &impl Backend,
     writer: &mut Writer<'_>,
-) -> Option<Sequel> {
+) -> Option<NextAction> {
     if is(args.at(1), "get") {
         get(session, args.from(2), backend, writer);
     } else if is(args.at(1), "resetstat") {
@@ -37,7 +43,7 @@ pub(super) fn run(
         writer.ok();
     } else if sets_max_bulk_bytes(args) {
         match super::arguments::memory_bytes(args.at(3)) {
-            Some(bytes) => return Some(Sequel::Operate(Deferred::MaxBulkBytes(bytes))),
+            Some(bytes) => return Some(NextAction::Operate(Deferred::MaxBulkBytes(bytes))),
             None => writer.error("ERR CONFIG SET failed - argument must be a memory value"),
         }
     } else {
@@ -49,7 +55,7 @@ pub(super) fn run(
     None
 }
 
-/// Changes all settings or none.
+/// Applies either all of the given settings or none of them.
 fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(), ErrorText> {
     let slow_log = &session.statistics.slow_log;
     let mut notifications = backend.broker().notifications();
@@ -58,20 +64,27 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
         let name = pairs.at(at);
         let value = pairs.get(at + 1).ok_or(SYNTAX_ERROR)?;
         let invalid = |expected: &str| {
-            format!("ERR CONFIG SET failed - {} takes {expected}", name.escape_ascii())
+            format!("ERR CONFIG SET failed - {} must be {expected}", name.escape_ascii())
         };
         if is(name, "notify-keyspace-events") {
             let parsed = Notifications::parse(value);
-            notifications = parsed.ok_or_else(|| invalid("the letters Ag$lshzxetdKE"))?;
+            notifications =
+                parsed.ok_or_else(|| invalid("a combination of the letters Ag$lshzxetdKE"))?;
         } else if is(name, "slowlog-log-slower-than") {
-            threshold_us = parse_integer(value).ok_or_else(|| invalid("microseconds, or -1"))?;
+            threshold_us =
+                parse_integer(value).ok_or_else(|| invalid("a number of microseconds, or -1"))?;
         } else if is(name, "slowlog-max-len") {
             let length = parse_integer(value).filter(|it| (0..=LEN_MAX as i64).contains(it));
-            len_max = length.ok_or_else(|| invalid(&format!("0 to {LEN_MAX}")))? as usize;
+            len_max = length.ok_or_else(|| invalid(&format!("between 0 and {LEN_MAX}")))? as usize;
         } else if is(name, "maxmemory-policy") {
-            // The guides of queues and of JuiceFS demand this value, which always holds here.
+            // The setup guides for job queues and JuiceFS tell users to set this policy. It is the
+            // only one we have, so accept it.
             if !is(value, "noeviction") {
-                return Err(invalid("only noeviction: a full store rejects new data").into());
+                return Err(invalid(
+                    "noeviction, because Quorate never evicts keys. A full store rejects new data \
+                     instead",
+                )
+                .into());
             }
         } else {
             return Err(UNSUPPORTED.into());
@@ -105,12 +118,13 @@ fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &m
 
     let is_wanted = |name: &str| patterns.iter().any(|it| glob::matches(it, name.as_bytes(), true));
     let wanted: Vec<_> = known.iter().filter(|(name, _)| is_wanted(name)).collect();
-    let is_replicated =
-        |name: &str| name == "proto-max-bulk-len" || super::arguments::is_of_store(name.as_bytes());
+    let is_replicated = |name: &str| {
+        name == "proto-max-bulk-len" || super::arguments::is_store_setting(name.as_bytes())
+    };
     if !backend.knows_settings() && wanted.iter().any(|(name, _)| is_replicated(name)) {
         return writer.error(
-            "LOADING the cluster holds this setting, and this replica has not caught up with a \
-             leader yet: try again",
+            "LOADING this setting is cluster-wide, and this replica has not caught up with a \
+             leader yet. Retry shortly",
         );
     }
     writer.map(wanted.len());

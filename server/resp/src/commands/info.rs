@@ -1,4 +1,4 @@
-//! The text of `INFO`. Tools parse it, such as `redis-cli --stat` and exporters for Prometheus.
+//! Builds the `INFO` reply. Tools such as `redis-cli --stat` and Prometheus exporters parse it.
 
 use crate::Memory;
 use crate::backend::Backend;
@@ -12,10 +12,11 @@ use quorate_store::Args;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The version of Redis that this front end matches. Clients enable features by it.
+/// The Redis version that this front end is compatible with. Clients use it to decide which
+/// features to enable.
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
-/// The requested sections: those of the front end, then those of the backend.
+/// Returns the requested sections, with the front end's sections first and then the backend's.
 pub(crate) fn text<B: Backend>(session: &Session, wanted: Args<'_>, backend: &B) -> String {
     let mut text = front_end(session, backend);
     text.push_str(&process(backend.memory()));
@@ -112,7 +113,7 @@ fn commands(statistics: &Statistics) -> String {
     text
 }
 
-/// Memory and processor time of this process. Zeros without `/proc`.
+/// This process's memory usage and CPU time. The values are zero if `/proc` is not available.
 fn process(memory: Memory) -> String {
     let usage = ProcessUsage::now().unwrap_or_default();
     let ProcessUsage { user_seconds, system_seconds, resident_bytes, peak_bytes, .. } = usage;

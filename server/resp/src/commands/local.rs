@@ -1,8 +1,9 @@
-//! Commands that the front end answers without the store.
+//! Commands that the front end answers without involving the store.
 //!
-//! `run` is called while a batch is filled, or for a command inside `MULTI` while the reply to
-//! `EXEC` is written. Arity and permissions are checked by then. Nothing here may await: a command
-//! that has to wait or to close the connection returns a `Sequel`.
+//! `run` is called while a batch is being filled or, for a command inside `MULTI`, while the `EXEC`
+//! reply is being written. Arity and permissions have been checked by then. Nothing in this module
+//! may await. A command that needs to wait or to close the connection returns a `NextAction`
+//! instead.
 
 use super::client::{self, INVALID_NAME, is_valid_name};
 use super::config;
@@ -12,7 +13,7 @@ use crate::commands::info;
 use crate::commands::quorate_command;
 use crate::commands::subscriptions;
 use crate::commands::{Local, Spec, lookup, sentinel, subcommands, table};
-use crate::sequel::Sequel;
+use crate::next_action::NextAction;
 use crate::session::Session;
 use crate::users::{DEFAULT_USER, User};
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
@@ -22,14 +23,15 @@ use bytes::BytesMut;
 use quorate_store::{Args, accepts, category, parse_integer};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Executes a command and appends its reply. `CLIENT REPLY OFF` and `SKIP` have none.
+/// Executes a command and appends its reply. `CLIENT REPLY OFF` and `CLIENT REPLY SKIP` produce no
+/// reply.
 pub(crate) fn run<B: Backend>(
     session: &mut Session,
     local: Local,
     args: Args<'_>,
     backend: &B,
     out: &mut BytesMut,
-) -> Option<Sequel> {
+) -> Option<NextAction> {
     let mut writer = Writer::new(out, session.protocol);
     let container = match local {
         Local::Acl => "acl",
@@ -76,7 +78,8 @@ pub(crate) fn run<B: Backend>(
             writer.ok();
         }
         Local::Role => sentinel::role(backend, &mut writer),
-        // Only `SCRIPT KILL` gets here. It never finds a script: the time limit stops those.
+        // Only `SCRIPT KILL` gets here. It never finds a script to kill, because the time limit
+        // already stops long-running scripts.
         Local::Script => writer.error("NOTBUSY No scripts in execution right now."),
         Local::Sentinel => {
             sentinel::run(&session.settings.sentinel_name, args, &backend.topology(), &mut writer);
@@ -92,7 +95,7 @@ pub(crate) fn run<B: Backend>(
     None
 }
 
-/// `HELP` of a command with subcommands.
+/// Writes the `HELP` reply for a command that has subcommands.
 fn help(container: &str, writer: &mut Writer<'_>) {
     let known = subcommands(container);
     writer.array(known.len() + 1);
@@ -101,7 +104,7 @@ fn help(container: &str, writer: &mut Writer<'_>) {
     known.iter().for_each(|(name, _)| writer.simple(&name.to_ascii_uppercase()));
 }
 
-/// `WAIT` returns immediately: a quorum has persisted every acknowledged write.
+/// `WAIT` returns immediately, because every acknowledged write is already durable on a quorum.
 fn wait(args: Args<'_>, replicas: u32, writer: &mut Writer<'_>) {
     let (Some(_), Some(timeout)) = (parse_integer(args.at(1)), parse_integer(args.at(2))) else {
         return writer.error(&NOT_AN_INTEGER);
@@ -120,7 +123,7 @@ fn time(writer: &mut Writer<'_>) {
 }
 
 /// `AUTH [user] password`.
-fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) -> Option<Sequel> {
+fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) -> Option<NextAction> {
     let attempt = match args.len() {
         2 if session.settings.users.of_new_connection().is_some() => {
             writer.error(
@@ -140,7 +143,7 @@ fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) -> Optio
         None => writer.ok(),
         Some(error) => writer.error(error),
     }
-    attempt.sequel
+    attempt.next_action
 }
 
 /// `HELLO [protover [AUTH user password] [SETNAME name]]`.
@@ -149,20 +152,21 @@ fn hello(
     args: Args<'_>,
     accepts_writes: bool,
     out: &mut BytesMut,
-) -> Option<Sequel> {
-    let mut sequel = None;
-    match negotiate(session, args, &mut sequel) {
+) -> Option<NextAction> {
+    let mut next_action = None;
+    match negotiate(session, args, &mut next_action) {
         Ok(()) => describe_server(session, accepts_writes, out),
         Err(text) => Writer::new(out, session.protocol).error(&text),
     }
-    sequel
+    next_action
 }
 
-/// Applies the options of `HELLO`. A login may have a `sequel`, whether or not the rest succeeds.
+/// Applies the options of `HELLO`. A login attempt may set `next_action` even if another option
+/// then fails.
 fn negotiate(
     session: &mut Session,
     args: Args<'_>,
-    sequel: &mut Option<Sequel>,
+    next_action: &mut Option<NextAction>,
 ) -> Result<(), ErrorText> {
     let mut protocol = session.protocol;
     if let Some(version) = args.get(1) {
@@ -185,7 +189,7 @@ fn negotiate(
             at += 2;
         } else if is(option, "auth") && at + 2 < args.len() {
             let attempt = session.authenticate(args.at(at + 1), args.at(at + 2));
-            *sequel = attempt.sequel;
+            *next_action = attempt.next_action;
             if let Some(error) = attempt.error {
                 return Err(error.into());
             }
@@ -258,7 +262,7 @@ fn command(args: Args<'_>, writer: &mut Writer<'_>) {
     }
 }
 
-/// The description of a command: ten elements as in Redis 7.
+/// Writes a command's description, which has ten elements as in Redis 7.
 fn command_info(spec: &Spec, writer: &mut Writer<'_>) {
     writer.array(10);
     writer.bulk(spec.name.as_bytes());

@@ -1,9 +1,11 @@
-//! The command table: names, arities and handlers. The commands on data are declared in the store
-//! ([`OPERATIONS`]); the rows here are those that the front end handles itself.
+//! The command table, which lists each command's name, arity and handler. Data commands are
+//! declared in the store ([`OPERATIONS`]). The rows in this module are the commands that the front
+//! end handles itself.
 //!
-//! Every request, and every `redis.call` of a script, passes `resolve` and `Spec::authorize`.
-//! Handlers rely on that, and index the arguments that their arity guarantees. A subcommand whose
-//! handler or ACL categories differ from those of its command has a `Spec` outside the table.
+//! Every request, and every `redis.call` in a script, goes through `resolve` and `Spec::authorize`.
+//! Handlers rely on this and index into the arguments that their arity guarantees. If a subcommand
+//! needs a different handler or different ACL categories than its parent command, it gets its own
+//! `Spec` outside the table.
 
 pub(crate) mod arguments;
 mod client;
@@ -29,25 +31,26 @@ use quorate_store::category::{
 use quorate_store::{Args, Command, Items, Keys, OPERATIONS, Operation, accepts};
 use std::sync::LazyLock;
 
-/// Turns the arguments of a request, including the name, into a command of the store.
+/// Converts a request's arguments, including the command name, into a store command.
 type Parse = for<'a> fn(Args<'a>) -> Result<Command<'a>, ErrorText>;
 
-/// How a request becomes a command of the store.
+/// How a request is converted into a store command.
 #[derive(Clone, Copy, Debug)]
 pub enum Parser {
-    /// By this function.
+    /// This function parses the arguments.
     Function(Parse),
     /// The store parses the arguments.
     Call(&'static Operation),
-    /// `EVAL` and its relatives.
+    /// `EVAL` and its variants.
     Script(Form),
     /// `SCRIPT LOAD`.
     ScriptLoad,
 }
 
 impl Parser {
-    /// The command for a request of `user`. A command only borrows its data, so `buffer` holds what
-    /// is not in the request: the SHA-1 of a script, and the name and address of its caller.
+    /// Builds the store command for a request from `user`. Commands only borrow their data, so
+    /// `buffer` stores whatever is not in the request itself: a script's SHA-1, and the caller's
+    /// name and address.
     #[inline]
     pub(crate) fn parse<'a>(
         self,
@@ -59,7 +62,7 @@ impl Parser {
         match self {
             Parser::Function(parse) => parse(args),
             Parser::Call(operation) => {
-                // The seed is drawn here: the state machine must be deterministic.
+                // We pick the random seed here because the state machine must be deterministic.
                 let seed = if operation.is_random { quorate::random() } else { 0 };
                 Ok(Command::Call { operation, seed, args: Items::Args(args.from(1)) })
             }
@@ -68,7 +71,7 @@ impl Parser {
         }
     }
 
-    /// Whether the front end never waits for the keys of such a request.
+    /// Whether such a request always completes without blocking on its keys.
     pub(crate) fn is_short(self) -> bool {
         !matches!(self, Parser::Call(Operation { timeout: Some(_), .. }))
     }
@@ -102,15 +105,15 @@ pub enum Local {
 }
 
 impl Local {
-    /// Whether the preceding commands of the batch must be executed first. They affect the reply,
-    /// or this command affects how they are executed.
+    /// Whether the earlier commands in the batch must be executed first, either because they affect
+    /// this command's reply or because this command would change how they are executed.
     pub fn is_barrier(self) -> bool {
         use Local::{Config, Info, PubSub, Quorate, ReadOnly, ReadWrite, SlowLog, Wait};
         matches!(self, Config | Info | PubSub | Quorate | SlowLog | Wait | ReadOnly | ReadWrite)
     }
 
-    /// Whether the command has no effect and may have a long reply. Only these can be left out of a
-    /// transaction whose replies are too long.
+    /// Whether the command has no side effects and may produce a long reply. These are the only
+    /// commands that we can skip when a transaction's replies grow too large.
     pub(crate) fn only_reports(self, args: Args<'_>) -> bool {
         use Local::{
             Acl, Client, Command, Config, Echo, Info, Ping, PubSub, Quorate, Script, Sentinel,
@@ -149,7 +152,7 @@ pub enum Handler {
     Store(Parser),
     /// The front end.
     Local(Local),
-    /// The front end, immediately even inside `MULTI`.
+    /// The front end, which runs it immediately even inside `MULTI`.
     Control(Control),
 }
 
@@ -158,22 +161,23 @@ pub enum Handler {
 pub struct Spec {
     /// The name in lower case.
     pub name: &'static str,
-    /// The name as a number, by which the table is sorted.
+    /// The name packed into a number. The table is sorted by it.
     key: u128,
-    /// The number of arguments, including the name. Negative: the minimum.
+    /// The number of arguments, including the name. A negative value `-N` means at least `N`.
     pub arity: i32,
-    /// Its ACL categories.
+    /// The command's ACL categories.
     pub categories: Categories,
-    /// Where its keys are. Those of a script follow their number.
+    /// Which arguments are keys. For a script, the keys follow the key count.
     keys: Keys,
     /// The part of the server that executes the command.
     pub handler: Handler,
 }
 
-/// Whether a rule of a user may name this command, and this subcommand of it.
+/// Whether an ACL rule may refer to this command and, if given, this subcommand.
 pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
-    // Common files of users deny these. Any other unknown name is an error, since it may be a
-    // misspelled denial. `CLUSTER` has a row, but not the subcommands that such files name.
+    // ACL files written for Redis commonly deny these commands, so we accept the names. Any other
+    // unknown name is an error, because it could be a misspelled denial. `CLUSTER` is listed
+    // because its row lacks the subcommands that such files mention.
     const ONLY_IN_REDIS: &str = "bgrewriteaof bgsave cluster debug failover function lastsave \
                                  latency migrate module monitor object psync replconf replicaof \
                                  save shutdown slaveof swapdb sync";
@@ -196,10 +200,11 @@ pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
 impl Spec {
     /// Checks that `user` may call this command with these arguments.
     ///
-    /// Unlike in Redis, a user with some keys can neither flush the others, nor list their names.
+    /// Unlike in Redis, a user who is restricted to some keys cannot flush the other keys or list
+    /// their names.
     ///
     /// # Errors
-    /// The error reply.
+    /// Returns the error reply if permission is denied.
     pub(crate) fn authorize(&self, user: &User, args: Args<'_>) -> Result<(), ErrorText> {
         let permissions = &user.permissions;
         let argument = args.get(1).unwrap_or_default();
@@ -215,9 +220,9 @@ impl Spec {
         let has_keys = match (self.name, self.handler) {
             // A backup contains all keys.
             ("quorate", _) => !is(argument, "backup"),
-            // Its entries show the keys and values of all users.
+            // Slow log entries reveal every user's keys and values.
             ("slowlog", _) => !is(argument, "get"),
-            // A pattern of `BY` or `GET` reads keys that are known only when the command runs.
+            // A `BY` or `GET` pattern reads keys that are only known once the command runs.
             ("sort" | "sort_ro", _) if args.from(2).iter().any(|it| it.contains(&b'*')) => false,
             (_, Handler::Store(Parser::Call(operation))) if !self.has_keys() => {
                 let pattern = operation.pattern_of(&args.from(1).iter().collect::<Vec<_>>());
@@ -234,10 +239,11 @@ impl Spec {
         args: Args<'_>,
     ) -> Result<(), ErrorText> {
         let (kind, channels) = match self.handler {
-            // Transactions and scripts pass here too, whatever their user may do.
+            // This also covers transactions and scripts, and applies regardless of the user's
+            // permissions.
             Handler::Store(_) if self.name == "publish" && sentinel::is_reserved(args.at(1)) => {
-                let text =
-                    "ERR this channel belongs to Sentinel, and only the server publishes there";
+                let text = "ERR this channel is reserved for Sentinel events, which only the server may \
+                     publish. Use another channel name";
                 return Err(text.into());
             }
             Handler::Store(_) => (Kind::Channel, args.from(1).first(1)),
@@ -250,25 +256,26 @@ impl Spec {
         channels.iter().try_for_each(|channel| permissions.check_channel(kind, channel))
     }
 
-    /// The position in [`table`] of this command, or of the command of this subcommand.
+    /// This command's index in [`table`]. For a subcommand, it is the parent command's index.
     pub(crate) fn index(&self) -> usize {
         let container = || lookup(self.name.split('|').next()?.as_bytes());
         let index = TABLE.element_offset(self).or_else(|| TABLE.element_offset(container()?));
         index.expect("every command is in the table")
     }
 
-    /// Whether the command names its keys.
+    /// Whether the command's arguments include keys.
     pub fn has_keys(&self) -> bool {
         !matches!(self.keys, Keys::None | Keys::Any | Keys::Matching | Keys::Scanned)
     }
 
-    /// The keys among the arguments of a request.
+    /// Returns the arguments of a request that are keys.
     pub fn keys_of<'a>(&self, args: Args<'a>) -> Vec<&'a [u8]> {
         self.keys.among(self.name, &args.from(1).iter().collect::<Vec<_>>())
     }
 
-    /// For `COMMAND`: the positions of the first and the last key (negative: from the end), and the
-    /// step. All are 0 without keys, and where the positions depend on the arguments.
+    /// The first key position, last key position and step, as `COMMAND` reports them. A negative
+    /// position counts from the end. All three are 0 if the command has no keys, or if their
+    /// positions depend on the arguments.
     pub fn key_positions(&self) -> [i64; 3] {
         match self.keys {
             Keys::First(count) => [1, count as i64, 1],
@@ -279,7 +286,7 @@ impl Spec {
         }
     }
 
-    /// The flags of `COMMAND`.
+    /// The flags that `COMMAND` reports.
     pub fn flags(&self) -> Vec<&'static str> {
         let has = |categories| self.categories & categories != 0;
         let operation = self.operation();
@@ -308,7 +315,7 @@ impl Spec {
     }
 }
 
-/// The kind and the name of the channel, if this command publishes a message.
+/// If this command publishes a message, returns the channel's kind and name.
 pub(crate) fn published<'a>(command: &Command<'a>) -> Option<(Kind, &'a [u8])> {
     match command {
         Command::Call { operation, args, .. } if operation.has(PUBSUB) => {
@@ -347,7 +354,8 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("setinfo", 4),
             ("setname", 3),
         ],
-        // Without `COMMAND DOCS`, redis-cli uses its own texts for help and completion.
+        // We leave out `COMMAND DOCS`, so that redis-cli falls back to its built-in help and
+        // completion.
         "command" => &[("count", 2), ("getkeys", -4), ("help", 2), ("info", -2), ("list", -2)],
         "config" => &[("get", -3), ("help", 2), ("resetstat", 2), ("set", -4)],
         "pubsub" => &[
@@ -387,17 +395,18 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
     }
 }
 
-/// Finds the command of a request, and checks the subcommand and the number of arguments.
+/// Looks up a request's command, and checks the subcommand and the argument count.
 ///
 /// # Errors
-/// The error reply of Redis 7.0.
+/// Returns the same error reply as Redis 7.0.
 pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
     let spec = args.get(0).and_then(lookup).ok_or_else(|| unknown_command(args))?;
     if !accepts(spec.arity, args.len()) {
         return Err(wrong_arity(spec.name));
     }
 
-    // `COMMAND INFO` describes a command for each argument, so their number bounds its reply.
+    // `COMMAND INFO` describes one command per argument, so limiting the arguments bounds the
+    // reply.
     if spec.name == "command" && args.len() > COMMAND_ARGUMENTS_MAX {
         return Err(wrong_arity(spec.name));
     }
@@ -409,8 +418,8 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
         _ if known.is_empty() => Ok(spec),
         Some((name, arity)) if accepts(*arity, args.len()) => Ok(match (spec.name, *name) {
             ("client", "kill") => &CLIENT_KILL,
-            // The handler refuses further settings beside one of the store.
-            ("config", "set") if arguments::is_of_store(args.at(2)) => &CONFIG_SET,
+            // The handler rejects the request if a store setting is combined with other settings.
+            ("config", "set") if arguments::is_store_setting(args.at(2)) => &CONFIG_SET,
             ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
             ("quorate", "health" | "help" | "read" | "slot" | "status") => &QUORATE_ANY,
             ("script", "exists") => &SCRIPT_EXISTS,
@@ -441,7 +450,8 @@ pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
     Some(&TABLE[index]).filter(|spec| spec.name.len() == name.len())
 }
 
-/// A name in lower case as a number with the same order. Comparing numbers halves the search time.
+/// Packs a lowercased name into a number that sorts the same way. Comparing numbers instead of
+/// strings halves the lookup time.
 const fn pack(name: &[u8]) -> Option<u128> {
     const MAX_NAME_BYTES: usize = size_of::<u128>();
     if name.len() > MAX_NAME_BYTES {
@@ -459,7 +469,7 @@ const fn pack(name: &[u8]) -> Option<u128> {
 /// The error for an unknown command.
 fn unknown_command(args: Args<'_>) -> ErrorText {
     let quote = |bytes: &[u8], limit: usize| {
-        // Redis quotes C strings, which end at a zero byte.
+        // Redis formats these as C strings, so it stops at the first zero byte.
         let end = bytes.iter().take(limit).position(|byte| *byte == 0);
         let end = end.unwrap_or(bytes.len().min(limit));
         String::from_utf8_lossy(&bytes[..end]).into_owned()
@@ -529,11 +539,11 @@ const OPERATOR: Categories = ADMIN | DANGEROUS;
 static CLIENT_KILL: Spec = local("client|kill", -3, KILL_CATEGORIES, Local::Client);
 /// `CONFIG SET` of a setting in the replicated state.
 static CONFIG_SET: Spec = parsed("config|set", -4, OPERATOR, arguments::config_set);
-/// The subcommands of `ACL` and `QUORATE` for all users.
+/// The `ACL` and `QUORATE` subcommands that every user may call.
 static ACL_ANY: Spec = local("acl", -2, SLOW, Local::Acl);
 static QUORATE_ANY: Spec = local("quorate", -2, SLOW, Local::Quorate);
 
-/// The scripts are part of the replicated state.
+/// The script cache is replicated state, so this subcommand goes to the store.
 static SCRIPT_EXISTS: LazyLock<Spec> = LazyLock::new(|| subcommand_of_store("script|exists"));
 static SCRIPT_FLUSH: LazyLock<Spec> = LazyLock::new(|| subcommand_of_store("script|flush"));
 static SCRIPT_LOAD: Spec = spec("script|load", 3, SCRIPTING, Handler::Store(Parser::ScriptLoad));
@@ -546,9 +556,9 @@ static TABLE: LazyLock<Vec<Spec>> = LazyLock::new(|| {
     table
 });
 
-/// A few rows differ from Redis in their categories. `ROLE`, `SENTINEL` and `CLIENT LIST` are not
-/// for operators only, since every client of a Sentinel or of a queue needs them. `WATCH` is also a
-/// read, since it shows when a key changes.
+/// A few rows have different categories than in Redis. `ROLE`, `SENTINEL` and `CLIENT LIST` are not
+/// restricted to operators, because every Sentinel or job queue client needs them. `WATCH` also
+/// counts as a read, because it reveals when a key changes.
 #[rustfmt::skip]
 static ROWS: &[Spec] = &[
     local("acl", -2, OPERATOR, Local::Acl),
@@ -594,9 +604,9 @@ static ROWS: &[Spec] = &[
 /// How a client calls a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Form {
-    /// By its SHA-1 (`EVALSHA`).
+    /// The script is identified by its SHA-1 (`EVALSHA`).
     pub by_sha: bool,
-    /// Without writes (`EVAL_RO`).
+    /// The script may not write (`EVAL_RO`).
     pub is_read_only: bool,
 }
 
@@ -619,13 +629,13 @@ mod tests {
 
     #[test]
     fn every_command_is_documented() {
-        let page = include_str!("../../../../docs/redis.md");
+        let page = include_str!("../../../../docs/server/redis.md");
         for spec in table() {
             let name = spec.name.to_ascii_uppercase();
-            // The name alone, or before a subcommand.
+            // The name may appear alone or followed by a subcommand.
             let is_listed = [format!("`{name}`"), format!("`{name} ")];
             let is_listed = is_listed.iter().any(|name| page.contains(name));
-            assert!(is_listed, "{name} is not in docs/redis.md");
+            assert!(is_listed, "{name} is not in docs/server/redis.md");
         }
     }
 }

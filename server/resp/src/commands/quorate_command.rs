@@ -1,12 +1,12 @@
-//! The `QUORATE` command: cluster status and administration over the client port.
+//! The `QUORATE` command, which provides cluster status and administration on the client port.
 //!
-//! Most administrative subcommands only start their work, and the status shows the outcome.
-//! `MEMBERS`, `INIT` and `HEALTH` reply with their outcome, so they return a sequel that `complete`
-//! awaits after the batch.
+//! Most administrative subcommands only start their work, and the caller polls the status for the
+//! outcome. `MEMBERS`, `INIT` and `HEALTH` reply with the outcome itself. They return a
+//! `NextAction`, and `complete` awaits the result after the batch has run.
 
 use crate::AdminError;
 use crate::backend::{Backend, Freshness, Grace};
-use crate::sequel::{Deferred, Sequel};
+use crate::next_action::{Deferred, NextAction};
 use crate::session::Session;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
@@ -15,13 +15,13 @@ use quorate_store::{Args, parse_integer};
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Executes a subcommand. The command table has checked its name and the number of arguments.
+/// Executes a subcommand. The command table has already checked its name and argument count.
 pub(crate) fn run<B: Backend>(
     session: &mut Session,
     args: Args<'_>,
     backend: &B,
     writer: &mut Writer<'_>,
-) -> Option<Sequel> {
+) -> Option<NextAction> {
     match args.at(1) {
         word if is(word, "slot") => {
             writer.int(i64::try_from(backend.applied_slot()).unwrap_or(i64::MAX));
@@ -32,13 +32,13 @@ pub(crate) fn run<B: Backend>(
             writer.ok();
         }
         word if is(word, "backup") && args.len() > 2 => {
-            writer.error("ERR QUORATE BACKUP takes no argument, or DONE");
+            writer.error("ERR invalid argument. Usage: QUORATE BACKUP [DONE]");
         }
         word if is(word, "backup") => match backend.backup() {
-            Ok(reply) => return Some(Sequel::SendBackup(reply)),
+            Ok(reply) => return Some(NextAction::SendBackup(reply)),
             Err(error) => writer.error(&error.to_string()),
         },
-        word if is(word, "health") => return Some(Sequel::Operate(Deferred::Health)),
+        word if is(word, "health") => return Some(NextAction::Operate(Deferred::Health)),
         word if is(word, "checkpoint") => answer(backend.begin_checkpoint(), writer),
         word if is(word, "rebuild") => answer(backend.begin_rebuild(), writer),
         word if is(word, "resettime") => answer(backend.begin_time_reset(), writer),
@@ -46,14 +46,14 @@ pub(crate) fn run<B: Backend>(
         word if is(word, "transfer") => transfer(args, backend, writer),
         word if is(word, "members") => {
             let change = String::from_utf8_lossy(args.at(2)).into_owned();
-            return Some(Sequel::Operate(Deferred::Members(change)));
+            return Some(NextAction::Operate(Deferred::Members(change)));
         }
         word if is(word, "init") => match args.len() {
-            2 => return Some(Sequel::Operate(Deferred::Init(Grace::Wait))),
+            2 => return Some(NextAction::Operate(Deferred::Init(Grace::Wait))),
             3 if is(args.at(2), "nowait") => {
-                return Some(Sequel::Operate(Deferred::Init(Grace::Skip)));
+                return Some(NextAction::Operate(Deferred::Init(Grace::Skip)));
             }
-            _ => writer.error("ERR QUORATE INIT takes no argument, or NOWAIT"),
+            _ => writer.error("ERR invalid argument. Usage: QUORATE INIT [NOWAIT]"),
         },
         // Only `STATUS` is left.
         _ => writer.bulk(backend.status_json().as_bytes()),
@@ -110,8 +110,10 @@ fn read(session: &mut Session, word: &[u8], writer: &mut Writer<'_>) {
     } else if let Some(slot) = slot() {
         Freshness::AtLeast(slot)
     } else {
-        return writer
-            .error("ERR QUORATE READ takes LINEARIZABLE, STALE, or a slot from QUORATE SLOT");
+        return writer.error(
+            "ERR QUORATE READ expects LINEARIZABLE, STALE, or a slot number returned by \
+                 QUORATE SLOT",
+        );
     };
     writer.ok();
 }
@@ -121,7 +123,7 @@ fn transfer<B: Backend>(args: Args<'_>, backend: &B, writer: &mut Writer<'_>) {
     let node =
         args.get(2).map(|word| parse_integer(word).and_then(|node| u16::try_from(node).ok()));
     if node == Some(None) || args.len() > 3 {
-        return writer.error("ERR QUORATE TRANSFER takes the number of a replica");
+        return writer.error("ERR invalid replica ID. Usage: QUORATE TRANSFER [replica-id]");
     }
     answer(backend.transfer(node.flatten()), writer);
 }

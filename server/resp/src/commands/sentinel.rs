@@ -1,12 +1,14 @@
-//! `SENTINEL` and `ROLE`: each replica answers as a Sentinel that monitors the leader.
+//! The `SENTINEL` and `ROLE` commands. Every replica acts as a Redis Sentinel that monitors the
+//! leader.
 //!
-//! Clients are sent to the leader, where a write saves a hop. A former leader keeps forwarding for
-//! as long as it can serve, and closes the connection when it cannot.
+//! We point clients at the leader because that saves a network hop on every write. A former leader
+//! keeps forwarding writes as long as it is available, and closes its connections once it is not.
 //!
-//! A replica that has no leader or cannot serve does not know the answer. A real Sentinel would
-//! name the last master, but ours may be cut off for good. So it answers `-IDONTKNOW`, which Redis'
-//! Sentinel client specification defines as "ask the next Sentinel". Nil would mean that the name
-//! is wrong, and Predis gives up on that.
+//! A replica that has no leader or is unavailable cannot say who the master is. A real Sentinel
+//! would return the last master it knew, but our replica may be partitioned permanently. It
+//! therefore answers `-IDONTKNOW`, which Redis' Sentinel client specification defines as "ask the
+//! next Sentinel". We can't answer nil, because that means the service name is wrong, and Predis
+//! then gives up.
 
 use crate::backend::{Backend, Topology};
 use crate::pubsub::Broker;
@@ -15,11 +17,12 @@ use crate::wire::writer::Writer;
 use quorate_store::Args;
 use sha1::{Digest, Sha1};
 
-/// The error while no leader can be named.
-const NO_MASTER: &str = "IDONTKNOW this replica has no leader or cannot serve: ask another one";
+/// The error returned while this replica cannot report a leader.
+const NO_MASTER: &str =
+    "IDONTKNOW this replica has no leader or is unavailable. Ask another replica";
 const OTHER_NAME: &str = "ERR No such master with that name";
 
-/// The host, without the brackets of IPv6, and the port of an address.
+/// Splits an address into host and port, and strips the brackets from an IPv6 host.
 fn split(address: &str) -> (&str, &str) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
     (host.trim_matches(['[', ']']), port)
@@ -41,8 +44,9 @@ pub(crate) fn role(backend: &impl Backend, writer: &mut Writer<'_>) {
     writer.int(backend.applied_slot() as i64);
 }
 
-/// `SENTINEL`. `name` is that of the service. The name is what keeps a client from a cluster that
-/// has taken over the address of its own, so any other one gets no address.
+/// Handles `SENTINEL`. `name` is the configured service name. A request for any other name gets no
+/// address, which protects a client from a different cluster that has taken over its own cluster's
+/// address.
 pub(crate) fn run(name: &str, args: Args<'_>, topology: &Topology, writer: &mut Writer<'_>) {
     let name = name.as_bytes();
     if args.get(2).is_some_and(|asked| asked != name) {
@@ -73,8 +77,9 @@ pub(crate) fn run(name: &str, args: Args<'_>, topology: &Topology, writer: &mut 
             writer.array(topology.others.len());
             topology.others.iter().for_each(|address| describe(address, "sentinel", writer));
         }
-        // `REPLICAS` and `SLAVES` list nothing. Clients check that a replica has the role `slave`,
-        // which one that forwards writes does not report. Without replicas they read at the master.
+        // `REPLICAS` and `SLAVES` return an empty list. Clients check that a listed replica has the
+        // role `slave`, but our replicas forward writes and so don't report that role. With no
+        // replicas listed, clients read from the master.
         _ => writer.array(0),
     }
 }
@@ -92,8 +97,9 @@ fn put_instance(
     let others = topology.others.len().to_string();
     let quorum = (topology.others.len().div_ceil(2) + 1).to_string();
 
-    // The fields of a real Sentinel, in its order: Predis reads them by position. Those about its
-    // own monitoring have no meaning here, and have the values of an idle default Sentinel.
+    // Return the same fields as a real Sentinel and in the same order, because Predis reads them by
+    // position. The fields about Sentinel's own monitoring have no meaning here, so they have the
+    // values that an idle Sentinel with default settings would report.
     let mut fields = vec![
         ("ip", host),
         ("port", port),
@@ -136,7 +142,8 @@ fn put_instance(
     }
 }
 
-/// The events of Sentinel without their signs. Clients act on more of them than this server sends.
+/// Sentinel's event names, without the leading sign. Clients react to more events than this server
+/// sends.
 #[rustfmt::skip]
 const EVENTS: &[&[u8]] = &[
     b"config-update-from", b"convert-to-slave", b"dup-sentinel", b"elected-leader",
@@ -148,13 +155,14 @@ const EVENTS: &[&[u8]] = &[
     b"try-failover", b"vote-for-leader",
 ];
 
-/// Whether only the server may write to this channel. No client of a real Sentinel can publish its
-/// events, so clients trust them: they connect to the announced address, and log in there.
+/// Whether only the server may publish to this channel. A real Sentinel does not let clients
+/// publish its events, so clients trust them: they connect to whatever address is announced and
+/// send their credentials there.
 pub(crate) fn is_reserved(channel: &[u8]) -> bool {
     let event = match channel {
         [b'+' | b'-', event @ ..] => event,
-        // Sentinel's manual lists some events without a sign, and clients subscribe to those names.
-        // A plain word such as `monitor` remains an ordinary channel.
+        // Sentinel's manual lists some events without a sign, and clients subscribe to those names
+        // too. Plain words such as `monitor` stay available as ordinary channels.
         event if event.contains(&b'-') => event,
         _ => return channel == b"__sentinel__:hello",
     };
@@ -163,9 +171,9 @@ pub(crate) fn is_reserved(channel: &[u8]) -> bool {
     is_failover_step || EVENTS.contains(&event)
 }
 
-/// The channels and messages for a new leader: `+switch-master`, and before it `+sdown` for a
-/// former leader. That one is for node-redis, which misses the switch because it subscribes to
-/// `switch-master` without the sign.
+/// Returns the channels and messages that announce a new leader. That is `+switch-master`, preceded
+/// by `+sdown` for the former leader. We need `+sdown` for node-redis, which misses the switch
+/// because it subscribes to `switch-master` without the sign.
 pub(crate) fn leader_events(name: &str, old: &str, new: &str) -> Vec<(&'static str, String)> {
     let ((old_host, old_port), (host, port)) = (split(old), split(new));
     let down = (old != new).then(|| ("+sdown", format!("master {name} {old_host} {old_port}")));

@@ -1,7 +1,7 @@
-//! Publish/subscribe: `SUBSCRIBE` and its relatives, and the messages to the client.
+//! The pub/sub commands (`SUBSCRIBE` and its variants), and sending messages to the client.
 //!
-//! The confirmations are no part of a batch: they are sent like messages, when they are ready. All
-//! other requests of the connection wait for them, so that replies keep their order.
+//! Subscription confirmations are not part of a batch. Like messages, they are sent whenever they
+//! are ready. The connection's other requests wait for them, so that replies stay in order.
 
 use crate::backend::{Backend, Freshness, SubmitError};
 use crate::batch::{Batch, Slot};
@@ -20,11 +20,11 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of steps to match all channels against a pattern, about 50 ms.
 const MATCH_STEPS_MAX: u64 = 10_000_000;
-/// For how long the read for a change of subscriptions is repeated, and the pause in between.
+/// How long we keep retrying the read for a subscription change, and the delay between attempts.
 const RETRY_TIME: Duration = Duration::from_secs(4);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What precedes the name of a command about this kind, and of their messages.
+/// The prefix that commands and messages of this kind have in their names.
 fn prefix(kind: Kind) -> &'static str {
     match kind {
         Kind::Channel => "",
@@ -33,7 +33,7 @@ fn prefix(kind: Kind) -> &'static str {
     }
 }
 
-/// `PING [text]`. In RESP2 the reply to a subscriber has the form of a message.
+/// `PING [text]`. In RESP2, a subscriber gets the reply in the form of a message.
 pub(crate) fn ping(session: &Session, args: Args<'_>, writer: &mut Writer<'_>) {
     let text = args.get(1);
     if receives_only_messages(session) {
@@ -55,8 +55,8 @@ impl Session {
         broker: &Arc<Broker>,
         request: impl FnOnce(&mut Subscriber),
     ) -> Flow {
-        // The requests before it may publish, and their replies come first.
-        if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_room()) {
+        // Earlier requests in the batch may publish, and their replies must come first.
+        if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_space()) {
             return Flow::Defer;
         }
         // As in Redis, `CLIENT REPLY` does not affect the confirmations.
@@ -66,21 +66,22 @@ impl Session {
         Flow::Continue
     }
 
-    /// Submits the changes of the subscriptions that were parsed since the last call.
+    /// Submits the subscription changes that were parsed since the last call.
     pub(crate) fn submit_subscriptions<B: Backend>(&mut self, backend: &B) {
         let Some(subscriber) = self.subscriber.as_mut().filter(|it| it.has_requests()) else {
             return;
         };
         let backend = backend.clone();
-        subscriber.begin_round(move |query| read_patiently(backend.clone(), query));
+        subscriber.begin_round(move |query| read_with_retries(backend.clone(), query));
     }
 
-    /// Whether a change of the subscriptions waits for its confirmation.
+    /// Whether a subscription change is still waiting for its confirmation.
     pub(crate) fn is_confirming(&self) -> bool {
         self.subscriber.as_ref().is_some_and(|it| it.unconfirmed_bytes() > 0)
     }
 
-    /// `PUBSUB`: requests a read, after which this replica has the reports of the others.
+    /// Handles `PUBSUB` by issuing a read. Once the read completes, this replica has the other
+    /// replicas' subscriber counts.
     pub(crate) fn request_counts(&mut self, args: Args<'_>, batch: &mut Batch) -> Flow {
         Command::NOTHING.encode_framed(0, &mut batch.commands);
         let muted = self.take_muted();
@@ -89,7 +90,8 @@ impl Session {
         Flow::Execute
     }
 
-    /// Without subscriptions the connection accepts all commands again.
+    /// Leaves subscriber mode if no subscriptions are left, so that the connection accepts all
+    /// commands again.
     fn end_empty_subscriber(&mut self) {
         if self.subscriber.as_ref().is_some_and(|it| it.count() == 0) && !self.is_confirming() {
             self.subscriber = None;
@@ -116,25 +118,27 @@ impl Session {
     fn missed_messages(&self) -> io::Error {
         tracing::warn!(
             peer = ?self.client.peer,
-            "subscriber disconnected because it would miss messages: it reads too slowly, or this \
-             replica is behind or cannot serve"
+            "disconnected a subscriber that would otherwise miss messages. Either the client \
+             reads too slowly, or this replica is lagging or unavailable"
         );
         io::ErrorKind::TimedOut.into()
     }
 
-    /// Appends the next confirmations and messages, after those of the last call were sent.
+    /// Appends the next confirmations and messages. Call this only after the output of the previous
+    /// call has been sent.
     ///
     /// # Errors
-    /// If the subscriber would miss messages, or may no longer receive them. As in Redis, its
-    /// connection is then closed without an error reply: no request would belong to that reply, and
-    /// ioredis ends its process on such a one.
+    /// Fails if the subscriber would miss messages or has lost permission to receive them. As in
+    /// Redis, the connection is then closed without an error reply. Such a reply would not match
+    /// any request, and ioredis crashes the process when it gets one.
     pub(crate) fn put_messages(&mut self, out: &mut BytesMut) -> io::Result<()> {
         let Some(mut subscriber) = self.subscriber.take() else { return Ok(()) };
         let may_receive = self.user().is_some_and(|user| may_receive(user, &subscriber));
         if !may_receive {
             tracing::warn!(
                 peer = ?self.client.peer,
-                "subscriber disconnected because its user has lost the permission"
+                "disconnected a subscriber because its user no longer has permission for its \
+                 subscriptions"
             );
             return Err(io::ErrorKind::PermissionDenied.into());
         }
@@ -163,8 +167,9 @@ impl Session {
     }
 }
 
-/// A linearizable read that outlasts the restart of this replica, or a full queue.
-async fn read_patiently<B: Backend>(backend: B, query: Bytes) -> Option<Bytes> {
+/// Performs a linearizable read, retrying while this replica is recovering from a restart or its
+/// queue is full.
+async fn read_with_retries<B: Backend>(backend: B, query: Bytes) -> Option<Bytes> {
     let started = tokio::time::Instant::now();
     loop {
         match backend.read(1, query.clone(), Freshness::Linearizable).await {
@@ -182,22 +187,25 @@ fn put_confirmations(request: &Request, subscriber: &mut Subscriber, writer: &mu
             let reply = format!("{}subscribe", prefix(kind));
             for name in names {
                 let Some(name) = name else {
-                    writer.error("ERR too many subscriptions, or a name of more than 256 KiB");
+                    writer.error(
+                        "ERR too many subscriptions, or the name is longer than 256 KiB. \
+                         Unsubscribe from some channels, or use a shorter name",
+                    );
                     continue;
                 };
                 subscriber.confirm(kind, name);
-                confirm(&reply, Some(name), subscriber.count_beside(kind), writer);
+                confirm(&reply, Some(name), subscriber.count_for_confirmation(kind), writer);
             }
         }
         Request::Unsubscribe { kind, ref names, is_all } => {
             let reply = format!("{}unsubscribe", prefix(kind));
             if is_all && subscriber.count_of(kind) == 0 {
-                return confirm(&reply, None, subscriber.count_beside(kind), writer);
+                return confirm(&reply, None, subscriber.count_for_confirmation(kind), writer);
             }
             for name in names {
                 if !is_all || subscriber.is_confirmed(kind, name) {
                     subscriber.end(kind, name);
-                    confirm(&reply, Some(name), subscriber.count_beside(kind), writer);
+                    confirm(&reply, Some(name), subscriber.count_for_confirmation(kind), writer);
                 }
             }
         }
@@ -246,7 +254,7 @@ fn confirm(reply: &str, name: Option<&[u8]>, count: usize, writer: &mut Writer<'
     writer.int(count as i64);
 }
 
-/// `PUBSUB`: the subscriptions at all replicas.
+/// Handles `PUBSUB`, which reports the subscriptions on all replicas.
 pub(crate) fn run<B: Backend>(
     session: &mut Session,
     args: Args<'_>,
@@ -283,7 +291,10 @@ pub(crate) fn run<B: Backend>(
                     && glob::matches_within(pattern, name, false, &mut steps)
             });
             if steps == 0 {
-                return writer.error("ERR the pattern takes too long: use a shorter one");
+                return writer.error(
+                    "ERR matching this pattern against all channels takes too long. Use a shorter \
+                     pattern",
+                );
             }
             writer.array(channels.len());
             channels.iter().for_each(|channel| writer.bulk(channel));

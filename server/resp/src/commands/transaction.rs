@@ -1,9 +1,9 @@
-//! The commands that `MULTI` queues until `EXEC`.
+//! The queue of commands between `MULTI` and `EXEC`.
 //!
-//! Nothing reaches the store before `EXEC`. Its commands are collected in their encoding, and
-//! become one `Command::Transaction`. The commands of the front end run only after the store has
-//! replied, so they are not atomic with the others. The queue records the order of both, from which
-//! `renderer.rs` assembles the reply.
+//! Nothing reaches the store before `EXEC`. Store commands are collected in encoded form and
+//! submitted as a single `Command::Transaction`. Commands that the front end handles itself run
+//! only after the store has replied, so they are not atomic with the rest. The queue records how
+//! the two kinds are interleaved, and `renderer.rs` uses that order to assemble the reply.
 
 use crate::commands::{Local, published};
 use crate::pubsub::Kind;
@@ -15,21 +15,21 @@ use std::sync::Arc;
 
 /// The largest number of commands in one transaction.
 const MAX_QUEUED_COMMANDS: usize = 1 << 20;
-/// What an element of the queue counts for in the memory of clients.
+/// The per-element overhead that counts towards the client memory limit.
 const QUEUED_OVERHEAD_BYTES: usize = 128;
-/// The largest number of elements: runs of store commands, and other commands.
+/// The maximum number of queue elements. A run of consecutive store commands counts as one element.
 const ELEMENTS_MAX: usize = 1 << 16;
 
-/// The source of one or more elements of the reply to `EXEC`.
+/// Says where one or more elements of the `EXEC` reply come from.
 #[derive(Clone, Debug)]
 pub(crate) enum Queued {
-    /// The given number of consecutive commands of the store.
+    /// This many consecutive store commands.
     Store(usize),
     /// `PUBLISH` to this channel.
     Publish(Kind, Vec<u8>),
     /// `SELECT`, which also applies to the connection.
     Select(u8),
-    /// A command of the front end. Runs after the store has replied.
+    /// A front-end command, which runs after the store has replied.
     Local(Local, OwnedArgs),
     /// A command with invalid arguments.
     Invalid(ErrorText),
@@ -49,15 +49,15 @@ impl Queued {
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     pub(crate) queue: Vec<Queued>,
-    /// The commands of the store.
+    /// The encoded store commands.
     pub(crate) commands: PackedItems,
     /// The number of requests, including those that were not queued.
     pub(crate) count: usize,
     /// The bytes of all arguments so far.
     bytes: usize,
     pub(crate) writes: bool,
-    /// The user at `MULTI`. Commands are authorized as they are queued, so `EXEC` fails if the
-    /// permissions have changed since.
+    /// The user as of `MULTI`. Commands are authorized when they are queued, so `EXEC` fails if the
+    /// permissions have changed since then.
     pub(crate) user: Option<Arc<User>>,
     /// A request could not be queued, so `EXEC` must fail.
     pub(crate) aborted: bool,
@@ -77,8 +77,8 @@ impl Transaction {
         if self.queue.is_empty() { 0 } else { bytes + self.audited.len() }
     }
 
-    /// Counts a request towards the limits. Beyond them the transaction is aborted and its memory
-    /// released, and the result is `false`.
+    /// Counts a request towards the transaction's limits. If it exceeds them, this aborts the
+    /// transaction, frees its memory and returns `false`.
     pub(crate) fn count_request(&mut self, args: Args<'_>, max_bytes: usize) -> bool {
         self.bytes += args.total_bytes();
         self.count += 1;
@@ -94,7 +94,7 @@ impl Transaction {
         fits
     }
 
-    /// Queues a command of the store.
+    /// Queues a store command.
     pub(crate) fn push(&mut self, command: &Command<'_>) {
         self.commands.push(|out| command.encode(out));
         self.writes |= command.is_write();
@@ -111,7 +111,7 @@ impl Transaction {
         }
     }
 
-    /// Whether the front end has to run a command when the store has replied.
+    /// Whether the queue has any front-end commands to run after the store has replied.
     pub(crate) fn has_local(&self) -> bool {
         self.queue.iter().any(|queued| matches!(queued, Queued::Local(..) | Queued::Select(_)))
     }

@@ -1,13 +1,14 @@
-//! Blocking commands: the connection repeats one until the store's reply is not nil.
+//! Blocking commands such as `BLPOP`. The store never blocks, so the connection retries the command
+//! until the reply is not nil.
 //!
-//! Between its attempts a blocked command exists only in its connection, so an outage has nothing
-//! of it to lose. A replica that cannot serve wakes all waiters, and rejects their next attempt.
+//! Between attempts, a blocked command exists only in its connection, so a failover cannot lose it.
+//! If the replica becomes unavailable, it wakes all waiters and rejects their next attempt.
 
 use super::Connection;
 use super::calls::{Call, Outcome};
 use crate::backend::{Backend, SubmitError};
+use crate::next_action::Blocking;
 use crate::pubsub::{Competitors, Waiter};
-use crate::sequel::Blocking;
 use bytes::{Bytes, BytesMut};
 use quorate_store::OwnedArgs;
 use quorate_store::frame::{put_framed, take_bytes};
@@ -18,15 +19,17 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 
-/// A longer timeout is shortened to this one, about 30 years.
+/// Longer timeouts are capped at this value, about 30 years.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
 
-/// A waiting command exists as its arguments, in its batch, encoded, and in the waiter.
+/// How many copies of a blocked command we hold: its arguments, its batch, its encoding and its
+/// waiter.
 const COPIES: usize = 4;
-/// The memory of a waiter for each key, without its name.
+/// The memory that a waiter uses per key, not counting the key's name.
 const KEY_BYTES: usize = 512;
 
-const TOO_MANY_KEYS: &[u8] = b"ERR a blocking command needs too much memory: name fewer keys";
+const TOO_MANY_KEYS: &[u8] =
+    b"ERR blocking on this many keys needs too much memory. Pass fewer keys";
 
 impl Outcome {
     /// The tokens of the first reply.
@@ -51,7 +54,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
     B: Backend,
 {
-    /// Executes a blocking command, the only request of its batch.
+    /// Executes a blocking command, which is always the only request in its batch.
     pub(super) async fn block(&mut self, blocking: Blocking) -> io::Result<Outcome> {
         let Blocking { spec, operation, args, timeout_ms } = blocking;
         self.write_output().await?;
@@ -63,15 +66,15 @@ where
         let mut words: Vec<&[u8]> = args.args().from(1).iter().collect();
         let mut keys = operation.keys.among(operation.name, &words);
         if operation.adds_data {
-            // Only moves such as `BLMOVE` both block and add data. They wait for their source, and
-            // not for the second key, which is the destination.
+            // Only moves such as `BLMOVE` both block and add data. They wait on the source key
+            // only, not on the destination.
             keys.truncate(1);
         }
 
-        // The memory is taken before anything is registered.
+        // Reserve the memory before registering anything.
         let bytes = COPIES * args.total_bytes() + KEY_BYTES * keys.len();
-        if bytes > self.account.lasting_bytes_max() {
-            return Ok(Outcome::of(Token::Ceiling(TOO_MANY_KEYS)));
+        if bytes > self.account.blocking_bytes_max() {
+            return Ok(Outcome::of(Token::HardLimit(TOO_MANY_KEYS)));
         }
         self.account.wait_for(self.held_bytes() + bytes).await?;
         self.account.set(self.held_bytes() + bytes);
@@ -84,8 +87,8 @@ where
         let database = self.session.database;
         let waiter = Waiter::new(Arc::clone(self.backend.broker()), database, &keys, competitors);
 
-        // `$` stands for the newest entry at the start of the command. It is replaced by that ID
-        // once, or each attempt would skip the entry that has woken it.
+        // `$` means the newest entry at the time the command started. We resolve it to an ID once
+        // up front, because otherwise each attempt would skip the very entry that woke it.
         let last_ids;
         let first_id = words.len() - keys.len();
         if is_stream && !operation.is_write() && words[first_id..].contains(&&b"$"[..]) {
@@ -108,7 +111,8 @@ where
         drop(words);
         let call = if operation.is_write() { Call::Pop } else { Call::Reads };
         loop {
-            // The next waiter starts once this attempt is queued, so the oldest is served first.
+            // The next waiter is woken only after this attempt is queued, so the oldest waiter is
+            // served first.
             let attempt = self.call(call, 1, &command);
             let outcome = tokio::join!(biased; attempt, async { waiter.pass_on() }).0?;
             if !outcome.is_nil() {
@@ -126,27 +130,27 @@ where
         }
     }
 
-    /// A command of the batch, as a frame.
+    /// Encodes a command as a frame, ready to be submitted.
     fn encode(&self, command: &Command<'_>) -> Bytes {
         let mut out = BytesMut::new();
         command.encode_framed(self.session.database, &mut out);
         out.freeze()
     }
 
-    /// Waits until the next attempt is `due`. Returns the reply instead if the command ends. The
-    /// command occupies `bytes` meanwhile.
+    /// Waits until the next attempt is `due`. If the command finishes first, returns its reply
+    /// instead. `bytes` is the memory that the command holds while it waits.
     ///
     /// # Errors
-    /// If the client disconnects: an element that it took now would be lost.
+    /// Fails if the client disconnects, because any element popped after that would be lost.
     async fn wait(
         &mut self,
         due: impl Future<Output = ()>,
         deadline: Instant,
         bytes: usize,
     ) -> io::Result<Option<Outcome>> {
-        // A client that has gone must be noticed before the next attempt takes an element for it. A
-        // task that yields continues after the runtime has polled its sockets. So the end of the
-        // stream wins over the wake-up, also if both happened during a pause of this process.
+        // We must notice a disconnected client before the next attempt pops an element for it.
+        // Yielding lets the runtime poll its sockets before this task continues. That way EOF takes
+        // priority over the wake-up, even if both happened while this process was paused.
         let mut due = std::pin::pin!(async {
             due.await;
             tokio::task::yield_now().await;
@@ -155,7 +159,7 @@ where
             if self.io.has_ended {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            // We must keep reading, since the end of the stream comes behind all further requests.
+            // We have to keep reading, because EOF only shows up after any further requests.
             let wanted = self.io.next_read_bytes();
             let held = self.held_bytes() + bytes + wanted;
             self.account.wait_to_buffer(held).await?;
@@ -175,7 +179,7 @@ where
                 () = self.session.has_messages() => {}
             }
 
-            // With RESP3 a client that waits can be a subscriber.
+            // In RESP3, a blocked client can also be a subscriber.
             self.send_replies().await?;
         }
         Ok(Some(Outcome::of(Token::NilArray)))

@@ -1,8 +1,8 @@
-//! The calls of a connection to its backend.
+//! How a connection calls its backend.
 //!
-//! While a call is in flight, the connection reads the requests for its next batch. It also gives
-//! up a command whose client has gone: a pop that waited for an election would take a job that no
-//! worker receives.
+//! While a call is in flight, the connection reads ahead to collect the requests for its next
+//! batch. It also cancels the call if the client has disconnected. Otherwise a pop that was waiting
+//! out an election would take a job that no worker ever receives.
 
 use super::Connection;
 use super::duplex::Duplex;
@@ -18,20 +18,22 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Interval at which a connection that waits for a write looks for the end of its stream.
+/// How often a connection checks for EOF while it waits for a write.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// A stream that ends after this much silence was abandoned, and not just closed for writing.
+/// If a client closes its socket after this much silence, we assume that it has given up rather
+/// than just half-closed the connection.
 const ABANDON_TIME: Duration = Duration::from_millis(500);
 
-/// The size of a connection's first batch, and the lower bound of later ones.
+/// The size limit for a connection's first batch. Later batches never get a smaller limit.
 pub(super) const FIRST_BATCH_BYTES: usize = 128 << 10;
-/// A batch is at most this many times as large as the last one, in case that was unusually fast.
+/// A batch may be at most this many times larger than the previous one, in case that one was
+/// unusually fast.
 const GROWTH_MAX: f64 = 8.0;
 
-/// The replies to a batch, or the error in their place.
+/// The replies to a batch, or the error that replaces them.
 pub(super) struct Outcome {
     pub(super) replies: Bytes,
-    /// With its text, which each command of the batch gets.
+    /// The error and its text, which every command in the batch gets as its reply.
     pub(super) error: Option<(SubmitError, String)>,
 }
 
@@ -42,13 +44,13 @@ impl From<Result<Bytes, SubmitError>> for Outcome {
     }
 }
 
-/// The offset of the first of these framed replies whose command was postponed. No command
-/// behind it was executed.
+/// Returns the offset of the first framed reply whose command was postponed. None of the later
+/// commands were executed either.
 fn first_postponed(replies: &[u8]) -> Option<usize> {
     let mut rest = replies;
     loop {
         let offset = replies.len() - rest.len();
-        // Most replies are longer, and need not be decoded.
+        // Most replies are longer than one byte, so we can skip decoding them.
         if let mut reply @ [_] = take_bytes(&mut rest)?
             && let Some(Token::Postponed) = Token::take(&mut reply)
         {
@@ -57,18 +59,18 @@ fn first_postponed(replies: &[u8]) -> Option<usize> {
     }
 }
 
-/// What the commands of a call are.
+/// The kind of commands in a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Call {
     Reads,
-    /// At least one of them writes.
+    /// At least one of the commands is a write.
     Writes,
     /// One attempt of a blocking pop.
     Pop,
 }
 
-/// Reads ahead once, unless the input already fills a batch of `batch_bytes` or memory is scarce.
-/// Otherwise it never resolves. Cancel safe.
+/// Reads ahead once. Never resolves if the input already fills a batch of `batch_bytes`, or if
+/// memory is short. Cancel safe.
 async fn read_ahead<S>(
     io: &mut Duplex<S>,
     account: &mut Account,
@@ -101,8 +103,8 @@ where
         Ok(())
     }
 
-    /// Passes `count` commands of the batch to the backend. The outcome has the replies to the
-    /// first ones, at least one.
+    /// Passes `count` commands from the batch to the backend. The outcome may hold replies for only
+    /// the first few commands, but always for at least one.
     pub(super) async fn call(
         &mut self,
         call: Call,
@@ -123,14 +125,15 @@ where
                 self.write(call, count, commands.clone().into()).await?
             };
 
-            // A request that has expired during a pause of this process gets another attempt.
+            // Retry a request that expired while this process was paused.
             let is_rejected = outcome.error.as_ref().is_some_and(|(it, _)| it.is_temporary(false));
             if is_rejected && self.backend.was_paused() {
                 sleep(WATCH_INTERVAL).await;
                 continue;
             }
 
-            // The leader postpones a script for which a log entry has no time or room left.
+            // The leader postpones a script if the current log entry has no time or space left for
+            // it.
             let Some(offset) = first_postponed(&outcome.replies) else {
                 return Ok(outcome);
             };
@@ -141,7 +144,7 @@ where
         }
     }
 
-    /// Proposes commands, and notes whether they may have had an effect.
+    /// Proposes commands and records whether they may have taken effect.
     async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
         let bytes = commands.len();
         let started = (bytes >= FIRST_BATCH_BYTES / 4).then(Instant::now);
@@ -160,14 +163,15 @@ where
         Ok(outcome)
     }
 
-    /// Proposes commands, and waits for their outcome.
+    /// Proposes commands and waits for their outcome.
     ///
-    /// The wait has up to three phases. Most writes end in the first, which ignores the socket. A
-    /// slow or pipelined one then reads ahead, and so notices the end of the stream. After that
-    /// end, the last phase decides whether the client still expects the reply.
+    /// The wait has up to three phases. Most writes finish in the first phase, which ignores the
+    /// socket. If the write is slow or pipelined, the second phase reads ahead, which also detects
+    /// EOF. After EOF, the third phase decides whether the client still expects a reply.
     ///
     /// # Errors
-    /// If the client has gone meanwhile. Dropping the call then gives the commands up.
+    /// Fails if the client has disconnected in the meantime. Dropping the call then cancels the
+    /// commands.
     async fn propose(
         &mut self,
         call: Call,
@@ -175,12 +179,13 @@ where
         commands: Commands,
     ) -> io::Result<Outcome> {
         let mut written = pin!(self.backend.write(count, commands));
-        // One timer serves many writes: to start one for each would cost every batch a lock.
+        // We reuse one timer for many writes, because starting a new one would take a lock for
+        // every batch.
         let timer = self.watch_timer.get_or_insert_with(|| Box::pin(sleep(WATCH_INTERVAL)));
         if timer.is_elapsed() {
             timer.as_mut().reset(Instant::now() + WATCH_INTERVAL);
         }
-        // Without a leader a pop has not left yet, and can still be withdrawn.
+        // Without a leader, the pop has not been sent yet and can still be cancelled.
         let is_held_pop = || call == Call::Pop && !self.backend.has_leader();
         if !is_held_pop() && !self.io.has_more_input {
             tokio::select! {
@@ -205,22 +210,23 @@ where
             }
         }
 
-        // After a pause of this process, we cannot tell how long ago the client has given up.
+        // If this process was paused, we cannot tell how long ago the client gave up.
         if self.backend.was_paused() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        // A client that closes long after its last request has met its timeout, and would not take
-        // the job that its command pops. Requests behind this call are still owed their execution,
-        // except behind a blocking pop: Redis drops those with the client, too.
+        // A client that closes long after its last request has probably timed out, and would never
+        // receive the job that its command pops. We still have to execute any requests queued after
+        // this call, unless the call is a blocking pop. In that case Redis also drops them along
+        // with the client.
         let is_last = call == Call::Pop || self.io.input.is_empty();
         if is_last && heard_at.elapsed() >= ABANDON_TIME {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        // A program such as `nc` closes its half at once, and still expects the reply. It gets it,
-        // however slow the command is, unless that blocks or has no leader to go to. Those waits
-        // may be long, and a closed half looks like a client that has left: during an outage, the
-        // sockets of such clients would pile up. The requests behind this call are dropped then,
-        // of which none was acknowledged.
+        // A tool such as `nc` half-closes the socket right away but still expects the reply. We
+        // send it no matter how slow the command is, unless the command blocks or there is no
+        // leader. Those waits can be long, and a half-closed socket looks the same as a client that
+        // has left, so dead sockets would pile up during an outage. In that case we also drop the
+        // requests queued after this call, none of which has been acknowledged.
         loop {
             let grace = if is_held_pop() { Duration::ZERO } else { WATCH_INTERVAL };
             if let Ok(result) = timeout(grace, &mut written).await {
@@ -232,8 +238,9 @@ where
         }
     }
 
-    /// Answers reads. If there is no memory for the replies, they are repeated when there is. They
-    /// are also repeated, once, if they may have overtaken a subscription (`pubsub/position.rs`).
+    /// Executes reads. If there is no memory for the replies, the reads are retried once memory is
+    /// available. They are also retried, at most once, if they may have overtaken a subscription
+    /// (see `pubsub/position.rs`).
     async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
         let freshness = self.session.freshness;
         let mut starts = Some(self.backend.broker().starts());

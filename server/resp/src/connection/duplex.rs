@@ -1,8 +1,8 @@
-//! The socket of a connection, its two buffers, and the one place that reads from it.
+//! A connection's socket with its input and output buffers. All socket reads happen here.
 //!
-//! Many clients send a whole pipeline before they read any reply. If we stopped reading while
-//! replies wait, both sides would block on full socket buffers. So a connection also reads while it
-//! writes, and while it waits for the backend.
+//! Many clients send a whole pipeline before they read any replies. If we stopped reading while
+//! replies were pending, both sides would deadlock on full socket buffers. A connection therefore
+//! keeps reading while it writes and while it waits for the backend.
 
 use bytes::{Buf, BufMut, BytesMut};
 use std::future::poll_fn;
@@ -11,12 +11,12 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-/// Size of a read at an idle connection.
+/// The read size for an idle connection.
 pub(super) const IDLE_READ_BYTES: usize = 2 << 10;
-/// Size of a read while the client keeps sending.
+/// The read size while the client keeps sending.
 pub(super) const BUSY_READ_BYTES: usize = 64 << 10;
 
-/// A byte queue that also counts the consumed bytes which its allocation may still hold.
+/// A byte queue that also tracks how many consumed bytes its allocation may still be holding on to.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     pub(super) bytes: BytesMut,
@@ -58,7 +58,7 @@ pub(super) enum Progress {
     Flushed,
     /// A part of the output is sent.
     Wrote,
-    /// The client accepts no output at the moment, but it has sent input or closed its half.
+    /// No output could be written, but the client sent input or half-closed the socket.
     Read,
 }
 
@@ -67,9 +67,9 @@ pub(super) struct Duplex<S> {
     pub(super) stream: S,
     pub(super) input: Buffer,
     pub(super) output: Buffer,
-    /// Whether the last read was so long that more input is likely.
+    /// Whether the last read was large enough that more input is probably waiting.
     pub(super) has_more_input: bool,
-    /// Whether the client has closed its half.
+    /// Whether we have reached EOF on the input.
     pub(super) has_ended: bool,
 }
 
@@ -79,7 +79,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         Self { stream, input, output, has_more_input: false, has_ended: false }
     }
 
-    /// The same buffers over another type of stream.
+    /// Swaps the stream for one of another type, keeping the buffers.
     pub(super) fn convert<T>(
         self,
         convert: impl FnOnce(S) -> io::Result<T>,
@@ -97,8 +97,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         }
     }
 
-    /// Makes room for `bytes`, and reads once. Never resolves for 0 bytes, or after the client has
-    /// closed its half. Cancel safe.
+    /// Reserves `bytes` of buffer space and reads once. Never resolves if `bytes` is 0 or after
+    /// EOF. Cancel safe.
     pub(super) async fn read(&mut self, bytes: usize) -> io::Result<()> {
         poll_fn(|context| self.poll_read(context, bytes)).await
     }
@@ -107,16 +107,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         if bytes == 0 || self.has_ended {
             return Poll::Pending;
         }
-        // A buffer that was kept from earlier reads may have more room.
+        // A buffer left over from earlier reads may have more capacity than we asked for.
         self.input.bytes.reserve(bytes);
-        let mut room = (&mut self.input.bytes).limit(bytes.max(BUSY_READ_BYTES));
-        let count = ready!(pin!(self.stream.read_buf(&mut room)).poll(context))?;
+        let mut space = (&mut self.input.bytes).limit(bytes.max(BUSY_READ_BYTES));
+        let count = ready!(pin!(self.stream.read_buf(&mut space)).poll(context))?;
         self.has_more_input = count >= IDLE_READ_BYTES;
         self.has_ended = count == 0;
         Poll::Ready(Ok(()))
     }
 
-    /// Writes output, or reads as [`Duplex::read`] does if the client accepts none. Cancel safe.
+    /// Writes output. If the socket is not writable, reads like [`Duplex::read`] instead. Cancel
+    /// safe.
     pub(super) async fn transfer(&mut self, read_bytes: usize) -> io::Result<Progress> {
         poll_fn(|context| match self.poll_write(context) {
             Poll::Pending => self.poll_read(context, read_bytes).map_ok(|()| Progress::Read),

@@ -1,8 +1,10 @@
-//! The event loop for connections that are served on the replica's thread (decision 36).
+//! An event loop that serves connections directly on the replica's thread, which saves thread
+//! wake-ups on every command.
 //!
-//! Each connection is a task of an [`Executor`]. A socket event or a reply wakes it, and the
-//! replica's thread runs it between two turns. Their requests use a `Handle`, as on any other
-//! thread. While that thread is held by a slow state machine, they run on the runtime.
+//! Each connection is a task on an [`Executor`]. A socket event or a reply wakes the task, and the
+//! replica's thread runs it between two iterations of its own loop. Requests go through a `Handle`,
+//! just as they would on any other thread. If a slow state machine is holding up the replica's
+//! thread, the connections run on the tokio runtime instead.
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
@@ -21,12 +23,13 @@ use tokio::runtime::Handle;
 
 /// Maximum number of socket events per system call.
 const EVENTS_MAX: usize = 1024;
-/// Range of the size of a read. Its buffer is zeroed first, and should then still be in the cache.
+/// The minimum and maximum read size. We have to zero the buffer before reading, so it should be
+/// small enough to stay in the CPU cache.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
-/// The tokens of sockets are their descriptors.
+/// Sockets use their file descriptor as the token, so this value cannot collide with them.
 const WAKER: Token = Token(usize::MAX);
-/// Time for connections between two turns of the replica.
+/// How long connections may run between two iterations of the replica's loop.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
 thread_local! {
@@ -34,12 +37,12 @@ thread_local! {
     static POLLS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Connections on the replica's thread.
+/// Serves connections on the replica's thread.
 #[derive(Debug)]
 pub struct EventLoop {
     poller: Mutex<Poller>,
     registry: Registry,
-    /// Indexed by descriptor.
+    /// Indexed by file descriptor.
     sockets: Mutex<Vec<Readiness>>,
     pub(crate) executor: Executor,
     runtime: Handle,
@@ -49,24 +52,25 @@ pub struct EventLoop {
 struct Poller {
     poll: mio::Poll,
     events: Events,
-    /// The last system call may have left events behind.
+    /// Whether the last poll may have left some events uncollected.
     has_more: bool,
 }
 
-/// What the events of a socket have reported.
+/// A socket's readiness, as reported by its events.
 #[derive(Debug, Default)]
 struct Readiness {
     is_readable: bool,
-    /// The peer has closed its side: no further event follows.
+    /// The peer has closed its side, so there will be no more events.
     is_closed: bool,
     task: Option<Waker>,
 }
 
 impl EventLoop {
-    /// An event loop without connections. `runtime` provides timers and further threads.
+    /// Creates an event loop with no connections. `runtime` provides the timers and the fallback
+    /// threads.
     ///
     /// # Errors
-    /// If the process has no descriptors left.
+    /// Fails if the process is out of file descriptors.
     pub fn new(runtime: Handle) -> io::Result<Arc<Self>> {
         let poll = mio::Poll::new()?;
         let events = Events::with_capacity(EVENTS_MAX);
@@ -80,7 +84,7 @@ impl EventLoop {
         }))
     }
 
-    /// The front end with which a replica runs this loop.
+    /// Returns the front end that a replica uses to drive this loop.
     #[must_use]
     pub fn front_end(self: Arc<Self>) -> impl FrontEnd {
         Connections { event_loop: self, is_standby: false }
@@ -127,7 +131,7 @@ impl EventLoop {
     }
 }
 
-/// Ends the wait of the replica's thread when another thread has woken a task.
+/// Wakes the replica's thread when another thread has woken one of its tasks.
 struct LoopWaker(mio::Waker);
 
 impl Wake for LoopWaker {
@@ -143,7 +147,7 @@ impl Wake for LoopWaker {
     }
 }
 
-/// An event loop as the front end of the replica's thread, or of its standby thread.
+/// Adapts an event loop to be the front end of the replica's thread or its standby thread.
 struct Connections {
     event_loop: Arc<EventLoop>,
     is_standby: bool,
@@ -175,13 +179,14 @@ impl FrontEnd for Connections {
 }
 
 impl Drop for Connections {
-    /// The replica has stopped. The runtime sends the errors of the writes that were waiting.
+    /// The replica has stopped. Hand the connections to the runtime, which sends the errors for any
+    /// pending writes.
     fn drop(&mut self) {
         self.event_loop.executor.pass_to(&self.event_loop.runtime);
     }
 }
 
-/// The entry of a socket in the event loop.
+/// A socket's entry in the event loop.
 #[derive(Debug)]
 struct Registration {
     event_loop: Arc<EventLoop>,
@@ -189,7 +194,7 @@ struct Registration {
 }
 
 impl Registration {
-    /// Wakes this task at each event of the socket from now on, and updates its readiness.
+    /// Updates the socket's readiness, and registers this task to be woken by its future events.
     fn update<T>(&self, context: &Context<'_>, change: impl FnOnce(&mut Readiness) -> T) -> T {
         let readiness = &mut self.event_loop.sockets.lock()[self.index];
         readiness.task.get_or_insert_with(|| context.waker().clone());
@@ -209,12 +214,13 @@ impl Drop for Registration {
 /// A socket in an [`EventLoop`], for use by one task.
 #[derive(Debug)]
 pub(crate) struct Socket {
-    /// Dropped before the descriptor can be reused.
+    /// Must be dropped before the file descriptor can be reused.
     registration: Registration,
     stream: TcpStream,
-    /// Other tasks run between two reads, however fast the client sends.
+    /// Forces a yield between two reads, so that a fast client cannot starve other tasks.
     must_yield: bool,
-    /// Size of the next read. It follows the recent ones, so that few bytes are zeroed in vain.
+    /// The size of the next read. It adapts to recent reads, so that we don't zero more bytes than
+    /// needed.
     read_bytes: usize,
 }
 
@@ -250,7 +256,7 @@ impl AsyncRead for Socket {
             return Poll::Pending;
         }
 
-        // After a short read the socket is empty, and new data causes an event.
+        // A short read means that the socket is drained, and new data will trigger another event.
         let space = buffer.initialize_unfilled_to(buffer.remaining().min(self.read_bytes));
         let length = std::task::ready!(pending_if_blocked(self.stream.read(space)))?;
         self.must_yield = length == space.len();

@@ -1,8 +1,8 @@
-//! The first bytes of a connection: TLS or a plaintext request.
+//! Detects whether a new connection uses TLS or plaintext, and performs the TLS handshake.
 //!
-//! One port serves both. The listener calls `accept` in the task of the new connection, which peeks
-//! at the first byte without consuming it. So a plaintext client of a port that requires TLS gets
-//! an error that it can read.
+//! One port serves both. The listener calls `accept` in the new connection's task, and `accept`
+//! peeks at the first byte without consuming it. This also lets us send a readable error to a
+//! plaintext client when the port requires TLS.
 
 use crate::connection::close;
 use crate::settings::{Settings, Tls};
@@ -14,14 +14,14 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
-/// The first byte of a TLS connection. No request of the Redis protocol begins with it.
+/// The first byte of a TLS connection. No Redis request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of input that is discarded after an error.
 const DISCARDED_BYTES_MAX: usize = 1 << 20;
 
-/// The reply to a plaintext client of a port that requires TLS.
+/// The reply to a plaintext client on a port that requires TLS. The CLI matches on this text.
 pub const TLS_REQUIRED: &str = "-ERR this port requires TLS";
 
 /// A connection that can serve requests.
@@ -30,17 +30,18 @@ pub(crate) enum Accepted {
     Encrypted(Box<TlsStream<TcpStream>>),
 }
 
-/// Makes the TLS handshake, if the client starts one.
+/// Performs the TLS handshake if the client starts one.
 ///
 /// # Errors
-/// When the client is rejected or gone.
+/// Fails if the client was rejected or has disconnected.
 pub(crate) async fn accept(
     stream: TcpStream,
     settings: &Settings,
     statistics: &Statistics,
 ) -> io::Result<Accepted> {
     match &settings.tls {
-        // Boxed, since every connection would otherwise keep the memory of a handshake.
+        // Boxed, because otherwise every connection's future would be large enough to hold a
+        // handshake.
         Some(tls) => Box::pin(tls.accept(stream, settings.idle_timeout, statistics)).await,
         None => Ok(Accepted::Plaintext(stream)),
     }
@@ -64,7 +65,7 @@ impl Tls {
             if !self.is_required {
                 return Ok(Accepted::Plaintext(stream));
             }
-            warn(statistics, &stream, "it does not use TLS");
+            warn(statistics, &stream, "this port requires TLS, but the client sent plaintext");
             reject(&mut stream, &format!("{TLS_REQUIRED}\r\n")).await?;
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -85,11 +86,15 @@ impl Tls {
 fn warn(statistics: &Statistics, stream: &TcpStream, reason: &str) {
     if statistics.tls_warning_is_due() {
         let client = stream.peer_addr().map_or_else(|_| "unknown".into(), |at| at.to_string());
-        tracing::warn!(client, "rejected a client: {reason}; more warnings follow after a minute");
+        tracing::warn!(
+            client,
+            "rejected a client connection: {reason}. Check the client's TLS settings (logged at \
+             most once a minute)"
+        );
     }
 }
 
-/// Sends an error and closes.
+/// Sends an error and closes the connection.
 pub(crate) async fn reject<S>(stream: &mut S, error: &str) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,

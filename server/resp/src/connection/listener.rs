@@ -1,8 +1,8 @@
-//! The accept loop: it starts a task for each client, enforces `max_clients`, and lets the tasks
-//! finish their batches at shutdown.
+//! The accept loop. It spawns a task for each client, enforces `max_clients`, and lets the tasks
+//! finish their current batch on shutdown.
 //!
-//! The loop itself never waits for a client. Handshakes run in the task of their connection, and a
-//! rejection either needs one write that does not block, or gets a task of its own.
+//! The loop itself never waits for a client. Handshakes run in the connection's own task. Rejecting
+//! a client takes either a single non-blocking write or a separate task.
 
 use crate::backend::Backend;
 use crate::connection::Connection;
@@ -25,24 +25,25 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Pause after a failed accept. The usual cause is a lack of file descriptors.
+/// How long to back off after a failed accept, which usually means that we are out of file
+/// descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum time for connections to finish their batches at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const TOO_MANY_CLIENTS: &str = "-ERR max number of clients reached\r\n";
-/// Maximum number of rejected clients that receive the error over TLS or RDMA at a time.
+/// How many TLS or RDMA clients we can be sending a rejection to at the same time.
 const REJECTIONS_MAX: usize = 64;
-/// Maximum duration of such a rejection.
+/// The timeout for sending such a rejection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection over another network than TCP.
+/// A connection over a transport other than TCP.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
-/// A port of another network than TCP. Its connections are plaintext.
+/// A listener for a transport other than TCP. Its connections are plaintext.
 pub trait StreamListener: Send {
-    /// Takes the next connection, with the address of its client.
+    /// Accepts the next connection, along with the client's address.
     fn poll_accept(
         &mut self,
         context: &mut Context<'_>,
@@ -61,9 +62,11 @@ async fn next_stream(
     std::future::poll_fn(|context| streams.poll_accept(context)).await
 }
 
-/// Accepts clients until `shutdown` resolves, then waits for the current batch of each connection.
-/// Must run inside a tokio runtime; every connection is a task. Users and limits apply to the
-/// clients of both ports together.
+/// Accepts clients until `shutdown` resolves, then waits for each connection to finish its current
+/// batch.
+///
+/// This must run inside a tokio runtime, because it spawns a task per connection. The clients of
+/// both listeners share the same users and limits.
 pub async fn serve<B: Backend>(
     listener: TcpListener,
     mut streams: Option<Box<dyn StreamListener>>,
@@ -82,9 +85,9 @@ pub async fn serve<B: Backend>(
         let accepted = tokio::select! {
             biased;
             () = &mut shutdown => break,
-            // Removes finished tasks from the set, before they could count as taking a place.
+            // Reap finished tasks first, so that they don't count towards the connection limit.
             Some(_) = connections.join_next() => continue,
-            () = statistics.strangers.expire() => continue,
+            () = statistics.pending_logins.expire() => continue,
             accepted = listener.accept() => accepted.map(|(it, peer)| (Incoming::Socket(it), peer)),
             accepted = next_stream(&mut streams) => {
                 accepted.map(|(it, peer)| (Incoming::Stream(it), peer))
@@ -95,11 +98,11 @@ pub async fn serve<B: Backend>(
             continue;
         };
         let is_reserved = matches!(&stream, Incoming::Socket(it) if takes_reserved_descriptor(it));
-        // A full replica closes a connection that still needs a login (a stranger), so clients
-        // without credentials cannot keep users out. It does so only when places are short, since a
-        // crowd of good clients also needs some time for its logins.
+        // When the replica is full, it evicts an unauthenticated connection, so that clients
+        // without credentials cannot lock out real users. We only do this under pressure, because a
+        // burst of legitimate clients also needs some time to log in.
         let is_full = connections.len() >= settings.max_clients || is_reserved;
-        if is_full && !statistics.strangers.displace() {
+        if is_full && !statistics.pending_logins.evict_oldest() {
             statistics.rejected.fetch_add(1, Ordering::Relaxed);
             match (stream, Arc::clone(&rejections).try_acquire_owned()) {
                 (Incoming::Socket(stream), Ok(permit))
@@ -150,7 +153,7 @@ async fn serve_client<B: Backend>(
     let stream = match stream {
         Incoming::Socket(stream) => stream,
         Incoming::Stream(stream) => {
-            // An error only ends this connection, which its client notices.
+            // An error only closes this connection, and the client will notice that.
             let _ =
                 Box::pin(Connection::new(Stream::Other(stream), backend, session, stopped).serve())
                     .await;
@@ -167,12 +170,13 @@ async fn serve_client<B: Backend>(
         _ = stopped.wait_for(|stopped| *stopped) => return,
         accepted = handshake::accept(stream, &session.settings, &session.statistics) => accepted,
     };
-    // An error only ends this connection, which its client notices.
+    // An error only closes this connection, and the client will notice that.
     let _: io::Result<()> = match accepted {
         Ok(Accepted::Plaintext(stream)) => {
             Connection::new(Stream::Tcp(stream), backend, session, stopped).serve_plaintext().await
         }
-        // Boxed, since a plaintext connection would otherwise take the memory of both.
+        // Boxed, because otherwise a plaintext connection's future would also reserve memory for
+        // TLS.
         Ok(Accepted::Encrypted(stream)) => {
             Box::pin(Connection::new(Stream::Other(stream), backend, session, stopped).serve())
                 .await
@@ -181,7 +185,7 @@ async fn serve_client<B: Backend>(
     };
 }
 
-/// Sends the error without blocking: the buffer of a new socket has space for one line.
+/// Sends the error without blocking. A new socket's buffer always has space for one line.
 fn reject(stream: TcpStream) {
     // The runtime would not try the write before it has seen the socket become writable.
     let _ = stream.into_std().and_then(|mut stream| stream.write(TOO_MANY_CLIENTS.as_bytes()));

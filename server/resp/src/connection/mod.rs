@@ -1,12 +1,13 @@
-//! The request loop of one connection.
+//! The request loop for a single connection.
 //!
-//! The requests that have arrived are parsed into one [`Batch`], which usually takes one backend
-//! call and one socket write. The connection keeps reading in the meantime (`duplex.rs`), within
-//! the memory limit for clients (`memory.rs`).
+//! All requests that have arrived so far are parsed into one [`Batch`], which usually takes one
+//! backend call and one socket write. Meanwhile the connection keeps reading (`duplex.rs`), as far
+//! as the client memory limit allows (`memory.rs`).
 //!
-//! `serve_while` is the loop: `fill_batch` passes each request to the session, `execute_batch`
-//! calls the backend (`calls.rs`) and renders the replies, and a `Sequel` states what follows. Only
-//! one batch is in flight, which keeps the commands of a client in order.
+//! The loop itself is `serve_while`. It calls `fill_batch`, which passes each request to the
+//! session, and then `execute_batch`, which calls the backend (`calls.rs`) and renders the replies.
+//! A `NextAction` says what to do after that. Only one batch is in flight at a time, which keeps a
+//! client's commands in order.
 
 mod blocking;
 mod calls;
@@ -22,8 +23,8 @@ use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::memory::{Account, POLL_INTERVAL};
+use crate::next_action::NextAction;
 use crate::renderer::Renderer;
-use crate::sequel::Sequel;
 use crate::session::{Flow, Session};
 use crate::settings::Settings;
 use crate::wire::parser::Parser;
@@ -42,8 +43,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-/// A client that has accepted no reply for this long, while we cannot buffer more of its requests,
-/// is presumably blocked in a write of its own.
+/// If a client has not read any replies for this long while we cannot buffer more of its requests,
+/// we assume that it is blocked writing to us.
 const STALL_TIME: Duration = Duration::from_secs(2);
 /// Maximum length of a request before `AUTH`.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
@@ -51,10 +52,11 @@ const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 const TIME_SLICE: Duration = Duration::from_micros(100);
 /// Maximum time to read from a closing connection.
 const LINGER: Duration = Duration::from_secs(1);
-/// With more connections than this, an idle one keeps no larger buffers than a new one.
+/// Above this many connections, idle connections shrink their buffers back to the initial size.
 const BUFFERED_CONNECTIONS_MAX: u64 = 256;
 
-/// What an argument counts for while it is executed: its position, and a short reply.
+/// The memory that we account for each argument during execution, covering its span and a short
+/// reply.
 const ARGUMENT_BYTES: usize = 16;
 
 /// One client connection.
@@ -66,18 +68,18 @@ pub struct Connection<S, B> {
     settings: Arc<Settings>,
     parser: Parser,
     batch: Batch,
-    /// The size of the next batch, from the speed of the last ones.
+    /// The size limit for the next batch, based on how fast recent batches were.
     batch_bytes: usize,
     tally: Tally,
     account: Account,
     resend: Resend,
-    /// Ends the time in which a write does not look for the end of the stream.
+    /// When this timer fires, a pending write starts checking the socket for EOF.
     watch_timer: Option<Pin<Box<Sleep>>>,
     shutdown: watch::Receiver<bool>,
 }
 
 impl<B: Backend> Connection<Stream, B> {
-    /// The same as [`Connection::serve`], but on the replica's thread while the client sends only
+    /// Like [`Connection::serve`], but moves to the replica's thread while the client sends only
     /// store commands.
     pub(crate) async fn serve_plaintext(mut self) -> io::Result<()> {
         let Some(event_loop) = self.settings.event_loop.clone() else { return self.serve().await };
@@ -101,8 +103,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
     B: Backend,
 {
-    /// A connection before its first request. It closes after the current batch when `shutdown`
-    /// becomes true or loses its sender.
+    /// Creates a connection. When `shutdown` becomes true or its sender is dropped, the connection
+    /// finishes its current batch and closes.
     pub fn new(stream: S, backend: B, session: Session, shutdown: watch::Receiver<bool>) -> Self {
         let settings = Arc::clone(&session.settings);
         Connection {
@@ -125,7 +127,7 @@ where
     /// a timeout.
     ///
     /// # Errors
-    /// The error of the stream, or `TimedOut`.
+    /// Returns the stream's I/O error, or `TimedOut`.
     pub async fn serve(mut self) -> io::Result<()> {
         self.serve_while(|_| true).await.map(drop)
     }
@@ -134,43 +136,47 @@ where
     async fn serve_while(&mut self, condition: fn(&Batch) -> bool) -> io::Result<bool> {
         let mut must_give_way = false;
         while condition(&self.batch) {
-            // Without input a subscriber has woken for its messages, which must not wait.
+            // If there is no input, we are a subscriber that was woken for messages, and those must
+            // not be delayed.
             if must_give_way && !self.io.input.is_empty() {
                 tokio::task::yield_now().await;
             }
 
-            // A request takes more memory once it is parsed.
-            self.account.wait_for_room().await?;
+            // A request uses more memory once it is parsed.
+            self.account.wait_until_within_limit().await?;
             let started = Instant::now();
             let received = self.io.input.len();
-            let sequel = self.fill_batch();
+            let next_action = self.fill_batch();
             self.session.check_login();
-            // A batch with store commands gives way when it calls the backend. Any other would keep
-            // the thread for as long as its client sends.
+            // A batch with store commands yields when it calls the backend. Other batches don't, so
+            // without an explicit yield they would hog the thread for as long as the client keeps
+            // sending.
             must_give_way = !self.batch.has_commands()
                 && self.io.input.len() < received
                 && (started.elapsed() >= TIME_SLICE || self.io.has_more_input);
 
             let unparsed = self.io.input.len();
-            let is_blocking = matches!(sequel, Sequel::Block(_));
+            let is_blocking = matches!(next_action, NextAction::Block(_));
             if self.batch.has_commands() && self.session.subscriber.is_none() {
                 self.batch.extend_streak();
             }
             if self.session.is_confirming() {
                 self.session.submit_subscriptions(&self.backend);
-                // Further changes of subscriptions may follow without waiting, but no other reply.
-                if !matches!(sequel, Sequel::ReadInput) || !self.batch.slots.is_empty() {
+                // More subscription changes may follow right away, but any other reply has to wait
+                // for the confirmations.
+                if !matches!(next_action, NextAction::ReadInput) || !self.batch.slots.is_empty() {
                     Box::pin(self.send_confirmations()).await?;
                 }
             }
             self.resend.begin_batch(started, received - unparsed, self.batch.requests);
-            let sequel = self.execute_batch(sequel).await?;
+            let next_action = self.execute_batch(next_action).await?;
             self.resend.end_batch(!self.io.input.is_empty());
             self.tally.finish(&mut self.session, (!is_blocking).then_some(started));
 
-            // Boxed, since every connection would otherwise take the memory of the rare sequels.
-            let is_open = match sequel {
-                Sequel::ReadInput => {
+            // Boxed, because otherwise every connection's future would reserve memory for these
+            // rare actions.
+            let is_open = match next_action {
+                NextAction::ReadInput => {
                     self.send_replies_until(unparsed.max(self.parser.expected_bytes())).await?;
                     // More requests may have arrived during the batch or its replies.
                     let has_input = self.io.input.len() > unparsed || self.read_input().await?;
@@ -179,8 +185,8 @@ where
                     }
                     has_input
                 }
-                Sequel::NextBatch => self.send_replies_until(0).await.map(|()| true)?,
-                sequel => Box::pin(self.carry_out(sequel)).await?,
+                NextAction::NextBatch => self.send_replies_until(0).await.map(|()| true)?,
+                next_action => Box::pin(self.carry_out(next_action)).await?,
             };
             if !is_open {
                 return Ok(false);
@@ -189,18 +195,18 @@ where
         Ok(true)
     }
 
-    /// Carries out a sequel, and sends the replies. Returns whether the connection is still open.
-    async fn carry_out(&mut self, sequel: Sequel) -> io::Result<bool> {
+    /// Performs a `NextAction` and sends the replies. Returns whether the connection is still open.
+    async fn carry_out(&mut self, next_action: NextAction) -> io::Result<bool> {
         let Self { session, backend, io, .. } = self;
         let output = &mut io.output.bytes;
-        match sequel {
-            Sequel::NextBatch | Sequel::ReadInput | Sequel::Block(_) => {}
-            Sequel::AwaitReport => backend.broker().reported().await,
-            Sequel::Delay(delay) => sleep(delay).await,
-            Sequel::Operate(deferred) => {
+        match next_action {
+            NextAction::NextBatch | NextAction::ReadInput | NextAction::Block(_) => {}
+            NextAction::AwaitReport => backend.broker().reported().await,
+            NextAction::Delay(delay) => sleep(delay).await,
+            NextAction::Operate(deferred) => {
                 quorate_command::complete(deferred, session, backend, output).await
             }
-            Sequel::SendBackup(mut pieces) => {
+            NextAction::SendBackup(mut pieces) => {
                 self.send_replies().await?;
                 while let Some(piece) = pieces.recv().await {
                     self.io.output.bytes.extend_from_slice(&piece);
@@ -209,7 +215,7 @@ where
                 self.close().await;
                 return Ok(false);
             }
-            Sequel::Close(delay) => {
+            NextAction::Close(delay) => {
                 if !delay.is_zero() {
                     sleep(delay).await;
                 }
@@ -221,17 +227,20 @@ where
         self.send_replies().await.map(|()| true)
     }
 
-    /// Sends the replies so far, and behind them the messages of a subscriber.
+    /// Sends the replies so far, followed by any pub/sub messages.
     ///
     /// # Errors
-    /// Also if the subscriber would miss messages. The connection is closed then.
+    /// Fails on I/O errors, and if the subscriber would miss messages. The connection is then
+    /// closed.
     async fn send_replies(&mut self) -> io::Result<()> {
         self.send_replies_until(usize::MAX).await
     }
 
-    /// As [`Connection::send_replies`], but may return early as [`Connection::write_until`] does.
+    /// Like [`Connection::send_replies`], but may return early in the same way as
+    /// [`Connection::write_until`].
     async fn send_replies_until(&mut self, input_bytes: usize) -> io::Result<()> {
-        // A subscriber's messages have their own limit, which they must not escape.
+        // Pub/sub messages have their own memory limit, and returning early would let them bypass
+        // it.
         let input_bytes = if self.session.subscriber.is_some() { usize::MAX } else { input_bytes };
         let is_subscribed = self.session.put_messages(&mut self.io.output.bytes);
         self.write_until(input_bytes).await?;
@@ -246,7 +255,8 @@ where
         close(&mut self.io.stream, self.backend.size_limits().max_request_bytes).await;
     }
 
-    /// Waits until all changes of the subscriptions are confirmed, and sends messages meanwhile.
+    /// Waits until all subscription changes are confirmed, and keeps sending messages in the
+    /// meantime.
     async fn send_confirmations(&mut self) -> io::Result<()> {
         while self.session.is_confirming() {
             self.send_replies().await?;
@@ -257,18 +267,19 @@ where
         Ok(())
     }
 
-    /// Parses the input into the batch. Returns what has ended it.
-    fn fill_batch(&mut self) -> Sequel {
+    /// Parses the input into the batch. Returns the action that ended the batch.
+    fn fill_batch(&mut self) -> NextAction {
         let Connection { session, batch, parser, backend, .. } = self;
         let limits = backend.size_limits();
         parser.set_limits(limits.parser_limits());
-        // A batch is one submission to the replica, so it stays well below the limit of one.
+        // A batch is submitted to the replica as one request, so keep it well below the request
+        // size limit.
         batch.bytes_max =
             self.batch_bytes.min(limits.max_command_bytes.min(limits.max_call_bytes) / 2);
         let mut consumed = 0;
-        let sequel = loop {
+        let next_action = loop {
             if batch.requests >= self.settings.max_batch_commands {
-                break Sequel::NextBatch;
+                break NextAction::NextBatch;
             }
 
             let input = &self.io.input.bytes[consumed..];
@@ -277,9 +288,12 @@ where
                 Ok(None) => {
                     let length = input.len().max(parser.expected_bytes());
                     if length > UNAUTHENTICATED_BYTES_MAX && session.user().is_none() {
-                        break session.protocol_error("unauthenticated request is too long", batch);
+                        break session.protocol_error(
+                            "unauthenticated request is too long. Send AUTH first",
+                            batch,
+                        );
                     }
-                    break Sequel::ReadInput;
+                    break NextAction::ReadInput;
                 }
                 Err(violation) => break session.protocol_error(&violation.to_string(), batch),
             };
@@ -296,8 +310,8 @@ where
             }
             match flow {
                 Flow::Continue => {}
-                Flow::Execute | Flow::Defer => break Sequel::NextBatch,
-                Flow::Then(sequel) => break sequel,
+                Flow::Execute | Flow::Defer => break NextAction::NextBatch,
+                Flow::Then(next_action) => break next_action,
             }
         };
 
@@ -306,16 +320,17 @@ where
         session.statistics.commands.fetch_add(batch.requests as u64, Ordering::Relaxed);
         session.statistics.input_bytes.fetch_add(consumed as u64, Ordering::Relaxed);
         self.io.input.compact(self.kept_bytes().max(IDLE_READ_BYTES));
-        sequel
+        next_action
     }
 
-    /// Executes the batch and writes all replies into the output buffer. Returns what is left of
-    /// `sequel`, with what the replies add to it.
+    /// Executes the batch and writes all replies to the output buffer. Returns the part of
+    /// `next_action` that is still to be done, merged with any action that rendering the replies
+    /// produced.
     ///
-    /// The backend ends a call when its replies are long or its work is large, and has not executed
-    /// the commands behind them. These follow in another call, after the client has received the
-    /// replies so far.
-    async fn execute_batch(&mut self, mut sequel: Sequel) -> io::Result<Sequel> {
+    /// The backend cuts a call short if the replies get long or the commands take a lot of work. We
+    /// submit the remaining commands in another call, after the client has received the replies so
+    /// far.
+    async fn execute_batch(&mut self, mut next_action: NextAction) -> io::Result<NextAction> {
         let Batch { count, through_writes, .. } = self.batch;
         let mut commands = self.batch.commands.split().freeze();
         let request_bytes = commands.len()
@@ -325,17 +340,18 @@ where
             + self.batch.arguments * ARGUMENT_BYTES;
         self.account.set(self.held_bytes() + request_bytes);
         let call_from = |first| if first < through_writes { Call::Writes } else { Call::Reads };
-        let is_blocking = matches!(sequel, Sequel::Block(_));
+        let is_blocking = matches!(next_action, NextAction::Block(_));
         let may_resend_pop = is_blocking && !self.resend.has_written();
-        let mut outcome = if let Sequel::Block(blocking) = sequel {
-            sequel = Sequel::NextBatch;
-            // Boxed, since every connection would otherwise take the memory of this future.
+        let mut outcome = if let NextAction::Block(blocking) = next_action {
+            next_action = NextAction::NextBatch;
+            // Boxed, because otherwise every connection would reserve memory for this future.
             Box::pin(self.block(*blocking)).await?
         } else {
             self.call(call_from(0), count, &commands).await?
         };
 
-        // `first` is the first command of the last call, `next` the next one to answer.
+        // `first` is the first command of the previous call, and `next` is the next command to
+        // answer.
         let mut first = 0;
         let mut next = 0;
         let mut errors = self.batch.errors;
@@ -347,8 +363,8 @@ where
                     drop(outcome);
                     self.write_output().await?;
                     commands = skip_frames(&commands, next - first);
-                    // What is not executed goes through the log in vain, so we offer only twice as
-                    // much as the last call has taken.
+                    // Commands that don't get executed go through the log for nothing, so we submit
+                    // at most twice as many as the previous call executed.
                     let offered = (count - next).min(2 * (next - first));
                     let length = commands.len() - skip_frames(&commands, offered).len();
                     outcome =
@@ -371,7 +387,7 @@ where
                 out: &mut self.io.output.bytes,
             };
             if let Some(later) = renderer.slot(slot, &mut self.batch.locals).await {
-                sequel = sequel.and(later);
+                next_action = next_action.and(later);
             }
             outcome.replies.advance(outcome.replies.len() - renderer.replies.len());
             errors += u64::from(is_command && self.io.output.bytes.get(start) == Some(&b'-'));
@@ -384,11 +400,11 @@ where
 
         // A client that has asked for stale reads can still use this replica.
         let failure = outcome.error.filter(|_| self.session.freshness != Freshness::Stale);
-        let Some(((error, _), start)) = failure.zip(first_failure) else { return Ok(sequel) };
+        let Some(((error, _), start)) = failure.zip(first_failure) else { return Ok(next_action) };
         self.resend.on_failure();
         let is_outage = self.backend.is_unavailable() || *self.shutdown.borrow();
         let should_resend = match error {
-            // A worker issues its blocking pop again whatever the outcome was.
+            // A worker reissues its blocking pop regardless of the outcome.
             SubmitError::Unknown(_) => may_resend_pop,
             error => error.is_temporary(is_outage) && !self.resend.has_written(),
         };
@@ -397,15 +413,16 @@ where
             self.io.output.bytes.truncate(start);
         }
 
-        // Rule S16: stock clients look for another master only when their connection ends. But a
-        // pipeline that has written gets all its replies first (`outage.rs`).
+        // Rule S16: standard clients only look for another master when their connection closes.
+        // However, a pipeline that has already written something gets all of its replies first (see
+        // `outage.rs`).
         let must_finish =
             self.resend.has_written() && self.resend.may_continue(!self.io.input.is_empty());
         let closes = is_silent || (is_outage && !must_finish);
-        Ok(if closes { sequel.and(Sequel::CLOSE) } else { sequel })
+        Ok(if closes { next_action.and(NextAction::CLOSE) } else { next_action })
     }
 
-    /// What the connection holds between two batches.
+    /// The memory that the connection holds between batches.
     fn held_bytes(&self) -> usize {
         self.io.input.held_bytes()
             + self.parser.held_bytes()
@@ -424,14 +441,15 @@ where
         self.write_until(usize::MAX).await
     }
 
-    /// Sends replies, and reads while the client accepts none.
+    /// Sends replies, and reads input whenever the client is not accepting any.
     ///
-    /// Returns early if the input is then longer than both `input_bytes` and the output, so that
-    /// the caller executes it. A client that does not read thus costs the smaller of its requests
-    /// and its replies, twice: a bulk load has short replies, and a bulk read has short requests.
+    /// Returns early if the buffered input grows larger than both `input_bytes` and the output, so
+    /// that the caller can execute it. As a result, a client that doesn't read costs us twice the
+    /// smaller of its requests and its replies. That works well in practice, because a bulk load
+    /// has short replies and a bulk read has short requests.
     ///
     /// # Errors
-    /// If the client makes no progress within the write timeout, or exceeds the memory limit.
+    /// Fails if the client makes no progress within the write timeout, or exceeds the memory limit.
     async fn write_until(&mut self, input_bytes: usize) -> io::Result<()> {
         let unsent = self.io.output.len();
         let mut stalled = Duration::ZERO;
@@ -445,7 +463,7 @@ where
             let should_execute =
                 is_logged_in && self.io.input.len() > input_bytes.max(self.io.output.len());
 
-            let patience = STALL_TIME.min(self.settings.write_timeout);
+            let stall_time = STALL_TIME.min(self.settings.write_timeout);
             let read_bytes = if may_read && !should_execute { wanted } else { 0 };
             let progress = tokio::select! {
                 biased;
@@ -454,14 +472,14 @@ where
                 error = self.account.is_evicted() => return Err(error),
                 () = std::future::ready(()), if should_execute => break,
                 () = async { sleep(POLL_INTERVAL).await }, if is_paused => continue,
-                () = async { sleep(patience).await } => None,
+                () = async { sleep(stall_time).await } => None,
             };
             match progress {
                 Some(Progress::Flushed) => break,
                 Some(Progress::Wrote | Progress::Read) => stalled = Duration::ZERO,
-                None if stalled + patience >= self.settings.write_timeout => {
+                None if stalled + stall_time >= self.settings.write_timeout => {
                     let peer = self.session.client.peer;
-                    tracing::warn!(?peer, "client disconnected: it has stopped reading replies");
+                    tracing::warn!(?peer, "disconnected a client that stopped reading its replies");
                     return Err(io::ErrorKind::TimedOut.into());
                 }
                 None if is_logged_in
@@ -471,7 +489,7 @@ where
                 {
                     self.account.wait_to_buffer(held + wanted).await?
                 }
-                None => stalled += patience,
+                None => stalled += stall_time,
             }
         }
 
@@ -482,8 +500,7 @@ where
         Ok(())
     }
 
-    /// Reads more input, or waits for messages. Returns `false` at the end of the stream and at
-    /// shutdown.
+    /// Reads more input or waits for messages. Returns `false` on EOF and on shutdown.
     async fn read_input(&mut self) -> io::Result<bool> {
         if self.io.has_ended {
             return Ok(false);
@@ -533,8 +550,9 @@ where
     }
 }
 
-/// Closes after the last reply. Closing with unread input would reset the connection, and the
-/// client would lose the reply. Up to `bytes_max` bytes of input are therefore discarded.
+/// Closes the connection after the last reply. Closing a socket with unread input resets the
+/// connection and the client would lose the reply, so we first read and discard up to `bytes_max`
+/// bytes.
 pub(crate) async fn close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), bytes_max: usize) {
     let drained = async {
         stream.shutdown().await?;

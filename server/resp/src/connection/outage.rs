@@ -1,39 +1,43 @@
-//! What a client sees when its command meets a temporary server condition (rule S16).
+//! Decides what a client sees when its command fails for a temporary reason, such as an election
+//! (rule S16).
 //!
-//! Client libraries take an error reply for the command's own failure: BullMQ fails the job, and a
-//! Celery worker exits. A closed connection makes them reconnect and retry. So a command that was
-//! certainly not executed ends with its connection, without a reply. There are two exceptions:
+//! Client libraries treat an error reply as a failure of the command itself: BullMQ fails the job,
+//! and a Celery worker exits. If the connection closes, however, they reconnect and retry. So when
+//! we know that a command was not executed, we close the connection instead of replying. There are
+//! two exceptions:
 //!
-//! - The first command of a connection gets the error. A new connection evidently does not help,
-//!   and this is what a person with `redis-cli` sends.
-//! - A command in a pipeline that may already have written gets the error, because redis-py and
-//!   go-redis resend a whole pipeline after a close, including the commands that were answered.
+//! - The first command on a connection gets the error. Reconnecting evidently doesn't help, and
+//!   this is also the command that someone using `redis-cli` sends.
+//! - A command in a pipeline gets the error if the pipeline may already have written something.
+//!   After a disconnect, redis-py and go-redis resend the whole pipeline, including commands that
+//!   were already answered.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Clients send a pipeline in writes of at least this size, except for its end.
+/// Clients send a pipeline in chunks of at least this size, except for the last chunk.
 const CHUNK_BYTES_MIN: usize = 4 << 10;
 /// A client that has sent nothing for this long has finished its pipeline.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
-/// Commands that only set a connection up, and so do not count as its first one.
+/// Whether the command only sets up the connection, and so doesn't count as its first command.
 fn is_setup(command: &str) -> bool {
     matches!(command, "auth" | "hello" | "select") || command.starts_with("command")
 }
 
-/// Tracks whether a client may safely be made to reconnect and resend.
+/// Tracks whether it is safe to make the client reconnect and resend.
 #[derive(Debug, Default)]
 pub(super) struct Resend {
-    /// Whether a batch with more than setup commands has been answered.
+    /// Whether we have answered a batch that had more than just setup commands.
     is_established: bool,
-    /// Whether such a command has arrived.
+    /// Whether a command other than a setup command has arrived.
     has_command: bool,
     /// Whether the current pipeline may have executed a write.
     has_written: bool,
     /// Whether the current batch looks like a part of a longer pipeline.
     is_chunk: bool,
-    /// When the last batch ended, if no input was waiting but its pipeline may continue.
+    /// When the last batch finished. Set only if no input was waiting but the pipeline may still
+    /// continue.
     idle_since: Option<Instant>,
 }
 
@@ -43,7 +47,8 @@ impl Resend {
         self.has_command = self.has_command || !is_setup(command);
     }
 
-    /// A worker that has begun to wait has had a working connection, even without a reply.
+    /// Marks the connection as established when a worker starts blocking, even though it has not
+    /// had a reply yet.
     pub(super) fn on_blocked(&mut self) {
         self.is_established = true;
     }
@@ -57,15 +62,16 @@ impl Resend {
         self.has_written = true;
     }
 
-    /// A batch has taken `requests` requests of `bytes` bytes from the input.
+    /// Records that a batch consumed `requests` requests, totalling `bytes` bytes, from the input.
     pub(super) fn begin_batch(&mut self, now: Instant, bytes: usize, requests: usize) {
         self.has_written &= self.idle_since.take().is_none_or(|since| now - since < GAP_MAX);
         // One long request, such as a job with a payload, does not start a pipeline.
         self.is_chunk = bytes >= CHUNK_BYTES_MIN && (requests > 1 || self.has_written);
     }
 
-    /// Whether the requests after this batch may belong to the same pipeline. RESP does not mark
-    /// the end of one, so we go by the batch's size, and by whether input has arrived behind it.
+    /// Whether the requests after this batch may belong to the same pipeline. RESP doesn't mark the
+    /// end of a pipeline, so we guess from the batch's size and from whether more input has
+    /// arrived.
     pub(super) fn may_continue(&self, has_input: bool) -> bool {
         has_input || self.is_chunk
     }

@@ -1,8 +1,8 @@
-//! What a batch adds to `INFO commandstats` and to the slow log.
+//! Records each batch in `INFO commandstats` and the slow log.
 //!
-//! Only a batch as a whole is timed, so its requests share the time equally. The input is released
-//! before that time is known. The request that the slow log would show is therefore chosen and
-//! copied while the batch is parsed.
+//! We only time a batch as a whole, so its requests split the time equally. The input buffer is
+//! released before we know that time. While parsing the batch, we therefore pick the request that
+//! the slow log would show and copy it.
 
 use crate::commands::Spec;
 use crate::session::Session;
@@ -15,16 +15,16 @@ use tokio::time::Instant;
 /// The valid requests of one batch.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    /// Commands by their index in the table, each with the number of its requests in a row.
+    /// Runs of identical commands, each as the command's table index and the length of the run.
     runs: Vec<(usize, u64)>,
-    /// The request that is most likely to have taken the time, shortened, and its weight.
+    /// A truncated copy of the request that probably took the most time, and its weight.
     heaviest: OwnedArgs,
     weight: (bool, usize),
 }
 
 impl Tally {
-    /// Adds a request. A command that Redis calls slow outweighs a fast one, and then the number of
-    /// arguments decides.
+    /// Adds a request. A command that Redis classifies as slow outweighs a fast one, and ties go to
+    /// the request with more arguments.
     pub(super) fn add(&mut self, spec: &Spec, request: Args<'_>) {
         let weight = (spec.categories & category::SLOW != 0, request.len());
         if self.runs.is_empty() || weight > self.weight {
@@ -38,8 +38,8 @@ impl Tally {
         }
     }
 
-    /// Counts the requests, which share the time since `started`. That is `None` for a blocking
-    /// command, whose wait does not count.
+    /// Records the requests, splitting the time since `started` among them. `started` is `None` for
+    /// a blocking command, because its wait doesn't count.
     pub(super) fn finish(&mut self, session: &mut Session, started: Option<Instant>) {
         let requests: u64 = self.runs.iter().map(|(_, count)| count).sum();
         if requests == 0 {

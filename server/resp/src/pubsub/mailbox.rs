@@ -1,8 +1,9 @@
-//! The messages that wait for one connection.
+//! The queue of messages waiting to be sent to one connection.
 //!
-//! The dispatcher pushes, and the connection takes. The dispatcher never waits for a slow client,
-//! and never skips a message: a mailbox that is full is disconnected for good, and its connection
-//! closes. There is a limit for each mailbox, and one for all of them together.
+//! The dispatcher pushes messages and the connection takes them. The dispatcher never waits for a
+//! slow client and never skips a message. Instead, a mailbox that fills up is disconnected
+//! permanently and its connection is closed. There is a size limit per mailbox, and another for all
+//! mailboxes together.
 
 use super::Kind;
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use tokio::sync::Notify;
 const MAILBOX_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of all mailboxes of this replica.
 pub(super) const MAILBOXES_BYTES_MAX: usize = 256 << 20;
-/// What a message counts for besides its data.
+/// The per-message overhead that we count in addition to the data.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// Messages up to this size are sent together.
 const TAKEN_BYTES: usize = 64 << 10;
@@ -24,7 +25,8 @@ const TAKEN_BYTES: usize = 64 << 10;
 /// The size of all mailboxes of this replica.
 pub(super) type MailboxBytes = Arc<AtomicUsize>;
 
-/// A published message. Its bytes exist once, and count once for as long as any mailbox has it.
+/// A published message. All mailboxes share one copy, which is counted once for as long as any of
+/// them holds it.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(crate) channel: Bytes,
@@ -67,12 +69,12 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    /// What it counts for in its own mailbox.
+    /// The size that counts towards its own mailbox's limit.
     fn bytes(&self) -> usize {
         self.own_bytes() + self.message.bytes()
     }
 
-    /// What it adds to the size of all mailboxes.
+    /// The size that counts towards the limit for all mailboxes.
     fn own_bytes(&self) -> usize {
         MESSAGE_OVERHEAD_BYTES + if self.kind == Kind::Pattern { self.name.len() } else { 0 }
     }
@@ -86,10 +88,10 @@ pub(crate) struct Disconnected;
 #[derive(Debug, Default)]
 struct Queue {
     deliveries: VecDeque<Delivery>,
-    /// The size of `deliveries`, and of those that the connection is sending.
+    /// The size of `deliveries` plus the deliveries that the connection is currently sending.
     waiting_bytes: usize,
     taken_bytes: usize,
-    /// What those that it is sending add to the size of all mailboxes.
+    /// How much the deliveries being sent count towards the limit for all mailboxes.
     taken_own_bytes: usize,
     is_disconnected: bool,
 }
@@ -107,8 +109,8 @@ impl Mailbox {
         self.queue.lock()
     }
 
-    /// Adds a message. `all_bytes` is the size of all mailboxes. One mailbox may take half of what
-    /// is free, so that a few slow subscribers leave room for the others.
+    /// Adds a message. `all_bytes` is the total size of all mailboxes. A single mailbox may use at
+    /// most half of the free space, so that a few slow subscribers cannot crowd out the others.
     pub(super) fn push(&self, delivery: Delivery, all_bytes: &AtomicUsize) {
         let mut queue = self.queue();
         if queue.is_disconnected {
@@ -144,13 +146,14 @@ impl Mailbox {
         self.is_disconnected.notify_one();
     }
 
-    /// Whether a message below `position` waits.
+    /// Whether a message with a position below `position` is waiting.
     pub(super) fn has_message_below(&self, position: u64) -> bool {
         self.queue().deliveries.front().is_some_and(|first| first.message.position < position)
     }
 
-    /// Takes the next messages below the position `end`. The connection has sent those that it took
-    /// before. Its copy of them counts as the memory of clients (`memory.rs`).
+    /// Takes the next messages with positions below `end`. The connection must have sent the
+    /// messages that it took before. Its own copy of them counts towards the client memory limit
+    /// (see `memory.rs`).
     pub(super) fn take(
         &self,
         end: u64,
@@ -172,8 +175,8 @@ impl Mailbox {
             queue.taken_own_bytes += delivery.own_bytes();
             taken.push(delivery);
         }
-        // These messages count as memory until the next call, so the connection is woken for one
-        // even if no further message waits.
+        // These messages stay counted until the next call, so wake the connection to make that call
+        // even if no more messages are waiting.
         if !taken.is_empty() {
             self.has_messages.notify_one();
         }
@@ -226,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_subscribers_leave_room_for_others() {
+    fn slow_subscribers_do_not_crowd_out_others() {
         let all_bytes = MailboxBytes::default();
         let slow: Vec<Mailbox> = (0..100).map(|_| Mailbox::default()).collect();
         for _ in 0..40 {

@@ -1,4 +1,4 @@
-//! Publish/subscribe: from the events of the state machine to the clients of this replica.
+//! Pub/sub. Delivers the state machine's events to this replica's clients.
 //!
 //! ```text
 //! Publisher ---- queue ---> Dispatcher ---- mailboxes ---> Subscriber
@@ -6,29 +6,31 @@
 //! ```
 //!
 //! The thread that applies commands appends events to a queue and never waits. The [`Dispatcher`]
-//! copies each event into the mailboxes of its subscribers. All replicas apply the same log, so all
+//! copies each event into its subscribers' mailboxes. All replicas apply the same log, so all
 //! subscribers receive messages in the same order.
 //!
-//! While a connection is open, it misses nothing: if a mailbox or the queue is full, or if the
-//! replica restores a checkpoint instead of applying the log, the subscribers that would miss
-//! messages are disconnected.
+//! A subscriber never misses a message while its connection stays open. If a mailbox or the queue
+//! fills up, or the replica restores a checkpoint instead of applying the log, we disconnect the
+//! subscribers that would miss messages.
 //!
 //! # Why messages go through the log
 //!
-//! In a Redis cluster each node forwards messages to the others. That is faster, but subscribers
-//! may observe two publishers in different orders, and a broken link or a failover loses messages
-//! without an error. Here `PUBLISH` is a command of the log that changes no state, so the order of
-//! messages is also the order of writes: if a client writes a key and then publishes, the receivers
-//! can read the key at their replica. The links between replicas need no second protocol.
+//! In Redis Cluster, each node forwards messages directly to the others. That is faster, but
+//! subscribers may see two publishers' messages in different orders, and a broken link or a
+//! failover silently loses messages. In Quorate, `PUBLISH` is a log command that changes no state,
+//! so messages are ordered with respect to writes. If a client writes a key and then publishes,
+//! every receiver can read that key on its own replica. It also means that the replicas need no
+//! second protocol between them.
 //!
-//! A linearizable read separates old messages from those of a new subscription (`position.rs`):
-//! a replica applies its log again after a restart, and a lagging replica applies it late.
+//! A replica replays its log after a restart, and a lagging replica applies it late, so a new
+//! subscriber must not simply get whatever is applied next. We use a linearizable read to separate
+//! old messages from the ones that a new subscription should receive (see `position.rs`).
 //!
-//! The cost is that a message needs a majority and an fsync, as a write does. The front end counts
-//! its receivers (`reports.rs`).
+//! The cost is that a message needs a quorum and an fsync, just like a write. The number of
+//! receivers is counted by the front end (see `reports.rs`).
 //!
-//! Delivery on the thread that applies commands would need no queue, but ten thousand subscribers
-//! of a channel would then delay every write.
+//! We could do without the queue by delivering messages on the thread that applies commands, but
+//! then a channel with ten thousand subscribers would delay every write.
 
 mod mailbox;
 mod notifications;
@@ -57,14 +59,14 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, oneshot};
 
-/// Maximum size of the events that wait for the dispatcher.
+/// The maximum total size of the events queued for the dispatcher.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// However little memory there is, a message of the default size for values passes that queue and
-/// the mailboxes.
+/// The minimum size of the queue and the mailboxes. It ensures that a message of the default
+/// maximum value size gets through, however little memory the replica has.
 const QUEUE_BYTES_MIN: usize = 16 << 20;
 const MAILBOXES_BYTES_MIN: usize = 32 << 20;
 
-/// The subscriptions of all clients of this replica.
+/// Holds the subscriptions of all of this replica's clients.
 #[derive(Debug, Default)]
 pub struct Broker {
     registry: Mutex<Registry>,
@@ -74,7 +76,7 @@ pub struct Broker {
     waiters: Mutex<waiters::Waiters>,
     /// The number of waiters.
     blocked: AtomicUsize,
-    /// The events that have subscribers.
+    /// Which kinds of events have subscribers.
     records_messages: AtomicBool,
     records_keys: AtomicBool,
     /// See [`Registry::match_steps_max`].
@@ -96,7 +98,7 @@ impl Broker {
         self.registry.lock()
     }
 
-    /// Changes the registry, and then the events to record.
+    /// Modifies the registry, then updates which events need to be recorded.
     fn change<R>(&self, change: impl FnOnce(&mut Registry) -> R) -> R {
         let mut registry = self.registry();
         let result = change(&mut registry);
@@ -115,8 +117,8 @@ impl Broker {
         self.notifications.store(notifications.0, Ordering::Relaxed);
     }
 
-    /// The most steps of pattern matching that [`Broker::receivers`] may take. A step takes about
-    /// four nanoseconds, and most messages need far fewer than they may.
+    /// An upper bound on the pattern-matching steps that [`Broker::receivers`] takes. A step takes
+    /// about four nanoseconds, and most messages need far fewer steps than this.
     pub(crate) fn match_steps(&self) -> u64 {
         [&self.match_steps, &self.reports.match_steps]
             .map(|it| it.load(Ordering::Relaxed))
@@ -124,7 +126,7 @@ impl Broker {
             .sum()
     }
 
-    /// Disconnects all subscribers, because they miss events.
+    /// Disconnects all subscribers. Call this when they would otherwise miss events.
     pub fn disconnect_all(&self) {
         let queue = self.queue.get().and_then(mpsc::WeakUnboundedSender::upgrade);
         if let Some(queue) = queue.filter(|_| !self.has_gap.swap(true, Ordering::AcqRel)) {
@@ -132,7 +134,7 @@ impl Broker {
         }
     }
 
-    /// Sends a message to the subscribers of this replica only, without the log.
+    /// Sends a message to this replica's subscribers only, bypassing the log.
     pub(crate) fn announce(&self, channel: &'static str, message: String) {
         self.registry().deliver(
             self.position(),
@@ -142,7 +144,7 @@ impl Broker {
         );
     }
 
-    /// The number of deliveries of a message to this channel, at all replicas.
+    /// How many times a message to this channel would be delivered, across all replicas.
     pub fn receivers(&self, kind: Kind, channel: &[u8]) -> usize {
         if kind == Kind::Shard {
             return self.subscribers(kind, channel);
@@ -152,8 +154,8 @@ impl Broker {
         own + self.reports.receivers(channel)
     }
 
-    /// The channels or patterns with subscribers at any replica that `is_wanted` accepts, sorted.
-    /// There can be half a million, so only the wanted ones are copied and sorted.
+    /// Returns the sorted channels or patterns that have subscribers on any replica and satisfy
+    /// `is_wanted`. There can be half a million names, so we filter before copying and sorting.
     pub fn names(&self, kind: Kind, mut is_wanted: impl FnMut(&[u8]) -> bool) -> Vec<Bytes> {
         let (stored, own) = self.reports.of_others();
         let of_others = stored.names(kind, own).filter(|(name, _)| is_wanted(name));
@@ -164,7 +166,8 @@ impl Broker {
         names
     }
 
-    /// The number of subscribers of a channel at all replicas, without those of patterns.
+    /// The number of subscribers to a channel across all replicas, not counting pattern
+    /// subscribers.
     pub fn subscribers(&self, kind: Kind, channel: &[u8]) -> usize {
         let own = self.registry().count(kind, channel);
         own + self.reports.subscribers(kind, channel)
@@ -176,18 +179,19 @@ impl Broker {
     }
 }
 
-/// Lets the other tasks of a thread run while one matches many channels against patterns. Tokio's
-/// own budget counts messages, and a message can take from nanoseconds to milliseconds.
+/// Yields to other tasks periodically while a task matches many channels against patterns. Tokio's
+/// cooperative budget is not enough, because it counts messages, and one message can take anywhere
+/// from nanoseconds to milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct MatchPace {
     steps: u64,
 }
 
 impl MatchPace {
-    /// About 15 ms, if the patterns need all the steps that they may take.
+    /// About 15 ms if the patterns use all the steps that they are allowed.
     const STEPS_MAX: u64 = 4_000_000;
 
-    /// Counts a match of up to `steps` that is about to run, and yields first if enough have
+    /// Accounts for an upcoming match of up to `steps` steps, and yields first if enough steps have
     /// accumulated.
     pub(crate) async fn add(&mut self, steps: u64) {
         self.steps += steps;
@@ -202,13 +206,13 @@ impl MatchPace {
 enum Item {
     /// The events of one command.
     Events { position: u64, bytes: usize, events: Vec<Event> },
-    /// Events are missing here.
+    /// Marks a point where events were lost.
     Gap,
     /// Answered when all earlier items are handled.
     Flush(oneshot::Sender<()>),
 }
 
-/// The sending end, for the thread that applies commands.
+/// The sending end of the event queue, used by the thread that applies commands.
 #[derive(Debug)]
 pub struct Publisher {
     broker: Arc<Broker>,
@@ -217,8 +221,8 @@ pub struct Publisher {
 
 /// Creates both ends of the queue, with a new [`Broker`].
 pub fn new(scale: crate::BufferScale) -> (Publisher, Dispatcher) {
-    // The limits are constants. A replica with little memory gets smaller buffers by starting each
-    // counter at the part of the full size that it lacks.
+    // The limits are constants. To give a replica with little memory smaller buffers, we start each
+    // counter at the difference between the full size and the scaled size.
     let lacking = |full: usize, least| full - scale.of(full).max(least);
     let broker = Arc::<Broker>::default();
     broker.queued_bytes.store(lacking(QUEUE_BYTES_MAX, QUEUE_BYTES_MIN), Ordering::Relaxed);
@@ -234,7 +238,7 @@ pub fn new(scale: crate::BufferScale) -> (Publisher, Dispatcher) {
 }
 
 impl Publisher {
-    /// The subscriptions.
+    /// Returns the broker that holds the subscriptions.
     pub fn broker(&self) -> Arc<Broker> {
         Arc::clone(&self.broker)
     }
@@ -261,7 +265,7 @@ impl Publisher {
         let _ = self.queue.send(Item::Events { position, bytes, events });
     }
 
-    /// Disconnects all subscribers, because they miss events.
+    /// Records a gap in the events, which disconnects all subscribers.
     pub fn skip(&self) {
         self.broker.disconnect_all();
     }
@@ -298,7 +302,7 @@ impl Observer for Publisher {
     }
 }
 
-/// The receiving end.
+/// The receiving end of the event queue, which delivers events to subscribers.
 #[derive(Debug)]
 pub struct Dispatcher {
     broker: Arc<Broker>,
@@ -331,7 +335,7 @@ impl Dispatcher {
             self.broker.note_publish();
         }
 
-        // Connections wait for the registry, so it is locked for one event at a time.
+        // Connections also need the registry lock, so we hold it for only one event at a time.
         let registry = || self.broker.registry();
         for event in events {
             // One command can have many events, and other tasks share this thread.

@@ -1,17 +1,17 @@
-//! The setting `notify-keyspace-events`.
+//! The `notify-keyspace-events` setting.
 
-/// The letters of the setting, in the order in which Redis prints them: the classes of events, then
-/// the two kinds of channels. No event has the class `e` (eviction) or `d` (modules).
+/// The setting's letters in the order that Redis prints them: first the event classes, then the two
+/// channel kinds. Quorate has no events of class `e` (eviction) or `d` (modules).
 const LETTERS: &[u8] = b"g$lshzxetdKE";
 const CLASSES: usize = 10;
 
-/// Which notifications about keys are sent. A bit is set for each letter that is left out, so the
-/// default sends all.
+/// Which keyspace notifications are sent. A set bit means that a letter is disabled, so the default
+/// value sends everything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Notifications(pub(super) u16);
 
 impl Notifications {
-    /// `None` for a letter that is not supported.
+    /// Parses the setting. Returns `None` if it contains an unsupported letter.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let selected = text.iter().try_fold(0u16, |bits, letter| match letter {
             b'A' => Some(bits | ((1 << CLASSES) - 1)),
@@ -24,10 +24,10 @@ impl Notifications {
         LETTERS.iter().position(|known| *known == letter).is_some_and(|at| self.0 >> at & 1 == 0)
     }
 
-    /// Whether an event goes to the channel of its key, and whether to that of its name.
+    /// Returns whether to publish an event on the keyspace channel and on the keyevent channel.
     pub(super) fn channels(self, event: &str) -> [bool; 2] {
-        // The name of most events begins with the letter of their class, as `hset` and `zadd` do.
-        // The exceptions come first. Streams have the class `t`, since `x` stands for expiry.
+        // Most event names start with their class letter, like `hset` and `zadd`. The exceptions
+        // are matched first. Streams use the class `t`, because `x` means expiry.
         let class = match event {
             "append" | "incrby" | "incrbyfloat" | "set" | "setbit" | "setrange" => b'$',
             "expired" => b'x',

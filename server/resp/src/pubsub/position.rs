@@ -1,19 +1,22 @@
-//! The position in the order of messages at which subscriptions change.
+//! Finds the position in the message order at which a subscription change takes effect.
 //!
-//! Two requirements enclose that position:
+//! The position has to satisfy two requirements:
 //!
-//! 1. A message that was acknowledged before the request was sent precedes it, although a replica
-//!    that lags applies it later. Only the old subscriptions receive it.
-//! 2. Celery sends `SUBSCRIBE`, does not wait for the confirmation, and reads its key over another
-//!    connection. A message that was published after that read must follow the position. In Redis
-//!    it does, because requests are executed in the order of their arrival.
+//! 1. A message that was acknowledged before the request was sent must come before the position,
+//!    even if a lagging replica applies it later. Only the old subscriptions receive such a
+//!    message.
+//! 2. Celery sends `SUBSCRIBE` and then, without waiting for the confirmation, reads its key over
+//!    another connection. A message published after that read must come after the position. Redis
+//!    guarantees this because it executes requests in the order they arrive.
 //!
-//! So the request submits a linearizable read as soon as it is parsed. Each such read advances a
-//! counter, and each message carries the value at the time when it was applied.
+//! To meet both, we submit a linearizable read as soon as the request is parsed. Each of these
+//! reads increments a counter, and each message is tagged with the counter's value at the time it
+//! was applied.
 //!
-//! A later read can still overtake `SUBSCRIBE`: connections run on several threads, and the runtime
-//! does not poll them in the order of arrival. Such a read is repeated ([`Broker::has_overtaken`]).
-//! That is best effort. To exclude every case, all connections would have to share one thread.
+//! A later read can still overtake `SUBSCRIBE`, because connections run on several threads and the
+//! runtime doesn't poll them in arrival order. We retry a read if that may have happened (see
+//! [`Broker::has_overtaken`]). This is best effort: ruling out every case would require all
+//! connections to share one thread.
 
 use super::Broker;
 use bytes::{Bytes, BytesMut};
@@ -24,17 +27,19 @@ use std::time::Duration;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-/// The read of a position: one frame without content. No command of the store is empty.
+/// The query that reads the current position. It is a single empty frame, which cannot be confused
+/// with a store command.
 pub const POSITION_QUERY: &[u8] = &[0];
-/// For how long after a message further ones are expected.
+/// How long after a message we keep expecting more.
 const PUBLISH_TIME: Duration = Duration::from_secs(1);
 
-/// What the connections of a replica share to detect a race with a new subscription.
+/// State that a replica's connections share to detect races with new subscriptions.
 #[derive(Debug, Default)]
 pub(super) struct Races {
-    /// The number of reads of a position that were submitted.
+    /// The number of position reads submitted so far.
     starts: AtomicU64,
-    /// The time of the first message, and that of the latest one in milliseconds after it.
+    /// When the first message was published, and how many milliseconds after that the latest one
+    /// was.
     first_publish: OnceLock<Instant>,
     last_publish_ms: AtomicU64,
 }
@@ -49,8 +54,8 @@ impl Races {
 }
 
 impl Broker {
-    /// Answers the query in [`POSITION_QUERY`], and returns `false` for all others. A backend calls
-    /// this before the store's query, while no command is applied.
+    /// Answers [`POSITION_QUERY`], and returns `false` for any other query. A backend must call
+    /// this before passing a query to the store, at a time when no command is being applied.
     #[inline]
     pub fn query(&self, query: &[u8], reply: &mut BytesMut) -> bool {
         if query.is_empty() {
@@ -59,31 +64,33 @@ impl Broker {
         query.is_empty()
     }
 
-    /// The position of the messages that are applied now. A later read returns a higher one.
+    /// The position of messages that are applied now. A later read returns a higher position.
     pub(super) fn position(&self) -> u64 {
         self.position.load(Ordering::Acquire)
     }
 
-    /// A client of this replica has sent `PUBLISH`, or a message of any origin is delivered.
+    /// Records that a local client sent `PUBLISH`, or that a message from any replica is being
+    /// delivered.
     pub(crate) fn note_publish(&self) {
         let first = self.races.first_publish.get_or_init(Instant::now);
         self.races.last_publish_ms.store(first.elapsed().as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// The argument of [`Broker::has_overtaken`] for a read that begins now.
+    /// Call this when a read starts, and pass the result to [`Broker::has_overtaken`] afterwards.
     pub(crate) fn starts(&self) -> u64 {
         self.races.starts.load(Ordering::Acquire)
     }
 
-    /// Whether a read that has just been answered may precede a `SUBSCRIBE` that arrived earlier.
+    /// Whether a read that just completed may have overtaken a `SUBSCRIBE` that arrived earlier.
     pub(crate) async fn has_overtaken(&self, starts: u64) -> bool {
-        // That request may not even be parsed. A task that yields continues after the runtime has
-        // polled its sockets. This costs a system call or two thread switches, so it is done only
-        // while there are messages to miss.
+        // The `SUBSCRIBE` may not even have been parsed yet, so yield to let the runtime poll its
+        // sockets. That costs a system call or two thread switches, so we only do it while there
+        // are messages that could be missed.
         if self.races.is_publishing() {
             let polled = async {
                 yield_now().await;
-                // The request is parsed now. The task that submits its read may not have run.
+                // The request has been parsed by now, but the task that submits its read may not
+                // have run yet.
                 yield_now().await;
             };
             let _ = tokio::spawn(polled).await;
@@ -91,12 +98,14 @@ impl Broker {
         self.starts() != starts
     }
 
-    /// The position of the first message after a read. `read` answers one query linearizably.
+    /// Performs a read and returns the position of the first message after it. `read` must answer
+    /// one query linearizably.
     pub(super) async fn read_position<F: Future<Output = Option<Bytes>>>(
         &self,
         read: impl Fn(Bytes) -> F,
     ) -> Option<u64> {
-        // The first poll submits the read. A read that observes the new count follows it.
+        // The first poll submits our read, so any read that observes the new count is ordered after
+        // it.
         let count = async { self.races.starts.fetch_add(1, Ordering::AcqRel) };
         let (replies, _) = tokio::join!(biased; read(POSITION_QUERY.into()), count);
         take_varint(&mut take_bytes(&mut &replies?[..])?)

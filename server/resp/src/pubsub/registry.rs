@@ -1,9 +1,9 @@
-//! The subscriptions of this replica by channel and pattern, and the delivery to their mailboxes.
+//! This replica's subscriptions, indexed by channel and pattern, and delivery to their mailboxes.
 //!
-//! The broker keeps the registry behind one lock. A subscription enters it in two steps. `add`
-//! makes it collect messages as soon as its request is parsed, so that it misses none. Once its
-//! position is known (`rounds.rs`), `set_counted` makes it visible to `PUBLISH`, to `PUBSUB` and to
-//! the reports for the other replicas.
+//! The broker protects the registry with a single lock. A subscription is registered in two steps.
+//! First, `add` makes it collect messages as soon as its request is parsed, so that it misses none.
+//! Then, once its position is known (see `rounds.rs`), `set_counted` makes it visible to `PUBLISH`,
+//! to `PUBSUB` and to the reports that are sent to the other replicas.
 
 use super::Kind;
 use super::mailbox::{Delivery, Mailbox, MailboxBytes, Message};
@@ -16,29 +16,31 @@ use std::sync::Arc;
 
 /// Maximum size of the names of all subscriptions.
 pub(super) const NAME_BYTES_MAX: usize = 64 << 20;
-/// Maximum length of a name. A report ends at this length, or at that number of names.
+/// The maximum length of a name. A report is also cut off at this many bytes, or at the maximum
+/// number of names below.
 const REPORT_BYTES: usize = 256 << 10;
 const REPORT_NAMES: usize = 2_000;
-/// What a subscription counts for besides its name.
+/// The per-subscription overhead that we count in addition to the name.
 const SUBSCRIPTION_OVERHEAD_BYTES: usize = 256;
-/// Steps for matching one channel against all patterns, about two milliseconds, besides those that
-/// each pattern gets in the first round.
+/// The step budget for matching one channel against all patterns, about two milliseconds. The steps
+/// that each pattern gets in the first round come on top of this.
 const MATCH_STEPS_MAX: u64 = 500_000;
 const FIRST_ROUND_STEPS: u64 = 64;
-/// The beginning of all channels with notifications about keys.
+/// The prefix of all keyspace notification channels.
 const KEY_EVENTS: &[u8] = b"__key";
 
 #[derive(Debug)]
 struct Subscription {
     mailbox: Arc<Mailbox>,
-    /// The position of the first message that it collects. The connection drops those that precede
-    /// its confirmation.
+    /// The position of the first message to collect. The connection drops any messages that come
+    /// before the confirmation.
     since: u64,
-    /// Whether it is in effect: behind the position of `SUBSCRIBE`, and not of `UNSUBSCRIBE`.
+    /// Whether the subscription is in effect, meaning that we have passed the position of its
+    /// `SUBSCRIBE` but not of an `UNSUBSCRIBE`.
     is_counted: bool,
 }
 
-/// The subscriptions to one name, by the number of the subscriber.
+/// The subscriptions to one name, keyed by subscriber ID.
 type Subscriptions = BTreeMap<u64, Subscription>;
 
 /// All subscriptions.
@@ -47,31 +49,33 @@ pub(super) struct Registry {
     channels: BTreeMap<Bytes, Subscriptions>,
     patterns: BTreeMap<Bytes, Subscriptions>,
     shard_channels: BTreeMap<Bytes, Subscriptions>,
-    /// For each [`Kind`], the numbers of subscriptions that are in effect. The others are left out:
-    /// a client that has seen a subscriber expects that its next message is delivered.
+    /// For each [`Kind`], the number of subscriptions in effect per name. Pending subscriptions are
+    /// not counted, because a client that has seen a subscriber expects its next message to be
+    /// delivered.
     counts: [BTreeMap<Bytes, usize>; 3],
     pub(super) name_bytes: usize,
-    /// How often all subscribers were disconnected.
+    /// How many times all subscribers have been disconnected.
     pub(super) gaps: u64,
     /// The number of subscribers so far.
     pub(super) subscribers: u64,
     /// The number of subscriptions that have started or ended so far.
     pub(super) changes: u64,
-    /// The names that have changed since their last report. `None` before the first one.
+    /// The names whose counts have changed since they were last reported. `None` before the first
+    /// report.
     unreported: Option<BTreeSet<(Kind, Bytes)>>,
 }
 
-/// Numbers of subscribers for the other replicas.
+/// Subscriber counts to send to the other replicas.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) counts: PackedItems,
-    /// If no name is left for another report: the number of changes, and that of the names of
-    /// each kind.
+    /// Set if this report leaves no names unreported. Holds the number of changes so far and the
+    /// number of names of each kind.
     pub(super) completes: Option<(u64, [usize; 3])>,
 }
 
 impl Registry {
-    /// The next report. With `is_reset`, the reports begin again with all names.
+    /// Takes the next report. If `is_reset` is set, reporting starts over with all names.
     pub(super) fn take_report(&mut self, is_reset: bool) -> Report {
         let mut unreported = self.unreported.take().unwrap_or_default();
         if is_reset {
@@ -120,8 +124,8 @@ impl Registry {
         }
     }
 
-    /// Adds a subscription that does not exist. It collects messages from the position `since` on,
-    /// and is not counted yet. Returns `false` if there are too many.
+    /// Adds a new subscription, which collects messages starting at position `since` but is not
+    /// counted yet. Returns `false` if there are too many subscriptions.
     pub(super) fn add(
         &mut self,
         kind: Kind,
@@ -139,7 +143,7 @@ impl Registry {
         true
     }
 
-    /// Counts a subscription or leaves it out, if it exists.
+    /// Sets whether a subscription is counted. Does nothing if it doesn't exist.
     pub(super) fn set_counted(&mut self, kind: Kind, name: &Bytes, subscriber: u64, to: bool) {
         let found = self.names_mut(kind).get_mut(name).and_then(|all| all.get_mut(&subscriber));
         if found.is_some_and(|found| std::mem::replace(&mut found.is_counted, to) != to) {
@@ -166,9 +170,9 @@ impl Registry {
         !self.channels.is_empty() || !self.patterns.is_empty() || !self.shard_channels.is_empty()
     }
 
-    /// Whether there are subscriptions to notifications about keys.
+    /// Whether anyone is subscribed to keyspace notifications.
     pub(super) fn has_key_subscriptions(&self) -> bool {
-        // Names are sorted, so if any has the prefix, the first one at or behind the prefix does.
+        // Names are sorted, so it is enough to check the first name at or after the prefix.
         let first = |names: &BTreeMap<Bytes, Subscriptions>| {
             names.range(Bytes::from_static(KEY_EVENTS)..).next().map(|(name, _)| name.clone())
         };
@@ -182,7 +186,7 @@ impl Registry {
         self.count(Kind::Channel, channel) + by_pattern
     }
 
-    /// The most steps that [`Registry::match_patterns`] takes.
+    /// An upper bound on the steps that [`Registry::match_patterns`] takes.
     pub(super) fn match_steps_max(&self) -> u64 {
         match self.patterns.len() as u64 {
             0 => 0,
@@ -190,11 +194,11 @@ impl Registry {
         }
     }
 
-    /// Calls `on_match` for the patterns that begin with `prefix` and match `channel`. Returns
-    /// those for which the steps did not suffice.
+    /// Calls `on_match` for each pattern that starts with `prefix` and matches `channel`. Returns
+    /// the patterns that were still undecided when the steps ran out.
     ///
-    /// All patterns share one budget. The undecided ones get four times as many steps in each
-    /// round, so that expensive patterns cannot use up what cheap ones need.
+    /// All patterns share one budget. Undecided patterns get four times as many steps in each
+    /// round, so that expensive patterns cannot use up the steps that cheap ones need.
     fn match_patterns(
         &self,
         channel: &[u8],
@@ -240,7 +244,7 @@ impl Registry {
         }
     }
 
-    /// Delivers the notifications about an event of a key.
+    /// Delivers the keyspace notifications for a key event.
     pub(super) fn notify(
         &self,
         position: u64,
@@ -259,8 +263,8 @@ impl Registry {
         }
     }
 
-    /// Delivers a message to the subscribers of its channel, and of matching patterns that begin
-    /// with `prefix`.
+    /// Delivers a message to the channel's subscribers, and to the subscribers of matching patterns
+    /// that start with `prefix`.
     fn deliver_to(
         &self,
         position: u64,
@@ -277,13 +281,15 @@ impl Registry {
         let undecided = self.match_patterns(channel, prefix, |pattern, subscriptions| {
             push(subscriptions, (Kind::Pattern, pattern), &shared, mailbox_bytes);
         });
-        // These patterns may match, and an open connection must not miss a message.
+        // These patterns might match. An open connection must never miss a message, so disconnect
+        // their subscribers.
         for subscription in undecided.into_iter().flat_map(|(_, all)| all.values()) {
             subscription.mailbox.disconnect(mailbox_bytes);
         }
     }
 
-    /// Disconnects all subscribers. A subscription that is not in effect has missed nothing.
+    /// Disconnects all subscribers. Subscriptions that are not in effect yet are spared, because
+    /// they have missed nothing.
     pub(super) fn disconnect_all(&mut self, mailbox_bytes: &MailboxBytes) {
         self.gaps += 1;
         let names = [&self.channels, &self.patterns, &self.shard_channels]

@@ -1,10 +1,12 @@
-//! Counting the subscribers of all replicas.
+//! Counts subscribers across all replicas.
 //!
-//! Each replica reports its changed numbers through the log, one command at a time, and confirms a
-//! subscription or its end after that. A later `PUBLISH` or `PUBSUB` at any replica counts it.
+//! Each replica reports changes to its subscriber counts through the log, one command at a time. It
+//! confirms a subscribe or unsubscribe request only after the report is committed, so a later
+//! `PUBLISH` or `PUBSUB` on any replica reflects the change.
 //!
-//! The leader removes the numbers of a replica that it has no connection to. A replica that finds
-//! other numbers in the store than it has reported, or is unsure of them, replaces them all.
+//! The leader clears the counts of any replica that it is not connected to. If a replica finds that
+//! the store's counts differ from what it reported, or cannot be sure of them, it reports all of
+//! its counts again.
 
 use super::{Broker, Kind};
 use bytes::{Bytes, BytesMut};
@@ -17,17 +19,19 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-/// How often the reports are checked while there are any.
+/// How often we check the stored reports, as long as there are any.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a report has failed.
+/// How long to back off after a report fails.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Longest wait of a connection for its report. Its subscriptions work without it.
+/// How long a connection waits for its report at most. Its subscriptions work even if the report is
+/// late.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Steps for matching a channel against a pattern of another replica, and against all of them.
+/// The step budgets for matching a channel against one of the other replicas' patterns, and against
+/// all of them.
 const PATTERN_STEPS: u64 = 1_024;
 const STEPS_MAX: u64 = 500_000;
 
-/// The reports in the store, and the progress of this replica's.
+/// The reports held in the store, and the progress of this replica's own reporting.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     stored: Mutex<Subscriptions>,
@@ -35,14 +39,14 @@ pub(super) struct Reports {
     identity: AtomicUsize,
     /// The most steps for matching a channel against the patterns in `stored`.
     pub(super) match_steps: AtomicU64,
-    /// This replica, once it reports.
+    /// This replica's ID, set once reporting has started.
     replica: OnceLock<u16>,
-    /// There may be something to report or to check.
+    /// Notified when there may be something to report or check.
     pub(super) wake: Notify,
-    /// The number of changes of the registry that are reported, or whose report has failed.
+    /// The number of registry changes that have been reported, or whose report failed.
     reported: AtomicU64,
-    /// Wakes its waiters in the order of their arrival, so that a simulation repeats. A channel of
-    /// tokio's `watch` would not.
+    /// `Notify` wakes waiters in FIFO order, which keeps simulations reproducible. Tokio's `watch`
+    /// channel does not.
     on_reported: Notify,
 }
 
@@ -56,12 +60,14 @@ impl Reports {
         self.on_reported.notify_waiters();
     }
 
-    /// A clone of the reports, and the replica whose own ones must be left out.
+    /// Returns a clone of the reports along with this replica's ID, whose own counts the caller
+    /// must skip.
     pub(super) fn of_others(&self) -> (Subscriptions, u16) {
         (self.stored().clone(), self.replica.get().copied().unwrap_or(0))
     }
 
-    /// Takes over the reports of the store, before the reply of its last command is sent.
+    /// Copies the store's reports. This runs before the reply to the store's latest command is
+    /// sent.
     #[inline]
     pub(super) fn update(&self, stored: &Subscriptions) {
         if self.identity.load(Ordering::Relaxed) == stored.identity() {
@@ -81,7 +87,8 @@ impl Reports {
         stored.subscribers(kind, channel, own)
     }
 
-    /// The deliveries of a message at the other replicas. Patterns count as far as steps are left.
+    /// How many times a message would be delivered on the other replicas. Patterns are only counted
+    /// until the step budget runs out.
     pub(super) fn receivers(&self, channel: &[u8]) -> usize {
         let (stored, own) = self.of_others();
         let mut receivers = stored.subscribers(Kind::Channel, channel, own);
@@ -108,7 +115,8 @@ fn encode(replica: u16, is_reset: bool, counts: &PackedItems) -> Bytes {
 }
 
 impl Broker {
-    /// Resolves when the changes of subscriptions so far are reported, or cannot be.
+    /// Resolves once all subscription changes so far have been reported, or reporting them has
+    /// failed.
     pub(crate) async fn reported(&self) {
         let changes = self.registry().changes;
         let reports = &self.reports;
@@ -127,9 +135,11 @@ impl Broker {
         let _ = timeout(REPORT_TIMEOUT, reported).await;
     }
 
-    /// Reports the subscriptions of `replica`, this one, for as long as it is polled. `propose`
-    /// returns whether a command was applied. `is_lost` returns whether this replica leads and has
-    /// no connection to the given one.
+    /// Keeps reporting this replica's subscriptions for as long as the future is polled. `replica`
+    /// is this replica's ID.
+    ///
+    /// `propose` returns whether a command was applied. `is_lost` returns whether this replica is
+    /// the leader and has no connection to the given replica.
     pub async fn report<F: Future<Output = bool>>(
         &self,
         replica: u16,
@@ -147,10 +157,12 @@ impl Broker {
             let report = self.registry().take_report(is_reset);
             let is_needed = report.counts.count() > 0 || (is_reset && stored_counts() != [0; 3]);
             let has_failed = is_needed && !propose(encode(replica, is_reset, &report.counts)).await;
-            // Until its first report, a replica may have numbers of its last run in the log.
+            // Until this replica has sent its first report, the log may still hold counts from
+            // before its restart.
             is_reset = has_failed || (is_reset && !is_needed);
             if has_failed {
-                // Connections stop waiting for this report: their subscriptions work without it.
+                // Let connections stop waiting for this report, since their subscriptions work
+                // without it.
                 reports.set_reported(self.registry().changes);
                 sleep(RETRY_DELAY).await;
                 continue;

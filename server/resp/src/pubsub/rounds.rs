@@ -1,12 +1,12 @@
-//! Changes of subscriptions on their way to the confirmation.
+//! Tracks subscription changes from the request until the confirmation.
 //!
-//! The requests that a connection parses together form a round. A round waits for a read
-//! (`position.rs`) and for a commit (`reports.rs`), while the connection accepts further ones.
-//! Celery sends a request for each task without waiting, and they would otherwise take effect later
-//! and later.
+//! The requests that a connection parses together form a round. Each round waits for a read
+//! (`position.rs`) and then for a commit (`reports.rs`), and the connection keeps accepting
+//! requests in the meantime. This matters for Celery, which sends a request per task without
+//! waiting. If we handled them one at a time, they would fall further and further behind.
 //!
-//! If the read fails, the connection is closed without a reply. `SUBSCRIBE` never fails in Redis:
-//! after an error, ioredis and redis-py stay connected and never subscribe again.
+//! If the read fails, we close the connection without a reply. `SUBSCRIBE` never fails in Redis, so
+//! after an error reply ioredis and redis-py would stay connected and never subscribe again.
 
 use super::mailbox::Mailbox;
 use super::registry::Registry;
@@ -16,15 +16,16 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-/// What a request, and each of its names, counts for besides the name.
+/// The overhead that we count for each request and for each name in it.
 const OVERHEAD_BYTES: usize = 96;
 
-/// A change of the subscriptions of one connection.
+/// A request to change one connection's subscriptions.
 #[derive(Debug)]
 pub(crate) enum Request {
     /// `None` stands for a name that exceeds a limit.
     Subscribe { kind: Kind, names: Vec<Option<Bytes>> },
-    /// With `is_all` the client gave no names, and `names` are those that may be subscribed.
+    /// `is_all` means that the client gave no names. `names` then lists everything that it may be
+    /// subscribed to.
     Unsubscribe { kind: Kind, names: Vec<Bytes>, is_all: bool },
 }
 
@@ -38,7 +39,7 @@ impl Request {
         OVERHEAD_BYTES + names
     }
 
-    /// Changes the numbers of subscribers.
+    /// Applies this request to the subscriber counts.
     fn count(&self, registry: &mut Registry, subscriber: u64) {
         match self {
             Self::Subscribe { kind, names } => {
@@ -53,25 +54,27 @@ impl Request {
     }
 }
 
-/// Requests that take effect at one position. Their work ends when this is dropped.
+/// A group of requests that take effect at the same position. Dropping the round cancels its task.
 #[derive(Debug)]
 pub(crate) struct Round {
     pub(crate) requests: Arc<[Request]>,
-    /// The lowest position that its read can return.
+    /// The lowest position that the round's read can return.
     position_min: u64,
-    /// The position, set when the round is complete. All earlier messages are in the mailbox then.
+    /// The round's position, set once it is complete. By then, all earlier messages are in the
+    /// mailbox.
     outcome: Arc<OnceLock<u64>>,
-    /// Closed when the requests are counted. The next round waits for that, to keep their order.
+    /// Closed once the requests have been counted. The next round waits for this, so that requests
+    /// take effect in order.
     counted: Option<oneshot::Receiver<()>>,
     task: AbortHandle,
 }
 
 impl Round {
-    /// The memory of a round besides its requests, mostly that of its task.
+    /// A round's memory overhead on top of its requests. Most of it is the task.
     pub(super) const BYTES: usize = 6 << 10;
 
-    /// Begins a round of `subscriber`, and notifies `mailbox` when it is complete. `read` answers
-    /// one query linearizably.
+    /// Starts a round for `subscriber`, and notifies `mailbox` when it is complete. `read` must
+    /// answer one query linearizably.
     pub(super) fn spawn<F: Future<Output = Option<Bytes>> + Send>(
         broker: Arc<Broker>,
         (subscriber, mailbox): (u64, Arc<Mailbox>),
@@ -101,7 +104,7 @@ impl Round {
         self.outcome.get().is_some()
     }
 
-    /// The messages below this position precede the round, as far as is known yet.
+    /// Messages below this position are known to come before the round.
     pub(super) fn position(&self) -> u64 {
         self.outcome.get().copied().unwrap_or(self.position_min)
     }
@@ -114,7 +117,8 @@ impl Drop for Round {
 }
 
 impl Broker {
-    /// Finds the position of `requests`, and counts them after those of the `previous` round.
+    /// Finds the position of `requests`, and counts them once the `previous` round has been
+    /// counted.
     async fn take_effect<F: Future<Output = Option<Bytes>>>(
         &self,
         subscriber: u64,
@@ -130,8 +134,8 @@ impl Broker {
             }
             self.flush().await;
 
-            // A gap disconnects only subscriptions that are counted. The others need a position
-            // behind it.
+            // A gap only disconnects subscriptions that are already counted. Ours are not, so they
+            // need a new position after the gap.
             let is_done = self.change(|registry| {
                 let is_done = registry.gaps == gaps;
                 if is_done {

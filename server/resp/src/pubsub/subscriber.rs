@@ -1,8 +1,9 @@
-//! The subscriptions of one connection.
+//! One connection's subscriptions.
 //!
-//! The client sees one sequence: messages in the order of their positions, and between them the
-//! confirmations of each round (`rounds.rs`) at its position. A subscription collects messages from
-//! its request until the confirmation of its end. Those are sent for which it is confirmed.
+//! The client sees a single stream of messages, ordered by position, with each round's
+//! confirmations (see `rounds.rs`) inserted at that round's position. A subscription collects
+//! messages from the moment it is requested until its unsubscribe is confirmed, but we only send
+//! the messages that fall after the subscribe confirmation.
 
 use super::mailbox::{Delivery, Disconnected, Mailbox};
 use super::{Broker, Kind, Request, Round};
@@ -13,27 +14,27 @@ use std::sync::Arc;
 
 /// Maximum number of subscriptions of one connection.
 const SUBSCRIPTIONS_MAX: usize = 65_536;
-/// Size of the unconfirmed requests at which a connection accepts no further one.
+/// A connection stops accepting requests once its unconfirmed ones reach this size.
 const UNCONFIRMED_BYTES_MAX: usize = 256 << 10;
 
 /// A subscription that collects messages.
 #[derive(Debug, Default)]
 struct Subscription {
     is_confirmed: bool,
-    /// The number of unconfirmed requests for it.
+    /// The number of unconfirmed requests for this subscription.
     requests: usize,
 }
 
-/// A connection with subscriptions. They end when this is dropped.
+/// A connection's subscriptions. Dropping this unsubscribes from all of them.
 #[derive(Debug)]
 pub(crate) struct Subscriber {
     broker: Arc<Broker>,
     number: u64,
     mailbox: Arc<Mailbox>,
-    /// For each [`Kind`], the subscriptions, and the number of those that are confirmed.
+    /// For each [`Kind`], the subscriptions and how many of them are confirmed.
     subscriptions: [BTreeMap<Bytes, Subscription>; 3],
     confirmed: [usize; 3],
-    /// The unconfirmed rounds, the requests of the next one, and the size of both.
+    /// The unconfirmed rounds, the requests for the next round, and their combined size.
     rounds: VecDeque<Round>,
     requests: Vec<Request>,
     unconfirmed_bytes: usize,
@@ -59,13 +60,13 @@ impl Subscriber {
         }
     }
 
-    /// Adds a request for subscriptions to the next round.
+    /// Adds a subscribe request to the next round.
     pub(crate) fn subscribe(&mut self, kind: Kind, names: Args<'_>) {
         let names = names.iter().map(|name| self.register(kind, name)).collect();
         self.push(Request::Subscribe { kind, names });
     }
 
-    /// Adds a request for the end of subscriptions to the next round. No name stands for all.
+    /// Adds an unsubscribe request to the next round. An empty `names` means all subscriptions.
     pub(crate) fn unsubscribe(&mut self, kind: Kind, names: Args<'_>) {
         let is_all = names.is_empty();
         let names = match is_all {
@@ -80,14 +81,15 @@ impl Subscriber {
         self.requests.push(request);
     }
 
-    /// Collects the messages for `name`, unless that exceeds a limit.
+    /// Starts collecting messages for `name`. Returns `None` if that would exceed a limit.
     fn register(&mut self, kind: Kind, name: &[u8]) -> Option<Bytes> {
         let name = Bytes::copy_from_slice(name);
         if !self.subscriptions[kind as usize].contains_key(&name) {
             if self.subscriptions.iter().map(BTreeMap::len).sum::<usize>() >= SUBSCRIPTIONS_MAX {
                 return None;
             }
-            // What a lagging replica applies before the read must not fill the mailbox.
+            // Old messages that a lagging replica applies before the read must not fill up the
+            // mailbox.
             let since = self.broker.position() + 1;
             let subscriber = (self.number, Arc::clone(&self.mailbox));
             if !self.broker.change(|registry| registry.add(kind, name.clone(), subscriber, since)) {
@@ -98,12 +100,13 @@ impl Subscriber {
         Some(name)
     }
 
-    /// Whether requests wait for [`Subscriber::begin_round`].
+    /// Whether any requests are waiting for [`Subscriber::begin_round`].
     pub(crate) fn has_requests(&self) -> bool {
         !self.requests.is_empty()
     }
 
-    /// Begins a round with the requests so far. `read` answers one query linearizably.
+    /// Starts a round with the requests collected so far. `read` must answer one query
+    /// linearizably.
     pub(crate) fn begin_round<F: Future<Output = Option<Bytes>> + Send>(
         &mut self,
         read: impl Fn(Bytes) -> F + Send + Sync + 'static,
@@ -116,8 +119,8 @@ impl Subscriber {
         self.unconfirmed_bytes += Round::BYTES;
     }
 
-    /// The oldest round, if it is complete and the messages before it are taken. Each of its names
-    /// must be passed to [`Subscriber::confirm`] or [`Subscriber::end`].
+    /// Takes the oldest round if it is complete and all earlier messages have been taken. The
+    /// caller must pass each of its names to [`Subscriber::confirm`] or [`Subscriber::end`].
     pub(crate) fn take_round(&mut self) -> Option<Round> {
         let round = self.rounds.pop_front_if(|round| {
             round.is_complete() && !self.mailbox.has_message_below(round.position())
@@ -127,7 +130,7 @@ impl Subscriber {
         Some(round)
     }
 
-    /// A request for this subscription is confirmed to the client.
+    /// Records that a subscribe request has been confirmed to the client.
     pub(crate) fn confirm(&mut self, kind: Kind, name: &Bytes) {
         self.update(kind, name, |subscription| {
             subscription.requests -= 1;
@@ -135,7 +138,8 @@ impl Subscriber {
         });
     }
 
-    /// The end of a subscription is confirmed to the client, if there was one.
+    /// Records that an unsubscribe request has been confirmed to the client, and removes the
+    /// subscription if it existed.
     pub(crate) fn end(&mut self, kind: Kind, name: &Bytes) {
         self.update(kind, name, |subscription| subscription.is_confirmed = false);
     }
@@ -153,13 +157,13 @@ impl Subscriber {
         }
     }
 
-    /// The size of the unconfirmed requests; 0 without any.
+    /// The total size of the unconfirmed requests, which is 0 if there are none.
     pub(crate) fn unconfirmed_bytes(&self) -> usize {
         self.unconfirmed_bytes
     }
 
-    /// Whether another request may follow the unconfirmed ones.
-    pub(crate) fn has_room(&self) -> bool {
+    /// Whether there is capacity for another unconfirmed request.
+    pub(crate) fn has_space(&self) -> bool {
         self.unconfirmed_bytes < UNCONFIRMED_BYTES_MAX
     }
 
@@ -177,8 +181,9 @@ impl Subscriber {
         self.confirmed[kind as usize]
     }
 
-    /// The number that a confirmation of this kind shows. Shard channels are counted apart.
-    pub(crate) fn count_beside(&self, kind: Kind) -> usize {
+    /// The subscription count to show in a confirmation of this kind. Shard channels are counted
+    /// separately.
+    pub(crate) fn count_for_confirmation(&self, kind: Kind) -> usize {
         let shards = self.count_of(Kind::Shard);
         if kind == Kind::Shard { shards } else { self.count() - shards }
     }
@@ -188,11 +193,12 @@ impl Subscriber {
         self.confirmed.iter().sum()
     }
 
-    /// Takes the next messages that precede all unconfirmed rounds, after those of the last call
-    /// were sent. Only those of confirmed subscriptions are for the client.
+    /// Takes the next messages that come before all unconfirmed rounds. Call this only after the
+    /// previous messages have been sent, and only pass on those that belong to confirmed
+    /// subscriptions.
     ///
     /// # Errors
-    /// If the subscriber missed messages.
+    /// Fails if the subscriber missed messages.
     pub(crate) fn take_messages(&self) -> Result<Vec<Delivery>, Disconnected> {
         let end = self.rounds.front().map_or(u64::MAX, Round::position);
         self.mailbox.take(end, &self.broker.mailbox_bytes)
@@ -216,8 +222,8 @@ impl Drop for Subscriber {
                 self.names(kind).for_each(|name| registry.remove(kind, name, self.number));
             }
         });
-        // Return this mailbox's part of the shared limit: first for the waiting messages, then for
-        // those that were taken last.
+        // Release this mailbox's share of the global limit, first for the queued messages and then
+        // for the ones that were taken last.
         self.mailbox.disconnect(&self.broker.mailbox_bytes);
         let _ = self.take_messages();
     }

@@ -1,9 +1,10 @@
-//! Blocked commands that wait for elements of a key.
+//! Tracks the blocked commands that are waiting for a key to receive elements.
 //!
-//! They need no replicated state. When this replica applies a push of N elements, its N oldest
-//! waiters repeat their commands, and compete in the log with those of other replicas. Each wakes
-//! the next as soon as its own attempt is queued, so they keep their order and share a commit.
-//! A waiter that was woken also wakes the next one when it leaves, since elements may be left.
+//! Waiters need no replicated state. When this replica applies a push of N elements, its N oldest
+//! waiters retry their commands and race through the log against the waiters on other replicas.
+//! Each waiter wakes the next one as soon as its own attempt is queued, so they stay in order and
+//! share a commit. A waiter that has been woken also wakes the next one when it goes away, because
+//! there may be elements left.
 
 use super::Broker;
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use tokio::sync::Notify;
 /// A key with its database.
 type Key = (u8, Bytes);
 
-/// The waiters of each key, by their numbers, so the oldest first.
+/// Each key's waiters, sorted by ID so that the oldest comes first.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     by_key: BTreeMap<Key, BTreeMap<u64, Arc<Signal>>>,
@@ -24,10 +25,10 @@ pub(super) struct Waiters {
     issued: u64,
 }
 
-/// Waiters of which only one can get an element.
+/// A set of waiters that compete for elements, so that each element goes to only one of them.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Competitors {
-    /// Those that pop from a list or a sorted set.
+    /// Waiters that pop from a list or sorted set.
     Pops,
     /// The consumers of the group with this name.
     Group(Box<[u8]>),
@@ -37,11 +38,12 @@ pub(crate) enum Competitors {
 struct Signal {
     /// `None` if the command only reads.
     competitors: Option<Competitors>,
-    /// Whether it was woken, and has not begun its next attempt.
+    /// Whether the waiter has been woken but has not started its next attempt yet.
     is_pending: AtomicBool,
-    /// Whether it was ever woken. If so, it wakes the next competitor when it leaves.
+    /// Whether the waiter has ever been woken. If so, it wakes the next competitor when it is
+    /// dropped.
     was_woken: AtomicBool,
-    /// How many younger competitors it must wake, for each key.
+    /// For each key, how many younger competitors this waiter must wake.
     to_wake: Mutex<BTreeMap<Key, usize>>,
     notify: Notify,
 }
@@ -51,7 +53,8 @@ impl Signal {
         self.to_wake.lock()
     }
 
-    /// Wakes this waiter as the first of `count`. Returns `false` if it is awake already.
+    /// Wakes this waiter as the first in a chain of `count`. Returns `false` if it is already
+    /// awake.
     fn wake_for(&self, key: &Key, count: usize) -> bool {
         // The lock makes the count visible before the woken task looks for it.
         let mut to_wake = self.to_wake();
@@ -62,7 +65,7 @@ impl Signal {
         was_asleep
     }
 
-    /// Returns `false` if it is awake already.
+    /// Wakes this waiter. Returns `false` if it is already awake.
     fn wake(&self) -> bool {
         self.was_woken.store(true, Ordering::Relaxed);
         self.notify.notify_one();
@@ -71,7 +74,8 @@ impl Signal {
 }
 
 impl Waiters {
-    /// Wakes all waiters that only read the key, and `count` sleeping ones among competitors.
+    /// Wakes every waiter that only reads the key, and `count` sleeping waiters from each set of
+    /// competitors.
     pub(super) fn wake(&self, key: &Key, count: usize) {
         let mut served = BTreeSet::new();
         for signal in self.by_key.get(key).into_iter().flat_map(BTreeMap::values) {
@@ -82,7 +86,7 @@ impl Waiters {
         }
     }
 
-    /// Wakes all waiters, because events are missing.
+    /// Wakes all waiters. Used when events were lost.
     pub(super) fn wake_all(&self) {
         for signal in self.by_key.values().flat_map(BTreeMap::values) {
             signal.wake();
@@ -90,7 +94,7 @@ impl Waiters {
     }
 }
 
-/// A blocked command. It must exist before its first attempt, so that it misses no push.
+/// A blocked command. Create it before the first attempt, so that no push is missed.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     broker: Arc<Broker>,
@@ -155,7 +159,8 @@ impl Drop for Waiter {
             } else if passes_on
                 && let Some(next) = others.values().find(|it| it.competitors == *competitors)
             {
-                // If it is awake already, a younger one must not overtake it.
+                // Stop here even if this waiter is already awake, because a younger one must not
+                // overtake it.
                 next.wake();
             }
         }

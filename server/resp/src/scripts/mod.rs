@@ -1,8 +1,9 @@
 //! Lua scripts: `EVAL`, `EVALSHA` and `SCRIPT`.
 //!
-//! A script travels to the leader like any write. There the `Runner` executes it ahead of the
-//! commit, in a child process, and the log gets its writes and its reply. No other replica, and no
-//! restart, ever runs it (`docs/decisions/0032-the-leader-runs-scripts.md`).
+//! A script is forwarded to the leader like any other write. The leader's `Runner` executes it in a
+//! child process before it is committed, and only the script's writes and its reply go into the
+//! log. Other replicas never run the script, and it is not run again after a restart. See
+//! `docs/internals/decisions/0032-scripts-on-the-leader.md` for the reasons.
 
 #[cfg(feature = "scripts")]
 mod runner;
@@ -14,7 +15,7 @@ use quorate_store::{Args, Command, Items, Script, parse_integer};
 pub use runner::{Runner, serve_scripts};
 use sha1::{Digest, Sha1};
 
-/// Maximum length of a source.
+/// The maximum size of a script's source code.
 const SOURCE_BYTES_MAX: usize = 256 << 10;
 /// The length of a SHA-1 in hexadecimal digits.
 const SHA_BYTES: usize = 40;
@@ -27,12 +28,16 @@ fn sha_of(source: &[u8]) -> String {
 fn check_length(source: &[u8]) -> Result<(), ErrorText> {
     match source.len() <= SOURCE_BYTES_MAX {
         true => Ok(()),
-        false => Err("ERR a script must not be longer than 256 KiB: pass data in ARGV".into()),
+        false => {
+            Err("ERR the script is longer than the limit of 256 KiB. Pass data in ARGV instead of \
+             embedding it in the script"
+                .into())
+        }
     }
 }
 
-/// Parses `EVAL` and its relatives. The command borrows the SHA-1, `user` and `peer` from `buffer`.
-/// The leader needs the last two to authorize and audit the commands of the script.
+/// Parses `EVAL` and its variants. The command borrows the SHA-1, `user` and `peer` from `buffer`.
+/// The leader needs `user` and `peer` to authorize and audit the commands that the script calls.
 pub(crate) fn parse_call<'a>(
     form: Form,
     args: Args<'a>,

@@ -1,8 +1,9 @@
-//! [`Runner`]: passes scripts to the interpreter, and executes their commands for their users.
+//! [`Runner`] passes scripts to the interpreter, and executes the commands that they call with the
+//! calling user's permissions.
 //!
-//! The store calls it at the leader only, while it runs a batch ahead (`Store::resolve`). The
-//! runner joins what the other two crates lack: the store has no interpreter, and the interpreter
-//! has neither the table of commands nor the users.
+//! The store calls the runner only on the leader, while it executes a batch ahead of the commit
+//! (`Store::resolve`). The runner is the glue between two crates: the store has no interpreter, and
+//! the interpreter knows nothing about the command table or users.
 
 use super::NO_SCRIPT;
 use crate::audit;
@@ -21,30 +22,32 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The main function of the process that a [`Runner`] starts. It runs until it is killed.
+/// The main function of the worker process that a [`Runner`] starts. It runs until the process is
+/// killed.
 ///
 /// # Errors
-/// If no runner has started this process, or if it cannot be confined.
+/// Fails if this process was not started by a runner, or cannot be sandboxed.
 pub fn serve_scripts() -> io::Result<()> {
     quorate_scripts::serve(REDIS_VERSION)
 }
 
-/// Runs the scripts of the cluster while this replica leads.
+/// Runs the cluster's scripts while this replica is the leader.
 #[derive(Debug)]
 pub struct Runner {
     users: Arc<Users>,
     allows_scripts: bool,
     broker: Arc<Broker>,
     worker_arguments: &'static [&'static str],
-    /// Started for the first script, and again after one has met a ceiling.
+    /// Started when the first script runs, and restarted after a script exceeds a hard limit.
     worker: Option<Worker>,
-    /// The processor time of a script, and its elapsed time.
+    /// Functions that return a script's CPU time and its elapsed time.
     clocks: [fn(&Meter) -> Duration; 2],
 }
 
 impl Runner {
-    /// A runner with the users of `settings`. `broker` counts the receivers of `PUBLISH`.
-    /// With `worker_arguments`, this program must call [`serve_scripts`].
+    /// Creates a runner that authorizes scripts against the users in `settings`. `broker` counts
+    /// the receivers of `PUBLISH`. When the current binary is started with `worker_arguments`, it
+    /// must call [`serve_scripts`].
     pub fn new(
         settings: &Settings,
         broker: Arc<Broker>,
@@ -62,15 +65,15 @@ impl Runner {
         }
     }
 
-    /// Replaces the measurement of scripts. Their time enters the log, so a simulation that is to
-    /// repeat needs its own.
+    /// Overrides how script time is measured. The measured time is written to the log, so a
+    /// simulation needs its own clock to be reproducible.
     #[must_use]
     pub fn with_clock(self, time_of: fn(&Meter) -> Duration) -> Self {
         Self { clocks: [time_of; 2], ..self }
     }
 
-    /// Compiles and runs a script. The inner error is its reply: as in Redis, it does not affect
-    /// the other commands of a transaction.
+    /// Compiles and runs a script. The inner error becomes the script's reply. As in Redis, it
+    /// doesn't affect the other commands in a transaction.
     fn run_in(
         &self,
         (worker, meter): (&mut Worker, &mut Meter),
@@ -86,7 +89,8 @@ impl Runner {
             Err(text) => return Ok(Err(text)),
         };
 
-        // This write enters the effects, so that all replicas know the script after an `EVAL`.
+        // This write becomes part of the script's effects, so that every replica has the script
+        // cached after an `EVAL`.
         if let Some(source) = script.source.filter(|_| !is_known) {
             let load = Command::ScriptLoad { sha: script.sha, source };
             workspace.execute(&load, &mut BytesMut::new())?;
@@ -97,7 +101,11 @@ impl Runner {
         }
 
         let Some(user) = self.users.find(script.user) else {
-            return Ok(Err("NOPERM the leader does not have this user: compare the users".into()));
+            return Ok(Err(
+                "NOPERM scripts run on the leader, where your user does not exist or is disabled. \
+                 Make sure that all replicas have the same users"
+                    .into(),
+            ));
         };
         let mut caller = Caller {
             workspace,
@@ -116,16 +124,21 @@ impl Runner {
         Ok(Ok(()))
     }
 
-    /// Takes the worker, which is started if necessary.
+    /// Takes the worker, starting it first if necessary.
     fn take_worker(&mut self, working_bytes: usize) -> Result<Worker, ErrorText> {
         if !self.allows_scripts {
-            return Err("ERR scripts are turned off at the leader (client.scripts)".into());
+            return Err(
+                "ERR scripts are disabled on the leader. To allow them, set client.scripts = true \
+                 in its configuration"
+                    .into(),
+            );
         }
         let worker = self.worker.take().map_or_else(|| Worker::start(self.worker_arguments), Ok);
         worker.and_then(|mut it| it.set_working_bytes(working_bytes).map(|()| it)).map_err(
             |error| {
-                tracing::warn!(%error, "cannot start the process for scripts");
-                format!("TRYAGAIN the leader cannot start the process for scripts: {error}").into()
+                tracing::warn!(%error, "cannot start the script worker process. Scripts will fail until it can be \
+                     started");
+                format!("TRYAGAIN the leader cannot start its script worker process: {error}").into()
             },
         )
     }
@@ -161,8 +174,9 @@ impl Interpreter for Runner {
     }
 }
 
-// `Caller` does not know the active protocol version. With a command that needs a later one, an
-// upgraded leader could put it into the effects of a script, and older replicas would diverge.
+// `Caller` doesn't know the active protocol version. If a command needed a newer version, an
+// upgraded leader could put it into a script's effects, and older replicas would diverge. Fail the
+// build as soon as such a command is added.
 const _: () = {
     let mut index = 0;
     while index < quorate_store::OPERATIONS.len() {
@@ -186,7 +200,7 @@ struct Caller<'a, 'b> {
 }
 
 impl Caller<'_, '_> {
-    /// Appends the reply to a command, or fails if the script must end.
+    /// Executes a command and appends its reply. Fails if the script must be aborted.
     fn execute(&mut self, args: Args<'_>, reply: &mut BytesMut) -> Result<(), Aborted> {
         let mut buffer = Vec::new();
         match self.parse(args, &mut buffer, reply) {
@@ -202,7 +216,7 @@ impl Caller<'_, '_> {
         Ok(())
     }
 
-    /// The command for the store. For any other one, the reply is appended.
+    /// Parses a store command. For any other command, appends the reply directly.
     fn parse<'a>(
         &mut self,
         args: Args<'a>,

@@ -1,68 +1,72 @@
-//! The user of a session.
+//! Authentication, and tracking which user a session is logged in as.
 //!
-//! A session caches its user, and looks it up again when the version of the users has changed. So
-//! `ACL SETUSER` applies to open connections, and a request needs no lock for that.
+//! A session caches its user, and only looks it up again when the user list's version has changed.
+//! This lets `ACL SETUSER` apply to open connections without every request taking a lock.
 
 use super::Session;
-use crate::sequel::Sequel;
+use crate::next_action::NextAction;
 use crate::users::{PasswordHash, User, Users};
-use quorate::sockets::Stranger;
+use quorate::sockets::PendingLogin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A connection is closed after this many failed logins.
 const FAILURES_MAX: u8 = 5;
-/// Each failure delays its reply by this much more than the one before. Only the failing connection
-/// waits, because many clients share an address behind a proxy.
+/// Each failed login delays its reply by this much more than the previous one. We throttle per
+/// connection rather than per address, because many clients can share an address behind a proxy.
 const FAILURE_DELAY: Duration = Duration::from_millis(100);
 
-/// The user of a connection, and its attempts to log in.
+/// A connection's user and its login attempts.
 #[derive(Debug)]
 pub(super) struct Login {
     /// The authenticated user; `None` before `AUTH`.
     pub(super) user: Option<Arc<User>>,
-    /// Version of the users when `user` was looked up.
+    /// The user list's version when `user` was looked up.
     users_version: u64,
     /// The password with which `user` logged in; `None` if it needed none.
     password: Option<PasswordHash>,
-    /// Its entry among the connections that are closed unless they log in soon. `check_login`
-    /// creates it while there is no user.
-    stranger: Option<Stranger>,
+    /// This connection's entry in the list of unauthenticated connections, which are closed unless
+    /// they log in soon. `check_login` creates it while there is no user.
+    pending_login: Option<PendingLogin>,
     failures: u8,
 }
 
 /// The outcome of `AUTH`.
 pub(crate) struct LoginAttempt {
-    /// The error reply, if it has failed.
+    /// The error reply, if the login failed.
     pub(crate) error: Option<&'static str>,
-    /// The delay after a failure, or the end of the connection.
-    pub(crate) sequel: Option<Sequel>,
+    /// After a failure, either a delay or closing the connection.
+    pub(crate) next_action: Option<NextAction>,
 }
 
 impl Login {
-    /// That of a new connection: the default user, if it needs no password.
+    /// The login state of a new connection. It is logged in as the default user if that user needs
+    /// no password.
     pub(super) fn new(users: &Users) -> Self {
-        // The version comes first, so that a change in between is noticed later.
+        // Read the version first, so that a concurrent change is noticed on the next check.
         let users_version = users.version();
         let user = users.of_new_connection();
-        Self { users_version, user, password: None, stranger: None, failures: 0 }
+        Self { users_version, user, password: None, pending_login: None, failures: 0 }
     }
 }
 
 impl Session {
-    /// Makes a connection without a user a stranger, which is closed unless it logs in soon.
+    /// If the connection has no user, registers it as unauthenticated, so that it is closed unless
+    /// it logs in soon.
     #[inline]
     pub(crate) fn check_login(&mut self) {
         if self.user().is_some() {
-            self.login.stranger = None;
-        } else if self.login.stranger.is_none() {
+            self.login.pending_login = None;
+        } else if self.login.pending_login.is_none() {
             let client = Arc::clone(&self.client);
-            self.login.stranger = Some(self.statistics.strangers.enter(move || client.abort()));
+            self.login.pending_login =
+                Some(self.statistics.pending_logins.enter(move || client.abort()));
         }
     }
 
-    /// The authenticated user. A change of the users applies to open connections.
+    /// Returns the authenticated user, taking into account any changes to the users since the
+    /// login.
     pub(crate) fn user(&mut self) -> Option<&User> {
         let users = &self.settings.users;
         let version = users.version();
@@ -74,47 +78,50 @@ impl Session {
         self.login.user.as_deref()
     }
 
-    /// Logs in as another user, or leaves the user unchanged.
+    /// Tries to log in as another user. If that fails, the current user stays logged in.
     pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> LoginAttempt {
         let Login { failures, .. } = &mut self.login;
-        // The connection closes after too many failures, but a transaction first runs all its
-        // queued attempts. Those beyond the limit fail even with the right password.
+        // The connection closes after too many failures, but a transaction runs all of its queued
+        // attempts before that happens. Attempts beyond the limit must therefore fail even with the
+        // right password.
         let login = self.settings.users.authenticate(name, password);
         if let Some((user, password)) = login.filter(|_| *failures < FAILURES_MAX) {
             let places = self.settings.max_clients;
-            // Only the login shows whose place this connection takes. Where all clients are one
-            // user, there is no other to keep places for. They are counted in the list of clients,
-            // which follows each batch, so a logout has nothing to return.
+            // We only know which user a connection counts against once it logs in. If all clients
+            // share one user, there is nobody to reserve connections for. The counts come from the
+            // client list, which is updated after each batch, so a logout doesn't have to release
+            // anything.
             if self.settings.users.must_leave_connections(&user)
                 && !self.statistics.clients.assign(&self.client, &user, places)
             {
                 self.statistics.rejected.fetch_add(1, Ordering::Relaxed);
-                // Clients know these words, and connect again later.
+                // Clients recognize this message and reconnect later.
                 let error = Some("ERR max number of clients reached");
-                return LoginAttempt { error, sequel: Some(Sequel::CLOSE) };
+                return LoginAttempt { error, next_action: Some(NextAction::CLOSE) };
             }
-            self.login.stranger = None;
+            self.login.pending_login = None;
             self.login.user = Some(user);
             self.login.password = password;
-            return LoginAttempt { error: None, sequel: None };
+            return LoginAttempt { error: None, next_action: None };
         }
 
         *failures = failures.saturating_add(1);
         let delay = FAILURE_DELAY * u32::from(*failures);
-        let sequel = if *failures < FAILURES_MAX { Sequel::Delay } else { Sequel::Close };
+        let next_action =
+            if *failures < FAILURES_MAX { NextAction::Delay } else { NextAction::Close };
         let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
         if self.statistics.login_warning_is_due() {
             tracing::warn!(
                 peer = ?self.client.peer,
                 total,
-                "failed login: wrong user or password; more warnings follow after a minute"
+                "failed login: wrong username or password (logged at most once a minute)"
             );
         }
         let error = "WRONGPASS invalid username-password pair or user is disabled.";
-        LoginAttempt { error: Some(error), sequel: Some(sequel(delay)) }
+        LoginAttempt { error: Some(error), next_action: Some(next_action(delay)) }
     }
 
-    /// Returns to the user of a new connection. Failed logins still count.
+    /// Resets the user to what a new connection would have. Earlier failed logins still count.
     pub(super) fn log_out(&mut self) {
         self.login.user = self.settings.users.of_new_connection();
         self.login.password = None;

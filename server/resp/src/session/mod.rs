@@ -1,12 +1,13 @@
-//! The state of a connection between requests, and the effect of each request on it.
+//! A connection's state between requests, and how each request changes it.
 //!
-//! The connection passes each parsed request to `Session::accept`. That authorizes it, and then
-//! answers it locally, queues it in the open transaction, or encodes it into the batch. Nothing
-//! here awaits the backend.
+//! The connection passes each parsed request to `Session::accept`, which authorizes it and then
+//! does one of three things: answers it locally, queues it in the open transaction, or encodes it
+//! into the batch. Nothing in this module awaits the backend.
 //!
-//! A request that needs the results of earlier ones, or does not fit, returns `Flow::Defer`. It
-//! stays in the input, and is accepted again after the batch. So it must not have taken effect by
-//! then: for example, `take_muted` is called only after the last chance to defer.
+//! If a request depends on the results of earlier ones or doesn't fit into the batch, `accept`
+//! returns `Flow::Defer`. The request then stays in the input buffer and is accepted again after
+//! the batch has run, so it must not have had any effect yet. For example, we only call
+//! `take_muted` once the request can no longer be deferred.
 
 mod login;
 
@@ -16,8 +17,8 @@ use crate::batch::{Batch, Slot};
 use crate::clients::Client;
 use crate::commands::transaction::{Queued, Transaction};
 use crate::commands::{Control, Handler, Local, Parser, Spec, arguments, published, resolve};
+use crate::next_action::{Blocking, NextAction};
 use crate::pubsub::{Kind, Subscriber};
-use crate::sequel::{Blocking, Sequel};
 use crate::settings::Settings;
 use crate::statistics::Statistics;
 use crate::users::User;
@@ -38,8 +39,8 @@ use std::time::Instant;
 
 /// The largest number of keys that one connection can watch.
 const MAX_WATCHED_KEYS: usize = 65_536;
-/// Upper bound of what a watched key adds to a transaction, besides the key: two varints and its
-/// database.
+/// An upper bound on what a watched key adds to a transaction on top of the key itself: two varints
+/// and the database number.
 const WATCH_OVERHEAD_BYTES: usize = 16;
 
 /// Whether replies are sent (`CLIENT REPLY`).
@@ -59,21 +60,23 @@ pub(crate) enum Flow {
     Continue,
     /// The request is in the batch. Execute the batch before the next request.
     Execute,
-    /// The same, with a sequel.
-    Then(Sequel),
+    /// Like `Execute`, but with an action to perform as well.
+    Then(NextAction),
     /// The request is not in the batch. Execute the batch, then pass the request again.
     Defer,
 }
 
-/// Whether a command name is the start of an HTTP request or its `Host` header. A browser sends
-/// both before the body, where a web page may have put commands. Redis rejects the same two.
+/// Whether a command name looks like the start of an HTTP request or its `Host` header. A malicious
+/// web page can put Redis commands in a request body, but the browser sends these two lines first.
+/// Redis rejects the same two.
 fn is_http(name: &[u8]) -> bool {
     let begins_with =
         |text: &[u8]| name.get(..text.len()).is_some_and(|start| start.eq_ignore_ascii_case(text));
     name.eq_ignore_ascii_case(b"post") || begins_with(b"host:")
 }
 
-/// Whether a command replies after its batch. No transaction can contain such a reply.
+/// Whether a command only replies after its batch has run. Such commands cannot be part of a
+/// transaction.
 fn replies_later(local: Local, args: Args<'_>) -> bool {
     match local {
         Local::Quorate => {
@@ -88,7 +91,8 @@ fn replies_later(local: Local, args: Args<'_>) -> bool {
 #[derive(Debug)]
 pub struct Session {
     pub(crate) client: Arc<Client>,
-    /// The address of the client for the audit log, formatted once because every script carries it.
+    /// The client's address for the audit log. We format it once up front, because every script
+    /// call includes it.
     peer: String,
     pub(crate) statistics: Arc<Statistics>,
     pub(crate) settings: Arc<Settings>,
@@ -103,10 +107,10 @@ pub struct Session {
     pub(crate) reply_mode: ReplyMode,
     /// Whether the reply of the current local command is dropped. `CLIENT REPLY ON` resets this.
     pub(crate) muted: bool,
-    /// Required freshness of reads (`READONLY`, `QUORATE READ`).
+    /// How fresh reads must be (`READONLY`, `QUORATE READ`).
     pub(crate) freshness: Freshness,
-    /// The latest known active version of the cluster protocol. The version only rises, so the
-    /// backend is queried again only for a newer command.
+    /// The last active cluster protocol version that we saw. The version never decreases, so we
+    /// only ask the backend again when a command needs a newer one.
     pub(crate) cluster_protocol: u16,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
@@ -121,7 +125,7 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// The state of a new connection.
+    /// Creates the session for a new connection.
     pub fn new(
         id: u64,
         peer: Option<SocketAddr>,
@@ -153,7 +157,7 @@ impl Session {
         session
     }
 
-    /// Shows the present state to `CLIENT LIST`.
+    /// Publishes the session's current state for `CLIENT LIST`.
     pub(crate) fn update_client(&self, now: Instant) {
         let count = |kind| self.subscriber.as_ref().map_or(0, |it| it.count_of(kind));
         let mut state = self.client.state();
@@ -180,7 +184,8 @@ impl Session {
         self.transaction.as_ref().map_or(-1, |transaction| transaction.count as i64)
     }
 
-    /// The memory of the queued transaction, the watched keys and the unconfirmed subscriptions.
+    /// The memory used by the queued transaction, the watched keys and the unconfirmed
+    /// subscriptions.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.transaction.as_ref().map_or(0, Transaction::held_bytes)
             + self.watches.bytes()
@@ -226,13 +231,13 @@ impl Session {
         }
     }
 
-    /// Adds a request to the batch. `run_local` executes a command of the front end.
+    /// Adds a request to the batch. `run_local` is called to execute front-end commands.
     pub(crate) fn accept<B: Backend>(
         &mut self,
         args: Args<'_>,
         batch: &mut Batch,
         backend: &B,
-        run_local: impl FnOnce(&mut Session, Local, Args<'_>, &B, &mut BytesMut) -> Option<Sequel>,
+        run_local: impl FnOnce(&mut Session, Local, Args<'_>, &B, &mut BytesMut) -> Option<NextAction>,
     ) -> Flow {
         self.command = None;
         let Some(name) = args.get(0) else { return Flow::Continue };
@@ -243,20 +248,28 @@ impl Session {
             if self.statistics.http_warning_is_due() {
                 tracing::warn!(
                     peer = ?self.client.peer,
-                    "connection closed: received an HTTP request, possibly from a web page that \
-                     tries to write to the database"
+                    "closed a connection that sent an HTTP request to the Redis port. Either a \
+                     client uses the wrong port, or a web page is trying to write to the database"
                 );
             }
-            return Flow::Then(Sequel::CLOSE);
+            return Flow::Then(NextAction::CLOSE);
         }
         let resolved = resolve(args).and_then(|spec| {
             self.authorize(spec, args)?;
             let is_scripting = spec.categories & category::SCRIPTING != 0;
             if is_scripting && !cfg!(feature = "scripts") {
-                return Err("ERR this server was built without the feature `scripts`".into());
+                return Err(
+                    "ERR this server was built without Lua support. To run scripts, rebuild it \
+                     with the `scripts` feature"
+                        .into(),
+                );
             }
             if is_scripting && !self.settings.allows_scripts {
-                return Err("ERR scripts are turned off at this replica (client.scripts)".into());
+                return Err(
+                    "ERR scripts are disabled on this replica. To allow them, set client.scripts \
+                     = true in its configuration"
+                        .into(),
+                );
             }
             check_context(self, spec)?;
             Ok(spec)
@@ -268,10 +281,11 @@ impl Session {
 
         self.command = Some(spec);
 
-        // A connection may be running on the replica's thread (`connection/event_loop.rs`), where
-        // only store commands are safe: they are short, and never wait for that thread. Any other
-        // request is deferred until the connection has left it. That includes `PUBLISH` while there
-        // are patterns, since counting its receivers matches the channel against them all.
+        // The connection may be running on the replica's thread (see `connection/event_loop.rs`).
+        // Only store commands are safe there, because they are short and never wait for that
+        // thread. We defer any other request until the connection has moved off the thread. This
+        // includes `PUBLISH` if there are pattern subscriptions, because counting its receivers
+        // means matching the channel against every pattern.
         let mut match_steps = 0;
         if matches!(spec.name, "publish" | "spublish") {
             backend.broker().note_publish();
@@ -284,7 +298,8 @@ impl Session {
         }
         batch.match_steps += match_steps;
 
-        // Queued commands are logged at `EXEC`. Copy the user name now: the command may delete it.
+        // Queued commands are logged at `EXEC`. Copy the username now, because the command may
+        // delete the user.
         let audited = audit::describe(spec, args)
             .filter(|_| self.transaction.is_none())
             .map(|command| (self.user_name().to_owned(), command));
@@ -300,13 +315,13 @@ impl Session {
             Handler::Local(kind) => {
                 self.muted = self.take_muted();
                 let start = batch.locals.len();
-                let sequel = run_local(self, kind, args, backend, &mut batch.locals);
+                let next_action = run_local(self, kind, args, backend, &mut batch.locals);
                 if self.muted {
                     batch.locals.truncate(start);
                 }
                 batch.push_local(start);
-                if let Some(sequel) = sequel {
-                    Flow::Then(sequel)
+                if let Some(next_action) = next_action {
+                    Flow::Then(next_action)
                 } else if kind.is_barrier() || batch.is_complete() {
                     Flow::Execute
                 } else {
@@ -336,7 +351,8 @@ impl Session {
     ) -> Flow {
         let mut buffer = Vec::new();
         match parser.parse(args, self.user_name(), &self.peer, &mut buffer) {
-            // Each command carries its database, so a `SELECT` by itself never reaches the store.
+            // Every command carries its own database number, so a standalone `SELECT` never reaches
+            // the store.
             Ok(Command::Select { database }) => {
                 self.database = database;
                 self.answer(batch, |writer| writer.ok())
@@ -346,7 +362,8 @@ impl Session {
         }
     }
 
-    /// Makes a command the only request of the batch, if its arguments let it block.
+    /// Submits a command that may block. If its arguments do make it block, it must be the only
+    /// request in the batch.
     fn submit_blocking<B: Backend>(
         &mut self,
         (spec, operation): (&'static Spec, &'static Operation),
@@ -359,11 +376,11 @@ impl Session {
             return Flow::Defer;
         }
         let flow = self.submit_request((spec, Parser::Call(operation)), args, batch, backend);
-        // Without a valid timeout the command runs once, and the store reports an invalid one. A
-        // batch without commands means that the request was rejected above.
+        // Without a valid timeout, the command runs just once and the store reports the invalid
+        // timeout, if any. If the batch has no commands, the request was rejected above.
         let Some(timeout_ms) = timeout_ms.filter(|_| batch.has_commands()) else { return flow };
         let args = OwnedArgs::new(args);
-        Flow::Then(Sequel::Block(Box::new(Blocking { spec, operation, args, timeout_ms })))
+        Flow::Then(NextAction::Block(Box::new(Blocking { spec, operation, args, timeout_ms })))
     }
 
     /// Whether to drop the reply of the current command. Ends [`ReplyMode::SkipNext`].
@@ -400,8 +417,8 @@ impl Session {
         self.answer(batch, |writer| writer.error(text))
     }
 
-    /// Rejects a command that is newer than the active version of the cluster protocol. This
-    /// includes reads, since a pipeline with a write passes its reads through the log.
+    /// Rejects a command that is newer than the cluster's active protocol version. This applies to
+    /// reads as well, because a pipeline that contains a write sends its reads through the log.
     pub(crate) fn check_protocol<B: Backend>(
         &mut self,
         name: &str,
@@ -418,7 +435,7 @@ impl Session {
         cluster.check(name, introduced_in)
     }
 
-    /// Adds a command of the store to the batch. A transaction comes with its queue.
+    /// Adds a store command to the batch. For a transaction, the caller also passes its queue.
     fn submit<B: Backend>(
         &mut self,
         name: &'static str,
@@ -432,7 +449,8 @@ impl Session {
         }
 
         let start = batch.commands.len();
-        // A large `SET` is built in the buffer of its log entry, which saves a copy.
+        // Encode a large `SET` directly into the buffer that becomes its log entry, which saves a
+        // copy.
         let is_large = start == 0 && name == "set" && arguments::is_large_set(command);
         let large =
             is_large.then(|| Commands::encode(0, |out| command.encode_framed(self.database, out)));
@@ -444,12 +462,15 @@ impl Session {
         let limit = backend.size_limits().max_command_bytes;
         if length > limit {
             batch.commands.truncate(start);
-            let text = format!("ERR command of {length} bytes exceeds the limit of {limit} bytes");
+            let text = format!(
+                "ERR command of {length} bytes exceeds the limit of {limit} bytes. Split it, or \
+                 raise proto-max-bulk-len with CONFIG SET"
+            );
             return self.answer(batch, |writer| writer.error(&text));
         }
 
-        // A transaction cannot be deferred here, since it has left the session. `exec` has checked
-        // before that it fits the batch.
+        // A transaction cannot be deferred at this point, because it has already been taken out of
+        // the session. `exec` has checked that it fits into the batch.
         let is_full = start > 0 && start + length > batch.bytes_max;
         if is_full && queue.is_none() {
             batch.commands.truncate(start);
@@ -510,20 +531,21 @@ impl Session {
 
             Control::Quit => {
                 self.answer(batch, |w| w.ok());
-                Flow::Then(Sequel::CLOSE)
+                Flow::Then(NextAction::CLOSE)
             }
-            // The commands before it need the current session state for their replies.
+            // Earlier commands in the batch need the current session state to render their replies.
             Control::Reset if batch.has_commands() => Flow::Defer,
             Control::Reset => {
                 let was_subscribed = self.subscriber.is_some();
                 self.reset();
                 let flow = self.answer(batch, |w| w.simple("RESET"));
-                if was_subscribed { Flow::Then(Sequel::AwaitReport) } else { flow }
+                if was_subscribed { Flow::Then(NextAction::AwaitReport) } else { flow }
             }
         }
     }
 
-    /// `WATCH`: requests the versions of the keys. The reply adds them to the session.
+    /// Handles `WATCH` by requesting the keys' versions. They are added to the session when the
+    /// reply arrives.
     fn request_versions<B: Backend>(
         &mut self,
         args: Args<'_>,
@@ -543,7 +565,9 @@ impl Session {
         if self.watches.count() + keys.len() > MAX_WATCHED_KEYS
             || bytes > backend.size_limits().max_command_bytes
         {
-            return self.answer(batch, |w| w.error("ERR too many watched keys"));
+            return self.answer(batch, |w| {
+                w.error("ERR too many watched keys. Watch fewer keys, or call UNWATCH first")
+            });
         }
 
         let command = Command::Versions { keys: Items::Args(keys) };
@@ -563,7 +587,8 @@ impl Session {
             return self.answer(batch, |w| w.error("ERR EXEC without MULTI"));
         };
 
-        // A deferred request is passed again, so the transaction must still be in the session.
+        // A deferred request is accepted again later, so leave the transaction in the session for
+        // now.
         let has_local = transaction.has_local();
         let bytes =
             transaction.commands.bytes() + self.watches.bytes() + TRANSACTION_OVERHEAD_BYTES;
@@ -594,7 +619,7 @@ impl Session {
         };
         let flow = self.submit("exec", &command, Some(transaction.queue), batch, backend);
 
-        // The commands of the front end run with the reply and may change the session.
+        // Front-end commands run while the reply is written, and they may change the session.
         if has_local { Flow::Execute } else { flow }
     }
 
@@ -612,7 +637,8 @@ impl Session {
         let limit = backend.size_limits().max_command_bytes;
         if !transaction.count_request(args, limit) {
             let text = format!(
-                "ERR transaction exceeds the limit of {limit} bytes, or has too many commands"
+                "ERR transaction exceeds the limit of {limit} bytes, or has too many commands. \
+                 Split it into smaller transactions"
             );
             return self.answer(batch, |w| w.error(&text));
         }
@@ -664,19 +690,19 @@ impl Session {
         Ok(())
     }
 
-    /// Answers a protocol violation. The connection closes after it.
-    pub(crate) fn protocol_error(&mut self, text: &str, batch: &mut Batch) -> Sequel {
+    /// Replies to a protocol violation. The connection is closed afterwards.
+    pub(crate) fn protocol_error(&mut self, text: &str, batch: &mut Batch) -> NextAction {
         let start = batch.locals.len();
         Writer::new(&mut batch.locals, self.protocol).error(&format!("ERR Protocol error: {text}"));
         batch.push_local(start);
-        Sequel::CLOSE
+        NextAction::CLOSE
     }
 }
 
-/// Checks whether the state of the connection permits a command.
+/// Checks whether the command is allowed in the connection's current state.
 ///
 /// # Errors
-/// The error reply.
+/// Returns the error reply if it is not.
 pub(crate) fn check_context(session: &Session, spec: &Spec) -> Result<(), ErrorText> {
     use Control::{Subscribe, Unsubscribe};
     let is_subscription = matches!(spec.handler, Handler::Control(Subscribe(_) | Unsubscribe(_)));
@@ -707,7 +733,7 @@ fn changes_subscriptions(args: Args<'_>) -> bool {
     matches!(handler, Ok(Handler::Control(Subscribe(_) | Unsubscribe(_))))
 }
 
-/// Whether the client cannot tell replies from messages: a subscriber with RESP2.
+/// Whether the client is a RESP2 subscriber, which cannot tell replies from messages.
 pub(crate) fn receives_only_messages(session: &Session) -> bool {
     session.subscriber.is_some() && session.protocol == Protocol::Resp2
 }

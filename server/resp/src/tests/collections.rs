@@ -1,4 +1,4 @@
-//! Collections: generated commands beside Redis, and blocking commands.
+//! Tests collections by comparing generated commands against Redis, and tests blocking commands.
 
 use super::differential::{Redis, ask, connect};
 use super::*;
@@ -8,11 +8,16 @@ use quorate_support::server::client::encode;
 /// Number of commands, unless `QUORATE_COMMANDS` is set.
 const COMMANDS: u64 = 30_000;
 
-/// Commands, separated by commas. `k` is a key of the group's kind, or sometimes of another one;
-/// `m` a member, `i` an integer, `f` a float, `r` a limit of scores, `l` one of names, `d` an ID.
-/// For the stream `g`: `n` is a new ID, `e` an old one, `G` a group and `C` a consumer.
-/// For bits: `T` is a type, `O` an offset and `V` a value.
-/// `a|b` is one of both, and `_` nothing. Replies behind `~` are compared without their order.
+/// Comma-separated command templates. The placeholders are:
+///
+/// - `k`: a key of the group's type, or occasionally of another type
+/// - `m`: a member, `i`: an integer, `f`: a float, `r`: a score bound, `l`: a lexical bound, `d`:
+///   an ID
+/// - for the stream `g`, `n`: a new ID, `e`: an existing ID, `G`: a group, `C`: a consumer
+/// - for bit commands, `T`: a type, `O`: an offset, `V`: a value
+///
+/// `a|b` picks one of the two, and `_` expands to nothing. Replies to templates that start with `~`
+/// are compared ignoring order.
 const GROUPS: [(&str, &str); 8] = [
     (
         "b",
@@ -95,7 +100,7 @@ fn pick<'a>(random: &mut Prng, choices: &'a str, separator: char) -> &'a str {
     choices.split(separator).nth(random.below(count) as usize).expect("below the count")
 }
 
-/// A command, and whether the order in its reply is open.
+/// Generates a command, and returns whether the order of its reply is unspecified.
 fn generate(random: &mut Prng) -> (Vec<String>, bool) {
     let (prefix, templates) = GROUPS[random.below(GROUPS.len() as u64) as usize];
     let templates = if random.below(20) == 0 { GENERAL } else { templates };
@@ -141,7 +146,7 @@ async fn long_commands_on_collections_match_redis() {
     let mut random = Prng::new(1);
     let mut differences = std::collections::BTreeMap::new();
     use quorate_store::category::{BITMAP, HASH, LIST, SET, SORTEDSET, STREAM};
-    // `differential.rs` has the commands on strings and keys.
+    // String and key commands are covered in `differential.rs`.
     let operations = quorate_store::OPERATIONS.iter();
     let operations =
         operations.filter(|it| it.has(BITMAP | HASH | LIST | SET | SORTEDSET | STREAM));
@@ -186,7 +191,7 @@ async fn long_commands_on_collections_match_redis() {
     assert_eq!(untested, [""; 0]);
 }
 
-/// A client that has sent a blocking command, which found nothing.
+/// Returns a client that is blocked on `command`.
 pub(super) async fn blocked(backend: &Single, command: &str) -> Client {
     let before = backend.broker().blocked();
     let mut client = Client::connect(backend);

@@ -1,4 +1,4 @@
-//! Replies of each family of commands, byte by byte. The expected replies are those of Redis 7.0.
+//! Checks the exact reply bytes for each command family against what Redis 7.0 returns.
 
 use super::*;
 
@@ -204,7 +204,7 @@ async fn connection_and_server_commands() {
     let mut c = Client::connect(&backend);
     c.check("INFO replication", "$28\r\n# Replication\r\nrole:master\r\n\r\n").await;
     c.check("COMMAND COUNT", &format!(":{}\r\n", super::super::commands::table().len())).await;
-    // An empty map would replace the texts that redis-cli has for help and completion.
+    // If we returned an empty map, it would replace redis-cli's built-in help and completion.
     c.check("COMMAND DOCS", "-ERR unknown subcommand 'DOCS'. Try COMMAND HELP.\r\n").await;
     c.check("COMMAND GETKEYS MSET a 1 b 2", "*2\r\n$1\r\na\r\n$1\r\nb\r\n").await;
     c.check("HELLO 4", "-NOPROTO unsupported protocol version\r\n").await;
@@ -238,11 +238,13 @@ async fn quorate_read_sets_the_freshness_of_reads() {
     c.check("QUORATE READ LINEARIZABLE", "+OK\r\n").await;
     c.check("GET nope", "$-1\r\n").await;
 
-    let rejected = "-ERR QUORATE READ takes LINEARIZABLE, STALE, or a slot from QUORATE SLOT\r\n";
+    let rejected = "-ERR QUORATE READ expects LINEARIZABLE, STALE, or a slot number returned \
+                    by QUORATE SLOT\r\n";
     c.check("QUORATE READ -1", rejected).await;
     c.check("QUORATE READ soon", rejected).await;
-    c.check("QUORATE TRANSFER 2", "-ERR this command needs replication\r\n").await;
-    let usage = "-ERR QUORATE TRANSFER takes the number of a replica\r\n";
+    c.check("QUORATE TRANSFER 2", "-ERR this command is only available on a replicated server\r\n")
+        .await;
+    let usage = "-ERR invalid replica ID. Usage: QUORATE TRANSFER [replica-id]\r\n";
     c.check("QUORATE TRANSFER x", usage).await;
 
     let requested = backend.0.freshness.lock().clone();

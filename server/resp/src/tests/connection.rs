@@ -1,4 +1,4 @@
-//! Batches, transactions and invalid or slow clients.
+//! Tests for batches, transactions, and misbehaving or slow clients.
 
 use super::*;
 use crate::memory::Account;
@@ -48,7 +48,9 @@ async fn large_set_is_a_batch_of_its_own() {
     assert_eq!(backend.take_calls(), (2, 0));
 
     c.send(format!("{}STRLEN k\r\n", set(length + 100)).as_bytes()).await;
-    c.expect("-ERR command of 262254 bytes exceeds the limit of 262244 bytes\r\n").await;
+    let too_large = "-ERR command of 262254 bytes exceeds the limit of 262244 bytes. Split \
+                     it, or raise proto-max-bulk-len with CONFIG SET\r\n";
+    c.expect(too_large).await;
     c.expect(&format!(":{}\r\n", length + 1)).await;
 }
 
@@ -57,7 +59,8 @@ async fn a_membership_change_replies_in_order_and_is_no_part_of_a_transaction() 
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
     c.send(b"SET k 1\r\nQUORATE MEMBERS x\r\nGET k\r\n").await;
-    c.expect("+OK\r\n-ERR this command needs replication\r\n$1\r\n1\r\n").await;
+    c.expect("+OK\r\n-ERR this command is only available on a replicated server\r\n$1\r\n1\r\n")
+        .await;
 
     c.send(b"MULTI\r\nQUORATE MEMBERS x\r\nEXEC\r\n").await;
     c.expect("+OK\r\n-ERR Command not allowed inside a transaction\r\n").await;
@@ -160,7 +163,8 @@ async fn backend_error_is_the_reply_to_every_command_of_the_batch() {
     Client::connect(&backend).check("EXISTS k n", ":0\r\n").await;
 }
 
-/// Every command is newer than protocol version 0, so today's commands can play the later ones.
+/// Every command is newer than protocol version 0, so existing commands can stand in for future
+/// ones.
 #[tokio::test]
 async fn command_newer_than_the_cluster_is_rejected_until_its_version_is_active() {
     let backend = Single::new(1);
@@ -175,8 +179,8 @@ async fn command_newer_than_the_cluster_is_rejected_until_its_version_is_active(
 
     let rejected = |command: &str| {
         format!(
-            "-ERR {command} needs protocol version 1 on all replicas; the cluster uses 0: upgrade \
-             replica 2\r\n"
+            "-ERR {command} requires protocol version 1, but the cluster is still on version 0. \
+             Upgrade replica 2\r\n"
         )
     };
     c.check("SET k v", &rejected("SET")).await;
@@ -236,7 +240,7 @@ fn http_requests_log_one_warning_a_minute() {
 
 /// The replica executes only the first commands of a call if their replies are large.
 #[tokio::test]
-async fn commands_behind_large_replies_follow_in_another_call() {
+async fn commands_after_large_replies_follow_in_another_call() {
     let backend = Single::new(1);
     backend.limit_replies(3);
     let mut c = Client::connect(&backend);
@@ -262,7 +266,9 @@ async fn large_value_is_accepted_up_to_the_limit() {
     let value = "v".repeat(8 << 20);
     let request = format!("*3\r\n$3\r\nSET\r\n$3\r\nbig\r\n${}\r\n{value}\r\n", value.len());
     c.send(request.as_bytes()).await;
-    c.expect("-ERR command of 8388622 bytes exceeds the limit of 8388608 bytes\r\n").await;
+    let too_large = "-ERR command of 8388622 bytes exceeds the limit of 8388608 bytes. Split \
+                     it, or raise proto-max-bulk-len with CONFIG SET\r\n";
+    c.expect(too_large).await;
     c.check("STRLEN big", ":8388508\r\n").await;
 }
 
@@ -273,7 +279,8 @@ async fn transaction_that_exceeds_the_limit_is_aborted() {
     let mut c = Client::connect_with(&backend, Settings::default(), 1 << 20);
     let set = format!("SET k {}\r\n", "x".repeat(600));
     c.send(format!("MULTI\r\n{set}{set}PING\r\nEXEC\r\n").as_bytes()).await;
-    let rejected = "-ERR transaction exceeds the limit of 1000 bytes, or has too many commands\r\n";
+    let rejected = "-ERR transaction exceeds the limit of 1000 bytes, or has too many \
+                    commands. Split it into smaller transactions\r\n";
     c.expect(&format!("+OK\r\n+QUEUED\r\n{rejected}{rejected}")).await;
     c.expect("-EXECABORT Transaction discarded because of previous errors.\r\n").await;
     c.check("EXISTS k", ":0\r\n").await;
@@ -430,7 +437,7 @@ async fn clients_of_a_second_network_need_a_login_and_share_the_client_limit() {
     socket.write_all(login).await.expect("open");
     socket.read_u8().await.expect("answered");
 
-    // The first has no login, and loses its place to the second.
+    // The first client has not logged in, so the second one evicts it.
     let mut clients = Vec::new();
     for (request, expected) in
         [(&b"GET a\r\n"[..], "-NOAUTH"), (login, "+OK"), (login, "-ERR max number of clients")]
@@ -444,5 +451,5 @@ async fn clients_of_a_second_network_need_a_login_and_share_the_client_limit() {
         clients.push(client);
     }
     let closed = timeout(DEADLINE, clients[0].read_to_end(&mut Vec::new())).await;
-    closed.expect("the stranger was displaced").expect("readable");
+    closed.expect("the unauthenticated connection was evicted").expect("readable");
 }

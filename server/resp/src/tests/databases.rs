@@ -1,4 +1,4 @@
-//! Numbered databases.
+//! Tests for numbered databases.
 
 use super::*;
 
@@ -24,7 +24,7 @@ async fn select_outlasts_a_transaction_that_ran_and_no_script() {
     let transaction = format!("MULTI\r\nSELECT 1\r\n{script}\r\nINCRBY n 5\r\nEXEC\r\nGET n");
     client.check(&transaction, &format!("{queued}*3\r\n+OK\r\n:1\r\n:5\r\n$1\r\n5\r\n")).await;
 
-    // The watched key is that of database 1, whatever is selected later.
+    // The watch stays on the key in database 1, even after selecting another database.
     client.check("WATCH n\r\nINCR n\r\nSELECT 2", "+OK\r\n:6\r\n+OK\r\n").await;
     let replies = "+OK\r\n+QUEUED\r\n*-1\r\n$1\r\n1\r\n";
     client.check("MULTI\r\nSELECT 0\r\nEXEC\r\nGET n", replies).await;

@@ -1,11 +1,11 @@
-//! Differential test against Redis: generated requests must have equal replies, byte by byte.
-//! Skipped if `redis-server` (7.x) is not in the path.
+//! A differential test that sends generated requests to both Quorate and Redis, and expects
+//! identical reply bytes. It is skipped if `redis-server` (7.x) is not on the `PATH`.
 //!
 //! The generator avoids requests whose replies differ by design:
 //!
-//! - random and unordered replies, and remaining times in milliseconds;
-//! - a deadline in the past for `SET`, since Redis counts the expired key;
-//! - a watched key that is created and removed again, which only Redis treats as modified.
+//! - random or unordered replies, and TTLs in milliseconds;
+//! - `SET` with an expiry time in the past, because Redis counts the expired key;
+//! - a watched key that is created and then removed, which only Redis treats as modified.
 
 use super::*;
 use crate::commands::lookup;
@@ -331,8 +331,8 @@ impl Generator {
     }
 }
 
-/// Sends the requests and reads up to a mark. `DISCARD` ends an open transaction, which would queue
-/// the mark.
+/// Sends the requests and reads up to a marker. We send `DISCARD` first, because an open
+/// transaction would queue the marker.
 pub(super) async fn ask(stream: &mut TcpStream, requests: &[u8]) -> Vec<u8> {
     stream.write_all(requests).await.expect("open");
     stream.write_all(b"DISCARD\r\n*2\r\n$4\r\nECHO\r\n$9\r\n--marks--\r\n").await.expect("open");

@@ -1,4 +1,4 @@
-//! RDB files and payloads of `DUMP`, exchanged with Redis in both directions.
+//! Exchanges RDB files and `DUMP` payloads with Redis in both directions.
 
 use super::differential::{Redis, ask, connect};
 use super::*;
@@ -33,7 +33,7 @@ fn keys() -> impl Iterator<Item = String> {
     KINDS.into_iter().flat_map(|kind| [3, 10, 700].map(|size| format!("{kind}{size}")))
 }
 
-/// All that commands show of the keys in database 5, in an order of its own.
+/// Returns everything that commands can show about the keys in database 5, in a canonical order.
 async fn contents(server: &mut TcpStream) -> Vec<String> {
     let mut all = Vec::new();
     for key in keys() {
@@ -92,9 +92,9 @@ async fn files_and_payloads_pass_between_redis_and_the_store() {
     assert!(contents(&mut ours).await == expected, "after the import");
 
     for at in (0..file.len()).step_by(file.len() / 40) {
-        let mut damaged = file.clone();
-        damaged[at] ^= 0x10;
-        assert!(import(&damaged).is_err() && import(&file[..at]).is_err(), "damage at {at}");
+        let mut corrupted = file.clone();
+        corrupted[at] ^= 0x10;
+        assert!(import(&corrupted).is_err() && import(&file[..at]).is_err(), "corruption at {at}");
     }
 
     let mut exported = Vec::new();

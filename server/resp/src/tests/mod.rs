@@ -1,4 +1,4 @@
-//! Scenarios of the front end with a store in the same process.
+//! Tests that run the front end against an in-process store.
 
 mod collections;
 mod commands;
@@ -30,10 +30,11 @@ use tokio::time::timeout;
 /// Maximum time to wait for expected bytes.
 const DEADLINE: Duration = Duration::from_secs(100);
 
-/// The arguments with which this program runs scripts.
+/// The arguments that make this test binary act as a script worker.
 ///
-/// With several threads, the test harness reports a test that has run for a minute. The confined
-/// process may not write, so the harness would then end it, possibly in the middle of a script.
+/// With several threads, the test harness prints a warning about any test that has run for a
+/// minute. The sandboxed process is not allowed to write, so the harness would then kill it,
+/// possibly in the middle of a script.
 const WORKER: &[&str] = &["--ignored", "--test-threads=1", "--exact", "tests::worker"];
 
 #[test]
@@ -60,7 +61,7 @@ struct Inner {
     /// Reads wait for these locks, before and after they are executed.
     before_reads: tokio::sync::Mutex<()>,
     after_reads: tokio::sync::Mutex<()>,
-    /// The time that a write is on its way, so that several can be in flight.
+    /// How long a write stays in flight, so that several writes can overlap.
     write_delay_ms: AtomicU64,
     /// Number of commands that one call answers. The replies to others are empty.
     replies_max: AtomicUsize,
@@ -298,7 +299,7 @@ impl Client {
         let expected = expected.to_owned();
         async move {
             self.send(line.as_bytes()).await;
-            // The mark behind the reply proves that no other reply was sent.
+            // If the marker comes right after the reply, no extra reply was sent.
             self.send(b"ECHO mark\r\n").await;
             let mut got = Vec::new();
             let mark = b"$4\r\nmark\r\n";

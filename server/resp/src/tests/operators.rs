@@ -1,4 +1,4 @@
-//! `CLIENT LIST` and `KILL`, `SLOWLOG`, the counters of `INFO`, and `CONFIG SET`.
+//! Tests for `CLIENT LIST`, `CLIENT KILL`, `SLOWLOG`, the `INFO` counters and `CONFIG SET`.
 
 use super::differential::ask;
 use super::*;

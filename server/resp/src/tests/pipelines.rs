@@ -1,8 +1,9 @@
-//! Long pipelines, many waiters, and what clients see of an outage.
+//! Tests for long pipelines, many blocked clients, and what clients see during an outage.
 
 use super::*;
 
-/// Sends everything before it reads, through socket buffers of 64 KiB and with the least memory.
+/// Sends all requests before reading anything, using 64 KiB socket buffers and the smallest memory
+/// limit.
 async fn send_without_reading(backend: &Single, requests: &str) -> (Client, bool) {
     let statistics = Statistics::default().with_buffer_limit(0);
     let session = Session::new(1, None, statistics.into(), Settings::default().into());

@@ -1,6 +1,7 @@
-//! Generated scripts. `QUORATE_SCRIPTS` sets their number, and `QUORATE_SEED` the seed.
+//! Tests with randomly generated scripts. Set `QUORATE_SCRIPTS` to choose how many, and
+//! `QUORATE_SEED` to choose the seed.
 //!
-//! Skipped if `redis-server` (7.x) is not in the path.
+//! These tests are skipped if `redis-server` (7.x) is not on the `PATH`.
 
 use super::differential::{Redis, ask, connect};
 use super::*;
@@ -11,11 +12,12 @@ use tokio::net::{TcpListener, TcpStream};
 const SCRIPTS: u64 = 3_000;
 const DEPTH: u64 = 4;
 
-/// A grammar. `$` and a letter stand for one of the alternatives of that letter, which `;`
-/// separates. The first list has those that end the recursion.
+/// The script grammar. `$` followed by a letter expands to one of that letter's alternatives, which
+/// are separated by `;`. The first list holds the alternatives that end the recursion.
 ///
-/// It avoids the differences of `docs/redis.md`: no fraction or large number becomes a text by
-/// itself, positions are small, and no result depends on the order of `pairs`.
+/// The grammar avoids the known differences listed in `docs/server/redis.md`. Fractions and large
+/// numbers are never implicitly converted to strings, positions are small, and no result depends on
+/// the iteration order of `pairs`.
 const RULES: [(char, &str, &str); 9] = [
     // Statements. Some commands fail, since the key has another type.
     (
@@ -109,7 +111,8 @@ fn expand(random: &mut Prng, template: &str, depth: u64, out: &mut Vec<String>) 
     }
 }
 
-/// The pieces of a script. JSON carries its numbers, whose fractions a reply would lose.
+/// Generates the pieces of a script. The script returns its numbers as JSON, because a plain reply
+/// would drop their fractions.
 fn generate(random: &mut Prng) -> Vec<String> {
     let mut pieces = Vec::new();
     let script = "local x = 0 $c return {x, $v, $b, cjson.encode({$n, $t})}";
@@ -130,7 +133,8 @@ pub(super) async fn start() -> std::net::SocketAddr {
     address
 }
 
-/// The reply to a script, or `None` for an error, since their texts differ. Also its writes.
+/// Runs a script and returns its reply and its writes. The reply is `None` for an error, because
+/// error texts differ from Redis.
 async fn run(stream: &mut TcpStream, script: &str) -> (Option<String>, String) {
     let text = |reply: Vec<u8>| {
         let reply = reply.escape_ascii().to_string();
@@ -196,6 +200,6 @@ async fn long_mutated_scripts_do_not_crash_the_interpreter() {
         let script = pieces.concat();
         let request = encode(&["EVAL", &script, "1", "key", "first"]);
         let reply = ask(&mut stream, &[&request[..], b"FLUSHALL\r\n"].concat()).await;
-        assert!(!reply.starts_with(b"-ERR the interpreter ended"), "{script}");
+        assert!(!reply.starts_with(b"-ERR the Lua interpreter crashed"), "{script}");
     }
 }

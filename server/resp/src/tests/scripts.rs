@@ -1,4 +1,4 @@
-//! Lua scripts.
+//! Tests for Lua scripts.
 
 use super::*;
 use crate::users::Users;
@@ -201,12 +201,13 @@ async fn scripts_have_the_permissions_of_their_user() {
 async fn scripts_can_be_turned_off() {
     let settings = Settings { allows_scripts: false, ..Settings::default() };
     let mut c = Client::connect_with(&Single::new(1), settings, 1 << 20);
-    let refused = "-ERR scripts are turned off at this replica (client.scripts)\r\n";
+    let refused = "-ERR scripts are disabled on this replica. To allow them, set \
+                   client.scripts = true in its configuration\r\n";
     eval(&mut c, "return 1", "0", refused).await;
     call(&mut c, &["SCRIPT", "LOAD", "return 1"], refused).await;
 }
 
-/// Runs a script behind writes of every kind, and checks that it fails without an effect.
+/// Runs a script after writes of every kind, and checks that it fails without any effect.
 async fn check_stopped(script: &str) {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
@@ -224,7 +225,7 @@ async fn check_stopped(script: &str) {
 }
 
 #[tokio::test]
-async fn a_script_that_meets_a_limit_has_no_effect_also_if_it_catches_the_error() {
+async fn a_script_that_exceeds_a_limit_has_no_effect_even_if_it_catches_the_error() {
     for script in [
         "pcall(string.rep, 'x', 1e9)",
         // The command would fail, but is deferred.

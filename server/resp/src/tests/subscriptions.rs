@@ -1,4 +1,4 @@
-//! Publish/subscribe, compared with Redis where it is installed.
+//! Tests for pub/sub, which compare against Redis if it is installed.
 
 use super::differential::{Generator, Random, Redis};
 use super::*;
@@ -267,7 +267,7 @@ async fn a_subscription_starts_at_its_read_and_not_at_its_confirmation() {
 }
 
 #[tokio::test]
-async fn a_read_that_may_have_overtaken_a_subscription_is_repeated() {
+async fn a_read_that_may_have_overtaken_a_subscription_is_retried() {
     let backend = Single::new(1);
     let [mut reader, mut writer, mut subscriber] = [0; 3].map(|_| Client::connect(&backend));
     let after = backend.0.after_reads.lock().await;
@@ -282,7 +282,7 @@ async fn a_read_that_may_have_overtaken_a_subscription_is_repeated() {
 }
 
 #[tokio::test]
-async fn a_read_is_repeated_for_a_subscription_that_is_not_parsed_yet() {
+async fn a_read_is_retried_for_a_subscription_that_is_not_parsed_yet() {
     let backend = Single::new(1);
     let [mut writer, mut reader, mut subscriber] = [0; 3].map(|_| Client::connect(&backend));
     // The connections run in this order, and the backend answers at once.
@@ -296,7 +296,7 @@ async fn a_read_is_repeated_for_a_subscription_that_is_not_parsed_yet() {
 }
 
 #[tokio::test]
-async fn a_subscription_starts_again_behind_a_gap() {
+async fn a_subscription_starts_again_after_a_gap() {
     let backend = Single::new(1);
     let [mut c, mut earlier, mut subscriber] = [0; 3].map(|_| Client::connect(&backend));
     earlier.send(b"SUBSCRIBE a\r\n").await;
@@ -310,8 +310,8 @@ async fn a_subscription_starts_again_behind_a_gap() {
     earlier.read_to_end().await;
     drop(after);
     subscriber.expect(&confirmation("subscribe", "a", 1)).await;
-    c.check("PUBLISH a behind", ":1\r\n").await;
-    subscriber.expect(&message("a", "behind")).await;
+    c.check("PUBLISH a after", ":1\r\n").await;
+    subscriber.expect(&message("a", "after")).await;
 }
 
 #[tokio::test]
@@ -368,7 +368,7 @@ async fn messages_before_the_read_belong_to_the_old_subscriptions() {
     backend.expect_reads(2).await;
 
     c.check("PUBLISH a 1", ":1\r\n").await;
-    // The read of another subscriber, after which the position of a message is in doubt.
+    // Simulate another subscriber's read, which makes a message's position ambiguous.
     backend.broker().query(b"", &mut BytesMut::new());
     c.check("PUBLISH a 2", ":1\r\n").await;
     drop(before);

@@ -1,4 +1,4 @@
-//! Authentication and permissions.
+//! Tests for authentication and permissions.
 
 use super::*;
 use crate::users::Users;
@@ -37,7 +37,7 @@ impl Server {
 /// Sends a command and compares the only reply, without a further command.
 async fn only(client: &mut Client, command: &str, expected: &str) {
     client.send(format!("{command}\r\n").as_bytes()).await;
-    // After a reply that is too short, the client would wait for the rest for ever.
+    // If the reply were too short, the client would wait forever for the rest.
     let replied = timeout(Duration::from_secs(30), client.expect(expected));
     assert!(replied.await.is_ok(), "{command} has not replied {expected:?}");
 }
@@ -156,23 +156,24 @@ async fn changes_apply_to_open_connections_and_are_saved() {
     std::fs::write(server.directory.path().join("users"), "user app on secret").expect("writable");
     let path = server.directory.path().join("users");
     let place = format!("-ERR {}:1: rule 2: ", path.display());
-    ops.check("ACL LOAD", &format!("{place}not a rule\r\n")).await;
+    let error = crate::users::RuleError::Unknown;
+    ops.check("ACL LOAD", &format!("{place}{error}\r\n")).await;
     ops.check("ACL WHOAMI", "$3\r\nops\r\n").await;
 }
 
-const NO_PATTERNS: &str =
-    "-ERR error in the rule '%…': a pattern of keys is for reads and writes: use ~PATTERN\r\n";
+const NO_PATTERNS: &str = "-ERR invalid ACL rule '%…': read-only and write-only key patterns are not supported. Use \
+     ~PATTERN, which grants both\r\n";
 
 #[tokio::test]
 async fn long_request_before_the_login_closes_the_connection() {
     let mut c = Server::new(FILE).connect();
     c.send(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$8000000\r\n").await;
-    c.expect("-ERR Protocol error: unauthenticated request is too long\r\n").await;
+    c.expect("-ERR Protocol error: unauthenticated request is too long. Send AUTH first\r\n").await;
     assert!(c.read_to_end().await.is_empty());
 
     let mut c = Server::new(FILE).connect();
     c.send(format!("*1000000\r\n{}", "$1\r\na\r\n".repeat(10_000)).as_bytes()).await;
-    c.expect("-ERR Protocol error: unauthenticated request is too long\r\n").await;
+    c.expect("-ERR Protocol error: unauthenticated request is too long. Send AUTH first\r\n").await;
 }
 
 #[tokio::test]
@@ -283,7 +284,7 @@ async fn no_change_of_the_users_opens_an_exposed_port() {
             while !line.ends_with(b"\r\n") {
                 c.stream.read_buf(&mut line).await.expect("open");
             }
-            assert!(String::from_utf8_lossy(&line).contains("open to its network"), "{command}");
+            assert!(String::from_utf8_lossy(&line).contains("anyone on the network"), "{command}");
         }
     }
     only(&mut c, "ACL SETUSER default on >word", "+OK\r\n").await;

@@ -1,8 +1,9 @@
-//! The certificate of a replica, and how it is replaced without a restart.
+//! Loads a replica's certificate, and reloads it without a restart.
 //!
-//! A task reads the files every second. New contents are used only if they pass a test handshake,
-//! so a renewal that has replaced the certificate but not yet its key leaves the old pair in use.
-//! Open connections are not affected, so they say nothing about the new files.
+//! A background task reads the files every second. It only switches to new contents if they pass a
+//! test handshake. If a renewal has replaced the certificate but not yet its key, the old pair
+//! therefore stays in use. A reload doesn't affect open connections, so working connections are no
+//! evidence that the new files are good.
 
 use super::validity::{self, Validity};
 use super::{Pem, TlsError, handshake, mismatch, provider};
@@ -20,13 +21,14 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-/// Interval between two checks of the files.
+/// How often the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The port that a certificate protects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// The port for other replicas. The certificate also identifies this replica when it dials.
+    /// The port for other replicas. The same certificate identifies this replica on outgoing
+    /// connections.
     Peers,
     /// The port for Redis clients.
     Clients,
@@ -43,18 +45,18 @@ impl Port {
     }
 }
 
-/// The files of [`Certificates`], in PEM.
+/// The PEM files that [`Certificates`] are loaded from.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
     /// The port that uses them.
     pub port: Port,
-    /// The advertised `HOST:PORT` of that port. The certificate must name the host.
+    /// That port's advertised `HOST:PORT`. The certificate must be valid for the host.
     pub address: String,
-    /// Certificate of the replica, followed by intermediate ones.
+    /// The replica's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// Certificates of CAs. If set, the other end needs a certificate that one of them signed.
+    /// CA certificates. If set, the other end must present a certificate signed by one of them.
     pub ca: Option<PathBuf>,
 }
 
@@ -66,7 +68,7 @@ struct Contents {
     ca: Option<Pem>,
 }
 
-/// What is built from the files.
+/// The TLS configuration built from the files.
 #[derive(Clone, Debug)]
 struct Loaded {
     config: TlsConfig,
@@ -79,7 +81,7 @@ impl CertificateFiles {
     /// handshake succeeds.
     ///
     /// # Errors
-    /// A text with the file and what to do.
+    /// The error says which file is at fault and how to fix it.
     pub fn check(&self) -> Result<(), TlsError> {
         self.load_verified(&self.read()?).map(drop)
     }
@@ -90,7 +92,8 @@ impl CertificateFiles {
     }
 
     fn verify(&self, contents: &Contents, loaded: &Loaded) -> Result<(), TlsError> {
-        // The handshake would miss an expired CA, which rustls accepts and OpenSSL does not.
+        // The handshake alone would not catch an expired CA, because rustls accepts it even though
+        // OpenSSL doesn't.
         let chain = loaded.chain.iter().map(|validity| (validity, &self.certificate));
         for (validity, file) in chain.chain(loaded.ca.iter().zip(&self.ca)) {
             if validity.seconds_left() < 0 {
@@ -134,7 +137,7 @@ impl Contents {
         Ok(Loaded { config, chain: chain.iter().map(Validity::of).collect(), ca })
     }
 
-    /// For connections to other replicas.
+    /// Builds the configuration for outgoing connections to other replicas.
     fn client(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let roots =
             self.ca.as_ref().map_or_else(|| Ok(RootCertStore::empty().into()), Pem::roots)?;
@@ -183,13 +186,14 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Reads the files, and then checks them for changes until the runtime ends.
+    /// Loads the files, and keeps watching them for changes until the runtime shuts down.
     ///
-    /// Files that load but fail the test handshake are used, and reported by [`Self::file_error`]:
-    /// there is no older certificate to keep, and the replica may still be able to vote.
+    /// If the files load but fail the test handshake, they are used anyway and [`Self::file_error`]
+    /// reports the problem. There is no older certificate to fall back to, and the replica may
+    /// still be able to vote.
     ///
     /// # Errors
-    /// The files cannot be read or parsed, or the key does not match.
+    /// Fails if the files cannot be read or parsed, or if the key doesn't match the certificate.
     pub fn open(files: CertificateFiles) -> Result<Self, TlsError> {
         let contents = files.read()?;
         let in_use = contents.load()?;
@@ -206,25 +210,25 @@ impl Certificates {
         self.port
     }
 
-    /// Accepts a connection with the present certificate.
+    /// Returns an acceptor that uses the current certificate.
     pub fn acceptor(&self) -> TlsAcceptor {
         Arc::clone(&self.state.borrow().in_use.config.server).into()
     }
 
-    /// Why the files on disk are unusable, if they are. A restart would use them regardless.
+    /// Explains why the files on disk are unusable, if they are. A restart would load them anyway.
     #[must_use]
     pub fn file_error(&self) -> Option<String> {
         self.state.borrow().file_error.clone()
     }
 
-    /// How often changed files have been loaded since the start.
+    /// How many times the files have been reloaded since startup.
     #[must_use]
     pub fn reloads(&self) -> u64 {
         self.state.borrow().reloads
     }
 
-    /// The certificate in use that expires first, among the replica's own, the intermediates and
-    /// the CA. Also returns the setting that names its file.
+    /// Returns whichever certificate in use expires first, out of the replica's own, the
+    /// intermediates and the CA. Also returns the setting that points to its file.
     #[must_use]
     pub fn first_to_expire(&self) -> (String, Validity) {
         let Loaded { chain, ca, .. } = &self.state.borrow().in_use;
@@ -236,7 +240,8 @@ impl Certificates {
                 own,
                 |first, next| if next.1.not_after < first.1.not_after { next } else { first },
             );
-        // An issuer that cuts the replica's certificate short deserves as much notice as that does.
+        // An issuer that expires before the replica's certificate should trigger a warning just as
+        // early as that certificate would.
         let lifetime = own.1.not_after.saturating_sub(own.1.not_before);
         let not_before = first.not_before.min(first.not_after.saturating_sub(lifetime));
         (self.port.setting(key), Validity { not_before, ..first })
@@ -252,7 +257,7 @@ impl Certificates {
         handshake::with_peer(client, address).await
     }
 
-    /// TLS for connections between replicas.
+    /// Converts this into the TLS configuration for connections between replicas.
     pub fn between_replicas(self) -> Tls {
         Tls::new(move || self.state.borrow().in_use.config.clone())
     }
@@ -281,8 +286,9 @@ impl Reloader {
         }
     }
 
-    /// Compares contents, since a copied file may keep its old modification time. Refused files are
-    /// tried again: a certificate may not have been valid yet.
+    /// Reloads the files if they have changed. We compare contents, because a copied file may keep
+    /// its old modification time. Rejected files are retried, because a certificate may simply not
+    /// have been valid yet.
     fn reload(&mut self) -> Result<(), TlsError> {
         let contents = self.files.read()?;
         if contents == self.in_use && self.state.borrow().file_error.is_none() {
@@ -296,7 +302,10 @@ impl Reloader {
                 state.reloads += 1;
             });
             let setting = self.files.port.setting("tls_certificate");
-            tracing::info!(setting, "new connections use the changed TLS files");
+            tracing::info!(
+                setting,
+                "reloaded the TLS files, which new connections will use from now on"
+            );
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! TLS for administrative commands.
+//! The client side of TLS, used by the CLI's administrative commands.
 
 use super::TlsError;
 use super::{Pem, handshake, mismatch, provider};
@@ -10,14 +10,15 @@ use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, Error, StreamOwned,
 };
 
-/// Environment variable with the file of trusted CAs. Its presence enables TLS.
+/// The environment variable that holds the path to the trusted CAs. Setting it enables TLS.
 pub const CA_VARIABLE: &str = "QUORATE_TLS_CA";
-/// Environment variable with the file of the client's certificate.
+/// The environment variable that holds the path to the client certificate.
 pub const CERTIFICATE_VARIABLE: &str = "QUORATE_TLS_CERTIFICATE";
-/// Environment variable with the file of the key for it.
+/// The environment variable that holds the path to the client certificate's key.
 pub const KEY_VARIABLE: &str = "QUORATE_TLS_KEY";
 
-/// Environment variable with `USER:PASSWORD`, or the password of the user `default`.
+/// The environment variable that holds `USER:PASSWORD`, or just the password for the `default`
+/// user.
 pub const LOGIN_VARIABLE: &str = "QUORATE_AUTH";
 
 /// A connection with or without TLS.
@@ -50,19 +51,20 @@ impl ClientFiles {
     }
 }
 
-/// Why there is no TLS connection, as a text with what to do.
+/// Why the TLS handshake failed. Each variant holds a message for the user.
 #[derive(Debug)]
 pub enum HandshakeError {
-    /// The settings of the two sides do not fit, so another attempt would fail, too.
+    /// The two sides' settings are incompatible, so retrying won't help.
     Rejected(String),
-    /// The connection timed out or ended: the replica may be slow, or about to restart.
+    /// The connection timed out or was closed. The replica may be slow or about to restart.
     NoReply(String),
 }
 
-/// Makes the TLS handshake with the replica at `address`. Without `files` it does nothing.
+/// Performs the TLS handshake with the replica at `address`. Without `files`, the connection stays
+/// plaintext.
 ///
 /// # Errors
-/// [`HandshakeError`].
+/// See [`HandshakeError`].
 pub fn secure(
     mut stream: TcpStream,
     address: &str,
@@ -82,28 +84,30 @@ pub fn secure(
 }
 
 fn handshake_error(error: &io::Error, files: &ClientFiles) -> HandshakeError {
-    // rustls reports its own errors as invalid data, and passes on those of the socket.
+    // rustls reports its own errors as `InvalidData`, and passes socket errors through.
     if error.kind() != io::ErrorKind::InvalidData {
-        // A replica without TLS can be silent, too: it waits for the rest of a request.
+        // A replica without TLS may also stay silent, because it is waiting for the rest of what it
+        // takes to be a request.
         return HandshakeError::NoReply(format!(
-            "no reply to the TLS handshake: the replica is hung, or it does not use TLS and \
-             {CA_VARIABLE} or the configuration says that it does"
+            "no reply to the TLS handshake. Either the replica is hung, or it does not use TLS \
+             although {CA_VARIABLE} or the configuration says that it does"
         ));
     }
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     if let Some(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) = cause {
-        let advice = "the replica's certificate has expired: renew it, for example with `quorate \
-                      setup --renew`. The replica loads the new files without a restart";
+        let advice = "the replica's certificate has expired. Renew it, for example with `quorate setup \
+             --renew`. The replica loads the new files without a restart";
         return HandshakeError::Rejected(advice.into());
     }
     HandshakeError::Rejected(format!(
-        "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate, \
-         that it names this address, and that its CA is in {}. {CA_VARIABLE} selects another file",
+        "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate \
+         set, that the certificate is valid for this address, and that its CA is in {}. To use \
+         another CA file, set {CA_VARIABLE}",
         files.ca.display()
     ))
 }
 
-/// Whether the replica ended the connection because the client presented no certificate.
+/// Whether the replica closed the connection because the client presented no certificate.
 pub fn is_certificate_missing(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     cause == Some(&Error::AlertReceived(AlertDescription::CertificateRequired))

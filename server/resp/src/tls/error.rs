@@ -1,4 +1,4 @@
-//! [`TlsError`].
+//! The error type for loading and checking TLS files.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,26 +9,30 @@ use tokio_rustls::rustls;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum TlsError {
-    #[error("{setting}: cannot read {}: {error}", .path.display())]
+    #[error("cannot read {}, the file for {setting}: {error}. Check the path and its permissions", .path.display())]
     Read { setting: String, path: PathBuf, error: io::Error },
-    #[error("{} has no valid certificate: use a PEM file", .path.display())]
+    #[error("{} contains no valid certificate. It must be a PEM file", .path.display())]
     NoCertificate { path: PathBuf },
-    #[error("{path} has no valid private key: use a PEM file without a password")]
+    #[error("{path} contains no valid private key. It must be a PEM file without a passphrase")]
     NoKey { path: PathBuf },
-    #[error("{}: {error}", .path.display())]
+    #[error("{} contains an invalid CA certificate: {error}", .path.display())]
     InvalidCa { path: PathBuf, error: rustls::Error },
-    #[error("a certificate in {file} has expired: renew it")]
+    #[error("a certificate in {file} has expired. Renew it")]
     Expired { file: PathBuf },
-    #[error("a certificate in {file} is not valid yet: check the clocks")]
+    #[error(
+        "a certificate in {file} is not valid yet. Check the clocks of this host and of the host \
+         that issued it"
+    )]
     NotYetValid { file: PathBuf },
     #[error(
-        "the other replicas would reject the certificate {file}: {error}. It must name {host}, \
-         allow the key usages serverAuth and clientAuth, and be signed by a CA in replica.tls_ca"
+        "the other replicas would reject the certificate {file}: {error}. It must be valid for \
+         {host}, allow the key usages serverAuth and clientAuth, and be signed by a CA in \
+         replica.tls_ca"
     )]
     RejectedByPeers { file: PathBuf, error: io::Error, host: String },
     #[error(
-        "clients would reject the certificate {file}: {error}. It must name {host}, and allow the \
-         key usage serverAuth"
+        "clients would reject the certificate {file}: {error}. It must be valid for {host} and \
+         allow the key usage serverAuth"
     )]
     RejectedByClients { file: PathBuf, error: io::Error, host: String },
     #[error(

@@ -1,7 +1,7 @@
-//! Test handshakes, which show whether new connections would work.
+//! Test handshakes, which check whether new connections would work.
 //!
-//! They use the same rustls configurations as real connections, so they check whatever the other
-//! end would check.
+//! They use the same rustls configurations as real connections, so they catch anything that the
+//! other end would reject.
 
 use super::provider;
 use std::io;
@@ -23,11 +23,14 @@ use tokio_rustls::rustls::{
     RootCertStore, ServerConfig, ServerConnection, SignatureScheme,
 };
 
-/// The host in `HOST:PORT`, as a certificate names it.
+/// Extracts the host from `HOST:PORT`, in the form that certificates are checked against.
 pub(super) fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
-        .map_err(|_| io::Error::other(format!("a certificate cannot name the host of {address}")))
+    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {
+        io::Error::other(format!(
+            "cannot use TLS with {address}, because its host is not a valid DNS name or IP address"
+        ))
+    })
 }
 
 /// Runs a handshake between two configurations in memory.
@@ -70,7 +73,8 @@ pub(super) async fn with_peer(client: Arc<ClientConfig>, address: &str) -> io::R
     }
 }
 
-/// A Redis client that trusts the server's CA, whichever that is. The configuration does not say.
+/// A client configuration that trusts any CA, because our configuration doesn't say which CA the
+/// Redis clients trust.
 pub(super) fn redis_client() -> Result<Arc<ClientConfig>, Error> {
     let verifier = AnyIssuer(provider().signature_verification_algorithms);
     let config = ClientConfig::builder_with_provider(provider())
@@ -96,8 +100,8 @@ impl ServerCertVerifier for AnyIssuer {
     ) -> Result<ServerCertVerified, Error> {
         let certificate = ParsedCertificate::try_from(certificate)?;
         let roots = RootCertStore::empty();
-        // rustls checks the dates and the key usage before it looks for the issuer. `Other` is a
-        // self-signed certificate that is its own CA, which clients based on OpenSSL accept.
+        // rustls checks the dates and the key usage before it looks for the issuer. `Other` means a
+        // self-signed certificate that is its own CA, which OpenSSL-based clients accept.
         match verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], now, self.0.all)
         {
             Err(Error::InvalidCertificate(

@@ -1,6 +1,7 @@
-//! TLS for clients and between replicas, with rustls.
+//! TLS for client connections and between replicas, based on rustls.
 //!
-//! [`Certificates`] are those of a replica. The module `client` is for administrative commands.
+//! [`Certificates`] holds a replica's certificates. The `client` module is used by the CLI's
+//! administrative commands.
 
 mod certificates;
 pub mod client;
@@ -35,7 +36,7 @@ struct Pem {
 }
 
 impl Pem {
-    /// Reads a file. `setting` names it in the error.
+    /// Reads a file. `setting` is the configuration key to mention if that fails.
     fn read(setting: &str, path: PathBuf) -> Result<Self, TlsError> {
         match fs::read(&path) {
             Ok(text) => Ok(Self { path, text }),

@@ -1,4 +1,4 @@
-//! The time for which certificates are valid.
+//! Reads certificates' validity periods.
 
 use super::{Pem, TlsError, provider};
 use std::cmp::max_by_key;
@@ -14,12 +14,12 @@ use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
 /// Later than the last date that a certificate can state, in the year 9999.
 const END_OF_TIME_SECONDS: u64 = 1 << 40;
 
-/// When a certificate is valid, in seconds since 1970.
+/// A certificate's validity period, in seconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// The start.
+    /// When the certificate becomes valid.
     pub not_before: u64,
-    /// The end.
+    /// When the certificate expires.
     pub not_after: u64,
 }
 
@@ -30,11 +30,11 @@ fn verify(chain: &[CertificateDer<'_>], roots: &RootCertStore, seconds: u64) -> 
     verify_server_cert_signed_by_trust_anchor(&certificate, roots, &chain[1..], at, algorithms)
 }
 
-/// The validity of the first CA in `cas` to expire, among those that `chain` depends on.
+/// Of the CAs in `cas` that `chain` depends on, returns the validity of the one that expires first.
 ///
-/// A bundle may hold an intermediate next to its root, and clients based on OpenSSL need both. It
-/// may also hold unrelated CAs, and old certificates of a renewed CA, whose expiry does not matter.
-/// If no CA has signed the chain, the last to expire counts.
+/// A bundle may hold an intermediate along with its root, and OpenSSL-based clients need both. It
+/// may also hold unrelated CAs and old certificates of a renewed CA, whose expiry doesn't matter.
+/// If none of the CAs signed the chain, we use the one that expires last.
 pub(super) fn of_ca(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Option<Validity> {
     let valid_at = chain.iter().map(|der| Validity::of(der).not_before).max()?;
     let candidates: Vec<_> = chain.iter().chain(cas).cloned().collect();
@@ -52,8 +52,9 @@ pub(super) fn of_ca(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) ->
 }
 
 impl Validity {
-    /// rustls has no accessor for the dates, but its errors state them. So the certificate is
-    /// verified at two times at which it cannot be valid, which saves a second parser of X.509.
+    /// Extracts a certificate's validity period. rustls has no accessor for the dates, but it
+    /// includes them in its errors. We therefore verify the certificate at two times when it cannot
+    /// be valid, which saves us a second X.509 parser.
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Self {
         let mut validity = Self { not_before: 0, not_after: END_OF_TIME_SECONDS };
         for seconds in [0, END_OF_TIME_SECONDS] {
@@ -80,13 +81,14 @@ impl Validity {
         Ok(Self::of(&Pem::read("certificate", path.to_owned())?.certificates()?[0]))
     }
 
-    /// Seconds until the end; negative after it.
+    /// The seconds until the certificate expires. Negative if it already has.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
         self.not_after as i64 - UnixTime::now().as_secs() as i64
     }
 
-    /// Whether the renewal is overdue: less than a week is left, and less than a tenth of the time.
+    /// Whether renewal is overdue, meaning that less than a week and less than a tenth of the
+    /// validity period is left.
     #[must_use]
     pub fn ends_soon(&self) -> bool {
         let margin = (self.not_after.saturating_sub(self.not_before) / 10).min(7 * 24 * 3600);

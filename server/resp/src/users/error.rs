@@ -1,4 +1,4 @@
-//! Errors in ACL rules and files. None of them contains a password.
+//! Errors in ACL rules and files. Their messages never contain a password.
 
 use quorate_store::category;
 use std::io;
@@ -10,29 +10,34 @@ use std::path::PathBuf;
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum UsersError {
     #[error(
-        "the user '{}' has `nopass` or an empty password, so this replica would be open to its \
-         network: give it a password or turn it off, or set `trusted_network = true` in \
-         [replica]",
+        "the user '{}' has `nopass` or an empty password, so anyone on the network could log in \
+         to this replica. Give the user a password, disable it, or set `trusted_network = true` \
+         in [replica]",
         .user
     )]
     NoPassword { user: String },
-    #[error("cannot read the users in {name}: {error}")]
+    #[error(
+        "cannot read the users file {name}: {error}. Check the path in client.users and the \
+         file's permissions"
+    )]
     Read { name: PathBuf, error: io::Error },
-    #[error("{place}: expected `user NAME RULE…`")]
+    #[error("{place}: expected a line of the form `user NAME RULE…`")]
     Syntax { place: String },
     #[error("{place}: rule {number}{shown}: {error}")]
     RuleInFile { place: String, number: usize, shown: String, error: RuleError },
     #[error("{place}: {error}")]
     UserInFile { place: String, error: Box<Self> },
-    #[error("{place}: the user exists already")]
+    #[error(
+        "{place}: this user is already defined on an earlier line. Remove one of the two lines"
+    )]
     Duplicate { place: String },
-    #[error("there is no file of users: set `users` in the [client] section")]
+    #[error("no users file is configured. Set `users` in the [client] section")]
     NoFile,
-    #[error("the name of a user cannot be empty or contain spaces")]
+    #[error("a username cannot be empty or contain spaces")]
     InvalidName,
-    #[error("error in the rule '{shown}…': {error}")]
+    #[error("invalid ACL rule '{shown}…': {error}")]
     Rule { shown: String, error: RuleError },
-    #[error("cannot write {}: {error}", .file.display())]
+    #[error("cannot write the users file {}: {error}", .file.display())]
     Write { file: PathBuf, error: io::Error },
 }
 
@@ -41,18 +46,23 @@ pub enum UsersError {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum RuleError {
-    #[error("not a rule")]
+    #[error(
+        "unknown or unsupported rule. Valid rules look like `on`, `>PASSWORD`, `~PATTERN` or \
+         `+@read`"
+    )]
     Unknown,
-    #[error("a hash has 64 hexadecimal digits")]
+    #[error("a password hash must be a SHA-256 written as 64 hexadecimal digits")]
     InvalidHash,
     #[error("a pattern cannot be empty or contain spaces")]
     InvalidPattern,
-    #[error("a pattern of keys is for reads and writes: use ~PATTERN")]
+    #[error(
+        "read-only and write-only key patterns are not supported. Use ~PATTERN, which grants both"
+    )]
     ReadWritePattern,
-    #[error("the categories are all, {}", category::NAMES.join(", "))]
+    #[error("unknown category. The valid categories are all, {}", category::NAMES.join(", "))]
     UnknownCategory,
-    #[error("there is no such command")]
+    #[error("there is no such command or subcommand. Check the spelling")]
     UnknownCommand,
-    #[error("this command works without a login, so it cannot be denied")]
+    #[error("this command works without a login, so it cannot be denied. Remove the rule")]
     AlwaysAllowed,
 }

@@ -1,17 +1,17 @@
-//! Users of the client port, with the rules and the file format of Redis' `ACL` commands.
+//! The client port's users, with the same rules and file format as Redis' `ACL` commands.
 //!
-//! A user has passwords and permissions for commands, keys and channels. As in
-//! Redis, every replica has users of its own: distribute the file, or send a change to each
+//! A user has passwords, and permissions for commands, keys and channels. As in Redis, each replica
+//! has its own list of users, so you have to distribute the file or send each change to every
 //! replica. `quorate status` reports replicas whose users differ.
 //!
-//! A rule that is not supported, such as a selector, is an error: ignoring it would
-//! grant more than intended.
+//! Unsupported rules, such as selectors, are rejected with an error, because ignoring them would
+//! grant more access than intended.
 //!
 //! # Why users are not replicated
 //!
-//! A replica must authenticate clients before it has a quorum, because that is when an operator
-//! needs `quorate status`. Password hashes also stay out of the log and of backups, and the file
-//! can be distributed with the configuration.
+//! A replica must be able to authenticate clients without a quorum, because that is exactly when an
+//! operator needs `quorate status`. It also keeps password hashes out of the log and out of
+//! backups, and lets you distribute the users file together with the configuration.
 
 mod error;
 pub(crate) mod permissions;
@@ -36,15 +36,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The categories of `CLIENT KILL`.
 pub(crate) const KILL_CATEGORIES: Categories = ADMIN | DANGEROUS | SLOW;
 
-/// The user of connections that have not sent `AUTH`, and of `AUTH` without a name.
+/// The user for connections that have not sent `AUTH`, and for `AUTH` without a username.
 pub const DEFAULT_USER: &str = "default";
 
 pub(crate) type PasswordHash = [u8; 32];
 
-/// Tests the name of a command, and that of a subcommand.
+/// Checks whether a command, and optionally a subcommand, exists.
 pub type CommandExists = fn(&str, Option<&str>) -> bool;
 
-/// A user and what it may do.
+/// A user and their permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     name: String,
@@ -69,12 +69,12 @@ impl User {
         }
     }
 
-    /// The name.
+    /// The username.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Changes the user by one rule, such as `on`, `>password` or `+@read`.
+    /// Applies one rule to the user, such as `on`, `>password` or `+@read`.
     fn apply(&mut self, rule: &str, exists: CommandExists) -> Result<(), RuleError> {
         match rule {
             "on" => self.is_enabled = true,
@@ -92,7 +92,8 @@ impl User {
             "resetkeys" => self.permissions.keys = Patterns::default(),
             "allchannels" => self.permissions.channels.add("*"),
             "resetchannels" => self.permissions.channels = Patterns::default(),
-            // `ACL SAVE` of Redis 7 writes it. Payloads are always checked.
+            // Redis 7's `ACL SAVE` writes this rule. We always validate payloads, so it has no
+            // effect.
             "sanitize-payload" => {}
             "allcommands" => self.apply("+@all", exists)?,
             "nocommands" => self.apply("-@all", exists)?,
@@ -129,14 +130,15 @@ impl User {
         Ok(())
     }
 
-    /// Whether a client can become this user with no password or an empty one. Permissions do not
-    /// matter: even a user with `-@all` can read the status and hold connections.
+    /// Whether a client can log in as this user with no password or an empty one. Permissions are
+    /// irrelevant here, because even a user with `-@all` can read the status and hold connections
+    /// open.
     fn is_open(&self) -> bool {
         let empty: PasswordHash = Sha256::digest("").into();
         self.is_enabled && (self.needs_no_password || self.passwords.contains(&empty))
     }
 
-    /// Whether it may close the connections of others.
+    /// Whether this user may close other users' connections.
     pub(crate) fn is_operator(&self) -> bool {
         let call = Call { command: "client", argument: b"kill", categories: KILL_CATEGORIES };
         self.permissions.check_call(&self.name, call).is_ok()
@@ -148,7 +150,7 @@ impl User {
         flags
     }
 
-    /// The rules that create this user, as a line of the file.
+    /// Formats this user as a line in the users file.
     fn line(&self) -> String {
         let mut line = format!("user {} {}", self.name, self.flags().join(" "));
         for hash in &self.passwords {
@@ -167,9 +169,10 @@ impl User {
 pub struct Users {
     file: Option<PathBuf>,
     users: RwLock<BTreeMap<String, Arc<User>>>,
-    /// Increases with each change. Connections then look up their user again.
+    /// Incremented on every change, which makes connections look up their user again.
     version: AtomicU64,
-    /// Whether strangers can reach the port, so that no user may be open to them.
+    /// Whether untrusted clients can reach the port. If so, every enabled user must have a
+    /// password.
     is_exposed: bool,
 }
 
@@ -187,21 +190,22 @@ impl Default for Users {
 }
 
 impl Users {
-    /// Reads a file with a line `user NAME RULE…` for each user. Without the user `default`, each
-    /// connection must authenticate.
+    /// Reads a file that has one `user NAME RULE…` line per user. If there is no `default` user,
+    /// every connection must authenticate.
     ///
     /// # Errors
-    /// A text with the file and the line.
+    /// Fails if the file is unreadable or invalid. The error includes the file name and line.
     pub fn open(file: &Path, exists: CommandExists) -> Result<Self, UsersError> {
         let users = Self { file: Some(file.to_owned()), ..Self::default() };
         users.load(exists)?;
         Ok(users)
     }
 
-    /// The same users for a port that strangers can reach. No later change can open it to them.
+    /// Marks the port as reachable by untrusted clients. From then on, any change that would allow
+    /// a login without a password is rejected.
     ///
     /// # Errors
-    /// If an enabled user has `nopass` or an empty password.
+    /// Fails if an enabled user has `nopass` or an empty password.
     pub fn exposed(self) -> Result<Self, UsersError> {
         let users = Self { is_exposed: true, ..self };
         users.read().values().try_for_each(|user| users.check_exposure(user))?;
@@ -234,8 +238,8 @@ impl Users {
             let mut user =
                 User::new(user.ok_or_else(|| UsersError::Syntax { place: place.clone() })?);
             for (number, rule) in (1..).zip(words) {
-                // Only a rule about commands is quoted in the error. Any other word may be a
-                // password, even without its `>`.
+                // Only quote command rules in the error. Any other word could be a password, even
+                // if it lacks the `>`.
                 let shown =
                     if rule.starts_with(['+', '-']) { format!(" '{rule}'") } else { String::new() };
                 user.apply(rule, exists).map_err(|error| UsersError::RuleInFile {
@@ -277,7 +281,7 @@ impl Users {
         self.version.load(Ordering::Acquire)
     }
 
-    /// The user of a new connection, if it needs no password.
+    /// Returns the user that a new connection starts as, if that user needs no password.
     pub(crate) fn of_new_connection(&self) -> Option<Arc<User>> {
         let user = self.read().get(DEFAULT_USER).cloned();
         user.filter(|user| user.is_enabled && user.needs_no_password)
@@ -295,7 +299,8 @@ impl Users {
         user.filter(|user| user.is_enabled)
     }
 
-    /// The user and the password that it has used, if that is correct or not needed.
+    /// Returns the user and the password that was used, if the password is correct or none is
+    /// needed.
     pub(crate) fn authenticate(
         &self,
         name: &[u8],
@@ -307,20 +312,22 @@ impl Users {
         hash.is_none_or(|hash| user.passwords.contains(&hash)).then_some((user, hash))
     }
 
-    /// The present state of a user that logged in with `password`. `None` if the user is gone or
-    /// disabled, or if that password was removed. A further password changes nothing.
+    /// Returns the current state of a user who logged in with `password`. Returns `None` if the
+    /// user was deleted or disabled, or if that password was removed. Adding another password has
+    /// no effect.
     pub(crate) fn refresh(&self, user: &User, password: Option<PasswordHash>) -> Option<Arc<User>> {
         let present = self.read().get(&user.name).cloned().filter(|present| present.is_enabled)?;
         let is_valid = match password {
             Some(hash) => present.passwords.contains(&hash),
-            // A connection that needed no password stays logged in when the user gets one.
+            // A connection that logged in without a password stays logged in when the user is given
+            // one.
             None => !present.passwords.is_empty(),
         };
         (is_valid || present.needs_no_password).then_some(present)
     }
 
-    /// A digest of all users, for the comparison of replicas. It lets its reader test guesses of a
-    /// password, so it is for peers only.
+    /// A digest of all users, for comparing replicas. Only share it with peers, because anyone who
+    /// has it can test password guesses against it.
     #[must_use]
     pub fn digest(&self) -> u32 {
         let mut digest = Sha256::new();
@@ -375,7 +382,7 @@ impl Users {
             return Err(UsersError::InvalidName);
         }
         self.change(|users| {
-            // The rules change a copy, so that an invalid one leaves the user as it was.
+            // Apply the rules to a copy, so that an invalid rule leaves the user unchanged.
             let mut user = users.get(name).map_or_else(|| User::new(name), |user| (**user).clone());
             for rule in rules.iter().map(String::from_utf8_lossy) {
                 // The error quotes only the first character, since the rest may be a password.

@@ -1,9 +1,9 @@
-//! [`Permissions`]: the commands, keys and channels of a user.
+//! [`Permissions`] describes which commands, keys and channels a user may access.
 //!
-//! `Spec::authorize` asks first whether the command may be called, and then about each of its keys
-//! or channels. Some requests reach keys that they do not name, such as `SCAN` and subscriptions to
-//! keyspace notifications. The checks for those are conservative: they compare only the literal
-//! prefix of a pattern, and deny what that does not prove.
+//! `Spec::authorize` first checks whether the user may call the command, and then checks each key
+//! or channel. Some requests touch keys without naming them, such as `SCAN` and subscriptions to
+//! keyspace notifications. We check those conservatively: we only compare the pattern's literal
+//! prefix, and deny the request unless the prefix proves that it is allowed.
 
 use super::RuleError;
 use crate::pubsub::Kind;
@@ -11,20 +11,21 @@ use crate::wire::errors::ErrorText;
 use quorate_store::category::{self, ADMIN, Categories, PUBSUB, READ, SCRIPTING, WRITE};
 use quorate_store::glob;
 
-/// A command in one of these categories needs a rule that allows it. Any other affects only its
-/// connection, or shows what is no secret: every user may call it, unless a rule denies it.
+/// Commands in these categories are denied unless a rule allows them. All other commands only
+/// affect their own connection or show nothing secret, so they are allowed unless a rule denies
+/// them.
 const GUARDED: Categories = READ | WRITE | PUBSUB | SCRIPTING | ADMIN;
 
-/// What a rule with `+` or `-` names.
+/// What a `+` or `-` rule applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Selector {
     All,
     Category(Categories),
-    /// A command, and one of its subcommands or all.
+    /// A command, optionally narrowed to one subcommand.
     Command(String, Option<String>),
 }
 
-/// A command, as far as rules can name it.
+/// The parts of a request that rules can match on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call<'a> {
     pub(crate) command: &'a str,
@@ -36,8 +37,8 @@ pub(crate) struct Call<'a> {
 impl Selector {
     fn covers(&self, Call { command, argument, categories }: Call<'_>) -> bool {
         match self {
-            // Otherwise `-@all +get` would deny `PING`, `SELECT` and `INFO`, without which most
-            // libraries do not connect.
+            // Otherwise `-@all +get` would deny `PING`, `SELECT` and `INFO`, which most client
+            // libraries need in order to connect.
             Self::All => categories & GUARDED != 0,
             Self::Category(category) => categories & category != 0,
             Self::Command(name, subcommand) => {
@@ -82,7 +83,8 @@ impl Patterns {
         self.0.iter().any(|pattern| glob::matches(pattern.as_bytes(), name, false))
     }
 
-    /// The rules that add them, each behind `operator`; empty without any.
+    /// Formats the patterns as rules, each prefixed with `operator`. Returns an empty string if
+    /// there are none.
     pub(super) fn rules(&self, operator: char) -> String {
         self.0.iter().map(|pattern| format!("{operator}{pattern}")).collect::<Vec<_>>().join(" ")
     }
@@ -91,7 +93,8 @@ impl Patterns {
 /// What a user may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Permissions {
-    /// Whether each rule allows or denies. The last one that covers a command decides.
+    /// The command rules, each with a flag for allow or deny. The last rule that matches a command
+    /// wins.
     rules: Vec<(bool, Selector)>,
     pub(super) keys: Patterns,
     pub(super) channels: Patterns,
@@ -106,8 +109,8 @@ impl Permissions {
         }
     }
 
-    /// Adds a rule such as `+@read`, `-flushall` or `-config|set`, without its sign. `exists` tests
-    /// the name of a command, and that of a subcommand.
+    /// Adds a rule such as `+@read`, `-flushall` or `-config|set`. The rule is passed without its
+    /// sign. `exists` checks command and subcommand names.
     pub(super) fn add_rule(
         &mut self,
         allows: bool,
@@ -131,22 +134,24 @@ impl Permissions {
             Selector::Command(command.into(), subcommand.map(Into::into))
         };
 
-        // `-@all` does not cover what any user may call, such as `INFO`: denials must outlast it.
+        // `-@all` doesn't cover commands that every user may call, such as `INFO`, so explicit
+        // denials must survive it.
         self.rules.retain(|(was_allowed, earlier)| match selector {
             Selector::All => !allows && !was_allowed,
             _ => *earlier != selector,
         });
-        // `-@all` is not stored: a guarded command without a rule is denied anyway.
+        // There is no need to store `-@all`, because a guarded command with no matching rule is
+        // denied anyway.
         if allows || selector != Selector::All {
             self.rules.push((allows, selector));
         }
         Ok(())
     }
 
-    /// Checks the permission to call a command, whatever its keys.
+    /// Checks the permission to call a command, without looking at its keys.
     ///
     /// # Errors
-    /// The error reply of Redis.
+    /// Returns the same error reply as Redis.
     pub(crate) fn check_call(&self, user: &str, call: Call<'_>) -> Result<(), ErrorText> {
         // A subcommand has a name such as `config|set`.
         let end = call.command.bytes().position(|byte| byte == b'|');
@@ -166,11 +171,11 @@ impl Permissions {
         Ok(())
     }
 
-    /// Checks the permission for a channel, or for a pattern of `PSUBSCRIBE`. As in Redis, such a
-    /// pattern must be one of the user's own, letter for letter.
+    /// Checks the permission for a channel or a `PSUBSCRIBE` pattern. As in Redis, a pattern must
+    /// exactly equal one of the user's patterns.
     ///
     /// # Errors
-    /// The error reply of Redis.
+    /// Returns the same error reply as Redis.
     pub(crate) fn check_channel(&self, kind: Kind, name: &[u8]) -> Result<(), ErrorText> {
         let is_allowed = match kind {
             _ if self.channels.has_all() => true,
@@ -203,7 +208,7 @@ impl Permissions {
 
     /// Whether the user may access every key that begins with `prefix`.
     fn has_prefix(&self, prefix: &[u8]) -> bool {
-        // A star at the end that is neither escaped nor in a class matches whatever follows.
+        // A trailing star matches any suffix, unless it is escaped or inside a character class.
         let is_open = |it: &&String| it.ends_with('*') && !it.contains(['\\', '[']);
         self.keys.0.iter().filter(is_open).any(|it| glob::matches(it.as_bytes(), prefix, false))
     }
@@ -220,7 +225,7 @@ impl Permissions {
         }
     }
 
-    /// The rules about commands.
+    /// Formats the command rules.
     pub(super) fn command_rules(&self) -> String {
         let allows_all = self.rules.first().is_some_and(|(_, first)| *first == Selector::All);
         let rule = |(allows, name): &(bool, Selector)| {

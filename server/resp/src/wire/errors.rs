@@ -1,4 +1,4 @@
-//! Texts of error replies, worded as in Redis 7.0.
+//! Error replies that are worded exactly as in Redis 7.0.
 
 use std::borrow::Cow;
 

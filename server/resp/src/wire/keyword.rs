@@ -1,4 +1,4 @@
-//! Keywords in requests: options and subcommands.
+//! Matches keywords in requests, such as options and subcommands.
 
 /// Whether `text` is the keyword, ignoring case.
 pub(crate) fn is(text: &[u8], keyword: &str) -> bool {

@@ -1,4 +1,4 @@
-//! The bytes of the protocol: requests in, replies out.
+//! The RESP wire format: a parser for requests and a writer for replies.
 
 pub(crate) mod errors;
 pub(crate) mod keyword;

@@ -1,16 +1,16 @@
-//! The RESP request parser: arrays of bulk strings, and inline commands.
+//! The RESP request parser. It accepts arrays of bulk strings as well as inline commands.
 //!
-//! The parser is incremental and examines each byte once, however the input is split. It does not
-//! copy: arguments are spans over the read buffer of the connection. Unlike Redis, it requires the
-//! line end behind a bulk string, which detects clients that send wrong lengths.
+//! The parser is incremental, and looks at each byte only once no matter how the input is split. It
+//! is also zero-copy: arguments are spans into the connection's read buffer. Unlike Redis, it
+//! checks for the CRLF after a bulk string, which catches clients that send wrong lengths.
 //!
-//! Sources: the [RESP specification] and the error texts of Redis 7.0.
+//! It is based on the [RESP specification] and on the error messages of Redis 7.0.
 //!
 //! [RESP specification]: https://redis.io/docs/latest/develop/reference/protocol-spec/
 
 use quorate_store::{Args, Span, parse_integer};
 
-/// Maximum length of a line: an inline command or a length.
+/// Maximum length of a line, which is either an inline command or a length header.
 pub const MAX_LINE_BYTES: usize = 64 * 1024;
 /// Maximum number of arguments of a request.
 pub const MAX_ARGUMENTS: usize = 1024 * 1024;
@@ -42,13 +42,13 @@ pub enum ProtocolError {
     BulkLengthTooLong,
     #[error("expected '$', got '{0}'")]
     ExpectedBulk(char),
-    #[error("expected a line end behind a bulk string")]
+    #[error("expected CRLF after a bulk string. The client probably sent a wrong length")]
     ExpectedLineEnd,
     #[error("too big inline request")]
     InlineTooLong,
     #[error("unbalanced quotes in request")]
     UnbalancedQuotes,
-    #[error("request exceeds {0} bytes")]
+    #[error("request exceeds {0} bytes. Split it into smaller requests")]
     RequestTooLong(usize),
 }
 
@@ -66,7 +66,7 @@ enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
     Buffer,
-    /// A buffer of the parser, with the unquoted arguments of an inline command.
+    /// The parser's own buffer, which holds the unquoted arguments of an inline command.
     Inline,
 }
 
@@ -75,9 +75,9 @@ enum Source {
 pub struct Parser {
     limits: ParserLimits,
     state: State,
-    /// Offset in the current request up to which it is parsed.
+    /// How far into the current request we have parsed.
     position: usize,
-    /// Offset in the current request up to which the search for a line end has come.
+    /// How far into the current request we have searched for a line ending.
     searched: usize,
     spans: Vec<Span>,
     inline: Vec<u8>,
@@ -85,7 +85,7 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// A parser before the first request.
+    /// Creates a parser that expects the start of a request.
     pub fn new(limits: ParserLimits) -> Parser {
         let max_request_bytes = limits.max_request_bytes.min(MAX_ADDRESSABLE_BYTES);
         Parser {
@@ -99,21 +99,21 @@ impl Parser {
         }
     }
 
-    /// Changes the limits for the arguments whose headers are not parsed yet.
+    /// Changes the limits. They apply to arguments whose headers have not been parsed yet.
     pub fn set_limits(&mut self, limits: ParserLimits) {
         let max_request_bytes = limits.max_request_bytes.min(MAX_ADDRESSABLE_BYTES);
         self.limits = ParserLimits { max_request_bytes, ..limits };
     }
 
-    /// Parses the request that starts at `buffer[0]` and returns its length. [`Parser::args`]
-    /// returns its arguments; an empty request has none. The next call must start behind the
-    /// request.
+    /// Parses the request that starts at `buffer[0]` and returns its length. Use [`Parser::args`]
+    /// to get its arguments, of which an empty request has none. The next call must start right
+    /// after this request.
     ///
-    /// Returns `None` if the request is incomplete. The next call must start at the same byte, with
-    /// more input.
+    /// Returns `None` if the request is incomplete. In that case, call again with the same starting
+    /// byte and more input.
     ///
     /// # Errors
-    /// [`ProtocolError`].
+    /// Returns a [`ProtocolError`] if the input is not valid RESP or exceeds a limit.
     pub fn next(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
         if self.state == State::Start && self.position == 0 {
             self.spans.clear();
@@ -147,13 +147,14 @@ impl Parser {
         }
     }
 
-    /// The memory of the arguments of an incomplete request.
+    /// The memory used to track the arguments of an incomplete request.
     pub fn held_bytes(&self) -> usize {
         self.spans.capacity().saturating_sub(RESERVED_ARGUMENTS) * size_of::<Span>()
     }
 
-    /// Releases the memory of a large request that is complete. [`Parser::args`] is then invalid.
-    /// An incomplete request keeps its spans, and its spare capacity unless that is mostly unused.
+    /// Frees the memory left over from a large completed request, which invalidates
+    /// [`Parser::args`]. An incomplete request keeps its spans, and also its spare capacity unless
+    /// most of it is unused.
     pub fn shrink(&mut self) {
         if self.state == State::Start {
             self.spans.clear();
@@ -209,7 +210,7 @@ impl Parser {
         }
     }
 
-    /// The number of arguments at the start of a request. A negative one counts as 0.
+    /// Parses the argument count at the start of a request. A negative count is treated as 0.
     fn array_length(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
         let Some((text, after)) = self.line(buffer, ProtocolError::ArrayLengthTooLong)? else {
             return Ok(None);
@@ -223,7 +224,8 @@ impl Parser {
         Ok(Some(count))
     }
 
-    /// The line at the current position without its end, and the offset behind the end.
+    /// Returns the line at the current position without its line ending, and the offset just past
+    /// the line ending.
     fn line<'a>(
         &mut self,
         buffer: &'a [u8],
@@ -234,7 +236,7 @@ impl Parser {
             Some(at) => Ok(Some((&buffer[self.position..from + at], from + at + 2))),
             None if buffer.len() - self.position > MAX_LINE_BYTES => Err(too_long),
             None => {
-                // The last byte may be the first half of a line end.
+                // The last byte may be the first half of a CRLF.
                 self.searched = buffer.len().saturating_sub(1).max(from);
                 Ok(None)
             }
@@ -331,7 +333,7 @@ fn unquote<'a>(
     }
 }
 
-/// Decodes the escape sequence behind a backslash. Returns its byte and the rest of the line.
+/// Decodes the escape sequence after a backslash. Returns the byte and the rest of the line.
 fn unescape(rest: &[u8], quote: u8) -> Option<(u8, &[u8])> {
     if quote == b'\'' {
         // Inside single quotes, `\'` is the only escape sequence.

@@ -1,8 +1,9 @@
-//! The RESP encoder.
+//! The RESP reply encoder.
 //!
-//! Callers state what a reply is, such as a map or a nil, and the writer selects its form in RESP2
-//! or RESP3. A status or an error ends at the first line end, and may quote a client's input. Line
-//! ends in it are therefore replaced, or the rest would be read as another reply.
+//! Callers say what kind of reply they have, such as a map or a nil, and the writer picks the right
+//! RESP2 or RESP3 encoding. Status and error replies end at the first newline, but they may quote
+//! client input. We therefore replace any newlines in them, or the client would read the rest as
+//! another reply.
 
 use bytes::{BufMut, BytesMut};
 use quorate_store::Token;
@@ -25,7 +26,7 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// A writer at the end of `out`.
+    /// Creates a writer that appends to `out`.
     pub fn new(out: &'a mut BytesMut, protocol: Protocol) -> Writer<'a> {
         Writer { out, protocol }
     }
@@ -35,12 +36,12 @@ impl<'a> Writer<'a> {
         self.out.put_slice(b"+OK\r\n");
     }
 
-    /// A status. Line ends in the text become spaces.
+    /// Writes a status reply. Newlines in the text become spaces.
     pub fn simple(&mut self, text: &str) {
         self.line(b'+', text.as_bytes());
     }
 
-    /// An error, including its prefix. Line ends in the text become spaces.
+    /// Writes an error reply. `text` includes the error code. Newlines in it become spaces.
     pub fn error(&mut self, text: &str) {
         self.line(b'-', text.as_bytes());
     }
@@ -57,7 +58,7 @@ impl<'a> Writer<'a> {
         self.out.put_slice(b"\r\n");
     }
 
-    /// Text for people. RESP3 clients print verbatim strings unescaped.
+    /// Writes human-readable text as a verbatim string, which RESP3 clients print unescaped.
     pub fn verbatim(&mut self, text: &str) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
@@ -89,7 +90,7 @@ impl<'a> Writer<'a> {
         self.number(mark, length as i64);
     }
 
-    /// The header of a message that is not a reply, with `length` elements. An array in RESP2.
+    /// The header of a push message with `length` elements. An array in RESP2.
     pub fn push(&mut self, length: usize) {
         let mark = if self.protocol == Protocol::Resp3 { b'>' } else { b'*' };
         self.number(mark, length as i64);
@@ -105,7 +106,7 @@ impl<'a> Writer<'a> {
         self.null(b"*-1\r\n");
     }
 
-    /// One token of a reply of the store.
+    /// Writes one token of a store reply.
     pub fn token(&mut self, token: Token<'_>) {
         let is_resp3 = self.protocol == Protocol::Resp3;
         match token {
@@ -114,7 +115,7 @@ impl<'a> Writer<'a> {
             Token::Simple(text) => self.line(b'+', text),
             Token::Int(value) => self.int(value),
             Token::Bulk(bytes) => self.bulk(bytes),
-            Token::Error(text) | Token::Ceiling(text) => self.line(b'-', text),
+            Token::Error(text) | Token::HardLimit(text) => self.line(b'-', text),
             Token::Array(length) => self.array(usize::try_from(length).unwrap_or(usize::MAX)),
             Token::NilArray => self.nil_array(),
             Token::Double(text) if is_resp3 => self.line(b',', text),
@@ -127,12 +128,15 @@ impl<'a> Writer<'a> {
             Token::Pair if is_resp3 => self.array(2),
             Token::Group if !is_resp3 => self.array(2),
             Token::Pair | Token::Group => {}
-            // The connection sends such a command again, and never gets here.
-            Token::Postponed => self.error("ERR internal error: the command was postponed"),
+            // The connection resubmits postponed commands, so this should be unreachable.
+            Token::Postponed => self.error(
+                "ERR internal error: the command was postponed but not retried. Please report \
+                 this bug",
+            ),
         }
     }
 
-    /// A reply of the store. Writes an error and returns `false` if it is malformed.
+    /// Writes a whole store reply. If it is malformed, writes an error and returns `false`.
     pub fn reply(&mut self, reply: &[u8]) -> bool {
         let start = self.out.len();
         let mut rest = reply;
@@ -141,7 +145,10 @@ impl<'a> Writer<'a> {
                 Some(token) => self.token(token),
                 None => {
                     self.out.truncate(start);
-                    self.error("ERR internal error: malformed reply");
+                    self.error(
+                        "ERR internal error: the store returned a malformed reply. Please report \
+                         this bug",
+                    );
                     return false;
                 }
             }
@@ -223,6 +230,9 @@ mod tests {
     #[test]
     fn malformed_reply_becomes_one_error() {
         let text = write(Protocol::Resp2, |w| assert!(!w.reply(&[6, 2, 1, 99])));
-        assert_eq!(text, "-ERR internal error: malformed reply\r\n");
+        assert_eq!(
+            text,
+            "-ERR internal error: the store returned a malformed reply. Please report this bug\r\n"
+        );
     }
 }

@@ -37,7 +37,7 @@ export function snapshot(text) {
       kind: kinds.get(member),
       isUp: member === id || sample('quorate_peer_up').value === 1,
       transport: link.transport,
-      isFallback: sample('quorate_peer_carrier_fallback').value === 1,
+      isFallback: sample('quorate_peer_transport_fallback').value === 1,
       fallbackReason: link.fallback_reason,
       lag: sample('quorate_peer_lag_slots').value ?? 0,
       silentSeconds: sample('quorate_peer_last_contact_seconds').value,

@@ -5,7 +5,7 @@ import { html, show, svg } from './dom.js';
 import { isWell } from './metrics.js';
 
 const TRANSPORTS = new Map([['rdma', 'RDMA'], ['shm', 'Shared memory'], ['tcp', 'TCP']]);
-/** The diagram has no room for more replicas. The table lists them all. */
+/** The diagram has no space for more replicas. The table lists them all. */
 const DIAGRAM_MEMBERS_MAX = 9;
 
 const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
@@ -54,7 +54,7 @@ function staleVerdict({ replica, failure, updatedAt }) {
   const name = replica ? `Replica ${replica.id}` : 'The replica';
   const cause = {
     starting: 'is starting.',
-    hung: 'is hung: its event loop has stopped. Check its disk, and restart it if this lasts.',
+    hung: 'is hung: its event loop has stopped. Check its disk, and restart it if this persists.',
     unreachable: 'cannot be reached: it may have stopped, or the network may be down.',
     silent: 'is not responding: it may be paused or overloaded, or the network may be down.',
   }[failure];
@@ -79,7 +79,9 @@ function liveVerdict({ replica, problems }) {
   const verdict = (level, title, summary, ...advice) =>
     ({ level, title, summary, problems: [...problems, ...advice] });
 
-  if (!voters.length) return verdict('bad', 'No cluster', `Replica ${id} has not joined one.`);
+  if (!voters.length) {
+    return verdict('bad', 'No cluster', `Replica ${id} has not joined a cluster yet.`);
+  }
   if (!members.some((it) => it.isSelf && it.kind)) {
     return verdict('bad', 'Not a member', `Replica ${id} is not among the cluster's members.`);
   }
@@ -92,7 +94,7 @@ function liveVerdict({ replica, problems }) {
     return verdict('bad', 'No quorum',
       `Replica ${id} can reach ${reachable} of ${voters.length} voters, counting itself. `
         + `It needs ${quorum}.`,
-      'Start the replicas that are down with their own data directories, or repair the network. '
+      'Start the replicas that are down with their existing data directories, or repair the network. '
         + 'If the others can reach each other, they may be serving without this one');
   }
   if (replica.role === 'learner' && replica.acceptsWrites && !replica.hasProblem) {
@@ -133,11 +135,11 @@ function tiles(replica) {
     tile('Memory', bytes(replica.residentBytes), 'this process'),
     tile('Log', bytes(replica.logBytes),
       diskFreeBytes !== undefined && `${bytes(diskFreeBytes)} free on disk`),
-    tile('Clients', integer(replica.clients), 'at this replica'),
+    tile('Clients', integer(replica.clients), 'on this replica'),
   ];
 }
 
-/** How to show the link to a peer: its label, and its level of concern. */
+/** The label and severity level for the link to a peer. */
 function link(member, replica) {
   if (!member.isUp) return { level: 'bad', label: 'Disconnected' };
   const label = TRANSPORTS.get(member.transport) ?? member.transport;
@@ -210,7 +212,7 @@ function charts(replica) {
     {
       id: 'throughput',
       title: 'Throughput',
-      note: 'per second, here',
+      note: 'per second, on this replica',
       series: [{ key: 'writes', label: 'writes applied' }, { key: 'reads', label: 'reads served' }],
       format: integer,
       axisMin: 10,
@@ -219,7 +221,7 @@ function charts(replica) {
     {
       id: 'write-latency',
       title: 'Write latency',
-      note: 'request to reply, here',
+      note: 'request to reply, on this replica',
       ...latencies('request'),
       empty: 'No writes through this replica',
     },

@@ -1,13 +1,16 @@
-//! Savepoints: changes that can be undone. Transactions and writes near a ceiling use one to fail
-//! without an effect, and the leader uses one to run scripts ahead of the commit.
+//! Savepoints, which let us undo changes to the store. Transactions, and writes that are close to a
+//! hard limit, use a savepoint so that they can fail without any effect. The leader uses one to run
+//! scripts before they are committed.
 //!
-//! For each savepoint, the first change of a key records its old entry, and the first flush of a
-//! database its old keys. Values and collections are shared, not copied. So the journal keeps only
-//! data that existed at a savepoint or at such a flush, however often that is replaced afterwards.
+//! Within each savepoint, the first change to a key records the key's old entry, and the first
+//! flush of a database records its old keys. Values and collections are shared rather than copied.
+//! The journal therefore only holds data that existed at a savepoint or at such a flush, no matter
+//! how often it is overwritten afterwards.
 //!
-//! The rest of the state is cheap to clone, and `Savepoint` holds it as a whole. A new replicated
-//! field of `Store` must be added there. Otherwise what the leader runs ahead would remain in its
-//! state, and in no other replica's.
+//! The rest of the state is cheap to clone, so `Savepoint` simply keeps a copy. If you add a
+//! replicated field to `Store`, add it to `Savepoint` too. Otherwise, changes that the leader makes
+//! while running scripts ahead would stay in its state, and it would diverge from the other
+//! replicas.
 
 use crate::commands::Outcome;
 use crate::data::collection::Collection;
@@ -19,29 +22,30 @@ use crate::store::{Settings, Store, free_database};
 use crate::subscriptions::Subscriptions;
 use std::collections::BTreeMap;
 
-/// What undoes the changes since the open savepoints.
+/// The undo records for all open savepoints.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
-    /// For each savepoint, the outermost first: the records until the next one, by database.
+    /// One level per savepoint, outermost first. Each holds the records made until the next
+    /// savepoint began, by database.
     levels: Vec<BTreeMap<u8, Records>>,
-    /// Bytes of strings that were copied because the innermost savepoint keeps their old values.
-    /// A transaction resets this, and counts it as work.
+    /// The bytes of strings that had to be copied because the innermost savepoint still holds their
+    /// old values. A transaction resets this counter and charges it as work.
     pub(crate) copied_bytes: usize,
 }
 
 /// A value with its deadline and version.
 type OldEntry = (Value, u64, u64);
 
-/// What undoes the changes of one database.
+/// The undo records for one database.
 #[derive(Debug, Default)]
 struct Records {
-    /// The keys that changed before the first flush, each with its entry if it had one.
+    /// The keys that changed before the first flush, each with its old entry if it existed.
     entries: BTreeMap<Box<[u8]>, Option<OldEntry>>,
-    /// The database at that flush.
+    /// The database as it was at that flush.
     flushed: Option<Box<Database>>,
 }
 
-/// A state to return to. Savepoints end in the reverse order of their beginning.
+/// A state that we can roll back to. Savepoints must be ended in LIFO order.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Savepoint {
@@ -63,8 +67,9 @@ impl Journal {
         !self.levels.is_empty()
     }
 
-    /// Where the changes of a database are recorded. `None` without a savepoint, and after a flush
-    /// of this database: a rollback then replaces it as a whole, with all later changes.
+    /// Returns where to record changes to a database. Returns `None` if no savepoint is open, or if
+    /// this database has been flushed. After a flush, a rollback replaces the whole database, which
+    /// also undoes all later changes.
     #[inline]
     fn records(&mut self, database: u8) -> Option<&mut Records> {
         let records = self.levels.last_mut()?.entry(database).or_default();
@@ -105,8 +110,9 @@ impl Store {
         changed
     }
 
-    /// Keeps the changes since a savepoint. Its records pass to the enclosing savepoint, which may
-    /// still be rolled back. If both have a record of a key, the outer one is older, and stays.
+    /// Keeps the changes made since a savepoint. Its records move to the enclosing savepoint, which
+    /// may still be rolled back. If both have a record for the same key, we keep the outer one
+    /// because it is older.
     pub(crate) fn release(&mut self, _: Savepoint) {
         for (database, Records { entries, flushed }) in self.journal.pop() {
             for (key, old) in entries {
@@ -123,12 +129,12 @@ impl Store {
     /// Undoes the changes since a savepoint, and drops their events.
     pub(crate) fn roll_back(&mut self, savepoint: Savepoint) {
         self.free_discarded();
-        // The journal is taken out of the store, so that the writes which restore the old entries
-        // are not recorded themselves.
+        // Take the journal out of the store, so that the writes that restore the old entries are
+        // not recorded themselves.
         let mut outer = std::mem::take(&mut self.journal);
         for (database, Records { entries, flushed }) in outer.pop() {
             self.selected = database;
-            // The flush is undone first, since the recorded entries have changed before it.
+            // Undo the flush first, because the recorded entries changed before it.
             if let Some(old) = flushed {
                 *self.selected_mut() = *old;
             }
@@ -141,9 +147,9 @@ impl Store {
                 }
             }
         }
-        // Resetting the count keeps the freeing on this thread. Only what was built since the
-        // savepoint is freed, however large the collections are, and starting a thread for each
-        // batch of scripts would cost more.
+        // Resetting the count makes us free the values on this thread. However large the
+        // collections are, we only free what was built since the savepoint, which is cheaper than
+        // starting a thread for every batch of scripts.
         self.discarded_bytes = 0;
         self.free_discarded();
 
@@ -151,7 +157,8 @@ impl Store {
         self.modifications = savepoint.modifications;
         self.sequence = savepoint.sequence;
         self.set_time(savepoint.time_ms);
-        // A new database may have the hash function of an `Initialize` that is undone.
+        // Drop newly created databases, because they may use the hash function from an `Initialize`
+        // that we are undoing.
         self.databases.truncate(savepoint.databases);
         self.selected = savepoint.selected;
         self.expired = savepoint.expired;
@@ -175,7 +182,7 @@ impl Store {
         }
     }
 
-    /// Counts the copy that a change of this string in place is about to cost.
+    /// Accounts for the copy that modifying this string in place is about to cause.
     pub(crate) fn count_copy(&mut self, key: &[u8]) {
         let records = self.journal.records(self.selected);
         if records.is_some_and(|records| !records.entries.contains_key(key)) {

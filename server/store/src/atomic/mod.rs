@@ -1,4 +1,4 @@
-//! Several commands that take effect as one, or not at all.
+//! Transactions and scripts, which make several commands take effect atomically.
 
 pub(crate) mod journal;
 pub(crate) mod scripts;

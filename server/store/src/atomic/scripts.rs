@@ -1,33 +1,38 @@
-//! Scripts: the leader runs them ahead of the commit, and the log contains their effects
-//! (`docs/decisions/0032-the-leader-runs-scripts.md`).
+//! The store's side of Lua scripts. The leader runs each script before it is committed, and the log
+//! contains only the script's effects (see
+//! `docs/internals/decisions/0032-scripts-on-the-leader.md`).
 //!
-//! [`Store::resolve`] executes a batch on the leader's state, turns each script into
-//! [`Command::Effects`], and undoes everything. The store has no interpreter.
+//! [`Store::resolve`] executes a batch on the leader's state, turns each script into a
+//! [`Command::Effects`], and then rolls everything back. The interpreter is supplied by the caller.
 //!
-//! The interpreter limits the processor time of a script, which also bounds the time to apply its
-//! effects. The effects carry that time, so that every replica charges the same for them.
+//! The interpreter limits a script's CPU time, which also bounds how long its effects take to
+//! apply. The effects include that time, so that every replica charges the same amount of work for
+//! them.
 //!
 //! # Why a script that removes data gets more time
 //!
-//! Queues empty themselves in one script, with a few commands for each job, and no fixed limit is
-//! both above a million jobs and tolerable for an endless loop. But a cleanup ends with its data.
-//! So each command that takes the data to a new low extends the limit. So does a reply that is
-//! longer than all before it, since such a script begins by reading its backlog. A loop that only
-//! repeats itself earns neither.
+//! Job queues clean up in a single script that runs a few commands per job. No fixed time limit is
+//! both long enough for a million jobs and short enough for an endless loop. Unlike an endless
+//! loop, however, a cleanup runs out of data. We therefore extend the limit whenever a command
+//! shrinks the data to a new low. We also extend it for a reply that is longer than any before,
+//! because such scripts start by reading their backlog. A loop that just repeats itself gets
+//! neither extension.
 //!
 //! # Where a batch ends
 //!
-//! The leader stops when the batch has had its work, or when effects find no room in the batch. The
-//! later scripts stay as they are. The first of them ends the entry when it is applied, and its
-//! sender repeats it; the others are deferred (rule S7).
+//! The leader stops running scripts once the batch has used up its work budget, or when a script's
+//! effects don't fit into the batch. The remaining scripts stay unresolved. When the first of them
+//! is applied, it ends the log entry and its sender resubmits it. The others are deferred (rule
+//! S7).
 //!
-//! # Why effects carry a digest
+//! # Why effects include a digest
 //!
-//! Replicas find a difference between their states by the replies that they compute (rule D1). The
-//! reply to a script is not computed: it is in the log. So the effects also have a digest of what
-//! the writes replied at the leader. A replica at which they reply something else answers with an
-//! error instead. Its reply then differs from the leader's, and the majority decides which of the
-//! two has diverged. If that is the leader, the clients of the others do not get its wrong reply.
+//! Replicas detect divergence by comparing the replies that they compute (rule D1). A script's
+//! reply is read from the log rather than computed, so it would not reveal any difference. The
+//! effects therefore include a digest of the replies that the script's writes got on the leader. If
+//! the writes get different replies on another replica, that replica answers with an error instead.
+//! Its reply then differs from the leader's, and the majority decides which of the two has
+//! diverged. If it is the leader, clients of the other replicas never see its wrong reply.
 
 use super::transaction::discarded;
 use crate::Resource;
@@ -38,7 +43,7 @@ use crate::formats::items::{Items, PackedItems};
 use crate::formats::reply::{Token, take_reply};
 use crate::limits::budget::{LARGE_WORK, TOO_MUCH_WORK, TURN_WORK};
 use crate::limits::disks::DiskLimit;
-use crate::limits::room::Size;
+use crate::limits::headroom::Size;
 use crate::store::Store;
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
@@ -47,38 +52,38 @@ use std::hash::Hasher;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Size of all known scripts beyond which some are forgotten. Clients react to `NOSCRIPT`.
-/// Within this range it is a part of `maxmemory`.
+/// The bounds on the script cache's size. Within this range, the size is a fraction of `maxmemory`.
+/// When the cache is full we evict scripts, and clients reload them when they get `NOSCRIPT`.
 const SCRIPTS_BYTES_RANGE: RangeInclusive<u64> = 4 << 20..=32 << 20;
 const SCRIPTS_PART: u64 = 64;
-/// What a command that removes data adds to the time limit: this work, and this multiple of its
-/// own. It pays for the other commands of its job, and for the script around them.
+/// A command that removes data extends the time limit by this fixed amount of work plus this
+/// multiple of its own work. That covers the job's other commands and the script code around them.
 const REMOVAL_CREDIT: u64 = 250_000;
 const REMOVAL_MULTIPLE: u64 = 10;
-/// What each byte of the longest reply to a command adds.
+/// How much each byte of the longest command reply extends the time limit.
 const REPLY_BYTE_CREDIT: u64 = 200;
-/// With all its credit, a script may take this multiple of the time limit.
+/// With all extensions, a script may run for at most this multiple of the time limit.
 const EXTENSION_MAX: u32 = 40;
-/// No further script runs in a batch that has grown by this much.
+/// Once a batch has grown by this many bytes, no more scripts are run in it.
 const BATCH_GROWTH_BYTES: usize = 4 << 20;
-const OTHER_STATE: &str = "ERR the writes of the script were executed, but with other results \
-                           than at the leader: the state of a replica differs, see its status";
-const TOO_LARGE: Failure = Failure::ceiling(
-    "ERR the writes and the reply of the script need too much memory, and nothing was executed: \
-     split it, or raise maxmemory",
+const OTHER_STATE: &str = "ERR the script's writes were applied, but gave different results than on the leader. This \
+     means that a replica's state has diverged. Run `quorate status` to find out which";
+const TOO_LARGE: Failure = Failure::hard_limit(
+    "ERR the script's writes and reply need too much memory, so nothing was executed. Split up \
+     its work, or raise maxmemory",
 );
 
-const TOO_LARGE_FOR_DISKS: Failure = Failure::ceiling(
-    "OOM command not allowed when disk space is low: the writes and the reply of the script are \
-     too long; nothing was executed",
+const TOO_LARGE_FOR_DISKS: Failure = Failure::hard_limit(
+    "OOM command not allowed when disk space is low: the script's writes and reply are too large, \
+     so nothing was executed. Split up its work, or free disk space",
 );
 
-/// A call of a script.
+/// A script invocation.
 #[derive(Clone, Copy, Debug)]
 pub struct Script<'a> {
     /// The SHA-1 of the source, as 40 hexadecimal digits in lower case.
     pub sha: &'a [u8],
-    /// `None` for `EVALSHA`.
+    /// The source code, or `None` for `EVALSHA`.
     pub source: Option<&'a [u8]>,
     /// The name of the user whose permissions apply.
     pub user: &'a [u8],
@@ -86,15 +91,15 @@ pub struct Script<'a> {
     pub peer: &'a [u8],
     /// Whether the script must not write.
     pub is_read_only: bool,
-    /// Whether it is only compiled and remembered (`SCRIPT LOAD`).
+    /// Whether to only compile and cache the script (`SCRIPT LOAD`).
     pub only_loads: bool,
     /// The number of keys at the front of `arguments`.
     pub key_count: u64,
-    /// The keys, and the other arguments.
+    /// The keys, followed by the other arguments.
     pub arguments: Items<'a>,
 }
 
-/// The ceiling that a script has met, so that it has no effect: the text of its error reply.
+/// The error reply for a script that exceeded a hard limit and therefore has no effect.
 pub type Aborted = Cow<'static, str>;
 
 /// Runs scripts at the leader. It need not be deterministic.
@@ -102,11 +107,12 @@ pub trait Interpreter {
     /// Called before the first script of a batch.
     fn begin_batch(&mut self) {}
 
-    /// Runs a script and appends one reply, which may be an error. It stops the script after
-    /// [`Workspace::time_left`], and reports the time that it has taken to [`Workspace::spend`].
+    /// Runs a script and appends one reply, which may be an error. The implementation must stop the
+    /// script once [`Workspace::time_left`] has passed, and report the time it took to
+    /// [`Workspace::spend`].
     ///
     /// # Errors
-    /// If the script met a ceiling. Its writes are undone.
+    /// Fails if the script exceeded a hard limit. Its writes are then undone.
     fn run(
         &mut self,
         script: &Script<'_>,
@@ -115,7 +121,7 @@ pub trait Interpreter {
     ) -> Result<(), Aborted>;
 }
 
-/// No interpreter: every script fails.
+/// A stand-in for builds without an interpreter. Every script fails.
 impl Interpreter for () {
     fn run(
         &mut self,
@@ -123,33 +129,37 @@ impl Interpreter for () {
         _: &mut Workspace<'_>,
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
-        Token::Error(b"ERR the leader does not run scripts").encode(reply);
+        Token::Error(
+            b"ERR the leader was built without Lua support. To run scripts, rebuild it with the \
+             `scripts` feature",
+        )
+        .encode(reply);
         Ok(())
     }
 }
 
-/// The store as a script sees it. It records the writes.
+/// A script's view of the store. It records the script's writes.
 #[derive(Debug)]
 pub struct Workspace<'a> {
     store: &'a mut Store,
     /// The size of the state before the script.
     before: Size,
-    /// Nanoseconds of processor time so far.
+    /// The CPU time used so far, in nanoseconds.
     work: u64,
     /// See [`Workspace::delay`].
     delay: Duration,
-    /// The least memory that the data has had, the longest reply, and the time that they have
-    /// earned.
+    /// The smallest data size so far, the longest reply so far, and the extra time earned by both.
     lowest_bytes: usize,
     longest_bytes: usize,
     credit: Duration,
     writes: PackedItems,
     /// Computes the digest of the replies to `writes`.
     hasher: SipHasher13,
-    /// Whether a full store rejects further data. As in Redis, only the first write checks that.
+    /// Whether to reject new data if the store is full. As in Redis, only the script's first write
+    /// is checked.
     checks_memory: bool,
     working_bytes: usize,
-    /// The limit of the writes and the reply, and the error beyond it.
+    /// The size limit for the writes plus the reply, and the error to return if it is exceeded.
     bytes_max: usize,
     too_large: Failure,
 }
@@ -160,32 +170,33 @@ impl Workspace<'_> {
         self.store.time_ms()
     }
 
-    /// The processor time that the script may take. The scripts of a transaction share it.
-    /// It grows while the script removes data.
+    /// The CPU time that the script may still use. All scripts in a transaction share this budget,
+    /// and it grows while a script removes data.
     pub fn time_left(&self) -> Duration {
         let limit = self.store.time_limit();
         let extended = (limit + self.credit).min(EXTENSION_MAX * limit);
         extended.saturating_sub(Duration::from_nanos(self.work))
     }
 
-    /// The working memory of the script in bytes (`limits/room.rs`). No reply is longer, and the
-    /// interpreter may hold a few times as much.
+    /// The script's working memory in bytes (see `limits/headroom.rs`). No reply may be longer than
+    /// this, and the interpreter may use a small multiple of it.
     pub fn working_bytes(&self) -> usize {
         self.working_bytes
     }
 
-    /// Counts processor time that a script has taken, with its commands.
+    /// Charges the CPU time that a script used, including its commands.
     pub fn spend(&mut self, time: Duration) {
         self.work = self.work.saturating_add(time.as_nanos().try_into().unwrap_or(u64::MAX));
     }
 
-    /// Counts further time in which a script was waiting for a processor. That is not part of its
-    /// limit. But the cluster has stood still meanwhile, so a large script pays for it.
+    /// Records time that a script spent waiting for a CPU. This doesn't count towards its time
+    /// limit. The cluster was stalled in the meantime, though, so it is added to the work of a
+    /// large script.
     pub fn delay(&mut self, time: Duration) {
         self.delay += time;
     }
 
-    /// The source of a known script.
+    /// Returns the source of a cached script.
     pub fn source(&self, sha: &[u8]) -> Option<&[u8]> {
         self.store.scripts.find(sha).map(crate::data::tree::Element::value)
     }
@@ -193,17 +204,17 @@ impl Workspace<'_> {
     /// Executes a command and appends its reply, which may be an error.
     ///
     /// # Errors
-    /// If the script has met a ceiling, and must end.
+    /// Fails if the script exceeded a hard limit and must be aborted.
     pub fn execute(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Result<(), Aborted> {
         self.execute_counted(command, reply).map(drop).map_err(Failure::into_text)
     }
 
-    /// As `execute`, and returns the work of the command.
+    /// Like `execute`, but also returns the command's work.
     fn execute_counted(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Outcome<u64> {
         let start = reply.len();
         if self.checks_memory
             && command.adds_data()
-            && let Err(full) = self.store.check_limits(0)
+            && let Err(full) = self.store.check_soft_limits(0)
         {
             full.replace_reply(start, reply);
             return Ok(0);
@@ -211,8 +222,8 @@ impl Workspace<'_> {
 
         let work = self.store.run_effect(command, reply)?;
         if reply.len() - start > self.longest_bytes {
-            // `MGET` can repeat one value any number of times. That is no backlog, so a reply earns
-            // time only up to the size of the data.
+            // `MGET` can return the same value any number of times, which is not a backlog. A reply
+            // therefore only earns time up to the size of the data set.
             let length = (reply.len() - start).min(self.store.memory_bytes());
             let more = length.saturating_sub(self.longest_bytes);
             self.longest_bytes += more;
@@ -221,10 +232,10 @@ impl Workspace<'_> {
         if command.is_write() {
             self.writes.push(|out| command.encode_addressed(self.store.selected, out));
             self.hasher.write(&reply[start..]);
-            // Redis asks whether a write was called, and not whether it has changed anything.
+            // Redis checks whether a write was called, not whether it changed anything.
             self.checks_memory &= !matches!(command, Command::Call { operation, .. }
                 if operation.has(crate::category::WRITE));
-            self.store.check_ceiling(Resource::Memory, self.before)?;
+            self.store.check_hard_limit(Resource::Memory, self.before)?;
             if self.store.memory_bytes() < self.lowest_bytes {
                 self.lowest_bytes = self.store.memory_bytes();
                 self.credit += Duration::from_nanos(REMOVAL_CREDIT + REMOVAL_MULTIPLE * work);
@@ -233,7 +244,7 @@ impl Workspace<'_> {
         if self.writes.bytes() > self.bytes_max { Err(self.too_large.clone()) } else { Ok(work) }
     }
 
-    /// Runs a script, a transaction, or a command of one.
+    /// Runs a script, a transaction, or one command inside a transaction.
     fn run(
         &mut self,
         command: &Command<'_>,
@@ -245,11 +256,12 @@ impl Workspace<'_> {
                 let database = self.store.selected;
                 let start = reply.len();
                 let ran = interpreter.run(&script, self, reply);
-                // A `SELECT` inside the script ends with the script.
+                // A `SELECT` inside a script only lasts until the script ends.
                 self.store.select(database);
                 ran.map_err(Failure::aborted)?;
                 match Token::take(&mut &reply[start..]) {
-                    // The front end would run the script again. No sound interpreter replies this.
+                    // `Postponed` would make the front end run the script again. A correct
+                    // interpreter never returns it.
                     Some(Token::Postponed) | None => Err(Malformed.into()),
                     Some(_) => Ok(()),
                 }
@@ -260,9 +272,10 @@ impl Workspace<'_> {
                     return Ok(());
                 }
                 self.work += budget.spent();
-                // A full store admits a transaction whose only data is added by scripts.
-                // One that begins below the limit is not checked again, as in Redis.
-                self.checks_memory = self.store.check_limits(0).is_err();
+                // A full store admits a transaction in which only scripts add data, so those
+                // scripts must check for themselves. As in Redis, a transaction that starts below
+                // the soft limit is not checked again.
+                self.checks_memory = self.store.check_soft_limits(0).is_err();
                 let run_inner = |inner| match Command::decode_inner(inner)? {
                     _ if reply.len() > self.bytes_max => Err(self.too_large.clone()),
                     _ if self.time_left().is_zero() => Err(TOO_MUCH_WORK),
@@ -291,24 +304,27 @@ struct Resolved {
     effects: Bytes,
     /// Nanoseconds of work.
     work: u64,
-    /// Whether it has met a ceiling after a write. The store then holds writes that its effects
-    /// lack, so no further command of the batch may run ahead on this state.
+    /// Whether the script exceeded a hard limit after it had written something. The store then
+    /// holds writes that are missing from the effects, so no later command in the batch may run on
+    /// this state.
     is_undone: bool,
 }
 
 impl Store {
-    /// The replacements for the first commands of the next batch: [`Command::Effects`] for those
-    /// that satisfy [`is_unresolved`]. Together they are at most `room` bytes longer. The store is
-    /// unchanged afterwards, and records no events.
+    /// Runs the scripts in the next batch, and returns replacements for a prefix of its commands.
+    /// Each command that satisfies [`is_unresolved`] is replaced by a [`Command::Effects`]. In
+    /// total, the replacements are at most `space` bytes longer than the originals.
+    ///
+    /// This leaves the store unchanged and records no events.
     pub fn resolve(
         &mut self,
         now_ms: u64,
         commands: &[&[u8]],
-        room: usize,
+        space: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Vec<Option<Bytes>> {
-        // Plain commands run here only so that later scripts see their writes. Those behind the
-        // last script are therefore left out.
+        // We only run plain commands here so that later scripts see their writes, so skip any that
+        // come after the last script.
         let end =
             commands.iter().rposition(|command| is_unresolved(command)).map_or(0, |at| at + 1);
         let events = std::mem::take(&mut self.events);
@@ -316,7 +332,7 @@ impl Store {
         self.advance(now_ms);
         interpreter.begin_batch();
 
-        let mut room_left = room;
+        let mut space_left = space;
         let mut work = Duration::ZERO;
         let mut replacements = Vec::with_capacity(end);
         for command in &commands[..end] {
@@ -329,27 +345,30 @@ impl Store {
                 let reply = &mut BytesMut::new();
                 self.journal.copied_bytes = 0;
                 work += self.apply(now_ms, command, reply);
-                // Under the savepoint a change in place copies its string. Only the leader has that
-                // cost, so it is in no count, but it must end this batch all the same.
-                // A byte counts as a nanosecond, as in the budget of a transaction.
+                // Under a savepoint, modifying a string in place copies it. Only the leader pays
+                // for that, so it is not part of any replicated work count, but it must still count
+                // towards ending this batch. As in a transaction's budget, one byte counts as one
+                // nanosecond.
                 work += Duration::from_nanos(self.journal.copied_bytes as u64);
                 replacements.push(None);
                 continue;
             };
 
-            let resolved = self.run_ahead((database, &script), room + command.len(), interpreter);
-            // The effects fit an entry, but not the room that earlier scripts have left in this
-            // one. The script stays unresolved, and its sender repeats it.
-            let Some(left) = (room_left + command.len()).checked_sub(resolved.effects.len()) else {
+            let resolved = self.run_ahead((database, &script), space + command.len(), interpreter);
+            // The effects would fit into an empty entry, but not into the space that earlier
+            // scripts left in this one. Leave the script unresolved, so that its sender resubmits
+            // it.
+            let Some(left) = (space_left + command.len()).checked_sub(resolved.effects.len())
+            else {
                 break;
             };
-            room_left = left;
+            space_left = left;
             replacements.push(Some(resolved.effects));
-            // To continue behind a failed script would take a savepoint for each script, and each
-            // would then make its own copies. Ceilings are rare, and the later scripts only move to
-            // the next entry. The batch also ends behind long effects, or it would hold the working
-            // memory many times over.
-            if resolved.is_undone || room - room_left.min(room) >= BATCH_GROWTH_BYTES {
+            // Continuing after an aborted script would need a savepoint per script, and each script
+            // would then make its own copies. Scripts rarely exceed a hard limit, and the later
+            // ones just move to the next entry, so we end the batch instead. We also end it after
+            // large effects, because it could otherwise hold many times the working memory.
+            if resolved.is_undone || space - space_left.min(space) >= BATCH_GROWTH_BYTES {
                 break;
             }
             work += Duration::from_nanos(resolved.work);
@@ -360,18 +379,18 @@ impl Store {
         replacements
     }
 
-    /// Runs one script or transaction. If it meets a ceiling, such as `bytes_max`, its effects have
-    /// only the error.
+    /// Runs one script or transaction. If it exceeds a hard limit, such as `bytes_max`, its effects
+    /// contain only the error.
     fn run_ahead(
         &mut self,
         (database, command): (u8, &Command<'_>),
         bytes_max: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Resolved {
-        // These are the steps of `Store::apply` before a command. The script must see the state in
-        // which its effects will be applied.
+        // Repeat the steps that `Store::apply` takes before each command, because the script must
+        // see the same state that its effects will be applied to.
         self.sequence += 1;
-        self.update_ceilings();
+        self.update_hard_limits();
         self.select(database);
         let before = self.size();
         let working_bytes = self.working_bytes();
@@ -411,7 +430,7 @@ impl Store {
                 .encode_addressed(0, &mut out);
             out.freeze()
         };
-        let effects = ran.and_then(|()| self.check_ceilings(before)).and_then(|()| {
+        let effects = ran.and_then(|()| self.check_hard_limits(before)).and_then(|()| {
             Some(encode(&writes, &hasher, &reply))
                 .filter(|it| it.len() <= bytes_max)
                 .ok_or(too_large)
@@ -426,7 +445,8 @@ impl Store {
         }
     }
 
-    /// Applies [`Command::Effects`]. The store is in the state that the script saw (rule S13).
+    /// Applies a [`Command::Effects`]. The store is in the same state that the script saw (rule
+    /// S13).
     pub(crate) fn apply_effects(
         &mut self,
         digest: u64,
@@ -439,15 +459,18 @@ impl Store {
         let mut work = 0;
         let mut hasher = SipHasher13::new();
         for (database, write) in writes.iter().map(split_database) {
-            // A write that this build cannot decode is missing from the digest, which then differs.
+            // If this build cannot decode a write, the write is left out of the digest, which then
+            // won't match.
             let Ok(write) = Command::decode_inner(write) else { continue };
             self.select(database);
-            // At the leader it has met no ceiling. If it does here, the digest differs.
+            // The write stayed within the hard limits on the leader. If it exceeds one here, the
+            // digest won't match.
             work += self.run_effect(&write, reply).unwrap_or(0);
             hasher.write(&reply[start..]);
             reply.truncate(start);
 
-            // Values that the script builds and replaces must not pile up until its end.
+            // Free values that the script has overwritten as we go, so that they don't pile up
+            // until the end.
             if work >= TURN_WORK {
                 work = 0;
                 self.free_discarded();
@@ -455,38 +478,39 @@ impl Store {
         }
 
         if hasher.finish() != digest {
-            // With the own digest, two replicas that differ in two ways do not seem to agree.
+            // Include our own digest, so that two replicas that diverged in different ways don't
+            // appear to agree.
             return Err(format!("{OTHER_STATE} (digest {:016x})", hasher.finish()).into());
         }
         reply.extend_from_slice(result);
         Ok(())
     }
 
-    /// Executes a command of a script, appends its reply or its error, and returns its work. Each
-    /// has a budget of its own, so that it does the same at the leader, where reads run in between,
-    /// and when the effects are applied.
+    /// Executes one of a script's commands, appends its reply or error, and returns its work. Each
+    /// command gets its own budget. That way it behaves the same on the leader, where the script's
+    /// reads run in between, as when the effects are applied.
     ///
     /// # Errors
-    /// If it meets a ceiling.
+    /// Fails if the command exceeds a hard limit.
     fn run_effect(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Outcome<u64> {
         let start = reply.len();
         let mut budget = self.budget();
         let ran = if command.is_write() {
-            budget.room = self.room();
+            budget.headroom = self.headroom();
             self.write(command, &mut budget, reply)
         } else {
             self.read_selected(command, &mut budget, reply)
         };
         match ran {
-            Err(failure) if failure.is_ceiling() => return Err(failure),
+            Err(failure) if failure.is_hard_limit() => return Err(failure),
             Err(failure) => failure.replace_reply(start, reply),
             Ok(()) => {}
         }
         Ok(budget.spent())
     }
 
-    /// Remembers a script, for `SCRIPT LOAD` and for the first `EVAL` of a source. If the scripts
-    /// then exceed their part of the memory or of a disk, others are evicted.
+    /// Adds a script to the cache, for `SCRIPT LOAD` or the first `EVAL` of a source. Evicts other
+    /// scripts if the cache then exceeds its share of memory or of a disk.
     pub(crate) fn load_script(&mut self, sha: &[u8], source: &[u8]) {
         if self.scripts.find(sha).is_some() {
             return;
@@ -496,7 +520,7 @@ impl Store {
         let bytes_max = (memory_max / SCRIPTS_PART).clamp(least, most) as usize;
         let is_crowded = |store: &Self| {
             let bytes = store.scripts.bytes() + source.len();
-            bytes > bytes_max || store.do_scripts_crowd_disks(bytes)
+            bytes > bytes_max || store.scripts_exceed_disk_share(bytes)
         };
         while self.scripts.len() > 0 && is_crowded(self) {
             // Evict a script at a varying position. The position comes from the command counter, so

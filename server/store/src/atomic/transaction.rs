@@ -1,9 +1,10 @@
-//! `EXEC`: commands that run as one, if no watched key was modified.
+//! Implements `EXEC`, which runs commands atomically unless a watched key was modified.
 //!
-//! As in Redis, an error of one command does not affect the others. A ceiling does: Redis has none,
-//! so no client expects that a transaction stops halfway. `LRANGE` and `DEL` must not delete what
-//! was not returned. A transaction that writes therefore runs under a savepoint, and has no effect
-//! if any of its commands meets a ceiling. All of them share one budget.
+//! As in Redis, an error in one command doesn't affect the others. Exceeding a hard limit is
+//! different. Redis has no hard limits, so no client expects a transaction to stop halfway. For
+//! example, `LRANGE` followed by `DEL` must not delete elements that were never returned. A
+//! transaction that writes therefore runs under a savepoint, and is rolled back if any of its
+//! commands exceeds a hard limit. All of its commands share one budget.
 
 use crate::Resource;
 use crate::commands::{Failure, Outcome};
@@ -12,16 +13,16 @@ use crate::formats::frame::{SLACK_BYTES, take_byte, take_varint};
 use crate::formats::items::Items;
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, READ_WORK, REPLY_TOO_LONG};
-use crate::limits::room::Size;
+use crate::limits::headroom::Size;
 use crate::store::Store;
 use bytes::BytesMut;
 
-/// Upper bound of what a transaction adds to its encoded commands and watched keys.
+/// An upper bound on a transaction's encoding overhead, on top of its commands and watched keys.
 pub const TRANSACTION_OVERHEAD_BYTES: usize = 48;
-/// Begins the error of a transaction that the store rejects as a whole.
+/// The prefix of the error for a transaction that the store rejects as a whole.
 pub(crate) const TRANSACTION_REJECTED: &str = "EXECABORT Transaction discarded because of: ";
 
-/// The error of a whole transaction, for this reason.
+/// Builds the error that rejects a whole transaction for this reason.
 pub(crate) fn discarded(reason: Failure) -> Failure {
     reason.prefixed(TRANSACTION_REJECTED)
 }
@@ -47,17 +48,17 @@ impl Store {
                 let start = reply.len();
                 budget.reply_bytes = end.checked_sub(start).ok_or(REPLY_TOO_LONG)?;
                 match store.run_inner(command, before, budget, reply) {
-                    Err(failure) if failure.is_ceiling() => return Err(failure),
+                    Err(failure) if failure.is_hard_limit() => return Err(failure),
                     Err(failure) => failure.replace_reply(start, reply),
                     Ok(()) => {}
                 }
             }
-            store.check_ceilings(before)
+            store.check_hard_limits(before)
         };
         self.atomically(run).map_err(discarded)
     }
 
-    /// Runs one command of a transaction that began with the size `before`.
+    /// Runs one command in a transaction. `before` is the store's size when the transaction began.
     fn run_inner(
         &mut self,
         command: &[u8],
@@ -69,18 +70,18 @@ impl Store {
         if !command.is_write() {
             return self.read_selected(&command, budget, reply);
         }
-        budget.room = self.room();
+        budget.headroom = self.headroom();
         self.write(&command, budget, reply)?;
         budget.spend(std::mem::take(&mut self.journal.copied_bytes) as u64)?;
-        self.check_ceiling(Resource::Memory, before)
+        self.check_hard_limit(Resource::Memory, before)
     }
 
-    /// Appends the header of the reply, and returns whether the commands are to run. They are not
-    /// if a watched key was modified.
+    /// Appends the reply header and returns whether the commands should run, which is false if a
+    /// watched key was modified.
     ///
     /// # Errors
-    /// If the store is full, and one of them exists to add data. As in Redis that is decided once,
-    /// so that the limit does not take effect between two writes.
+    /// Fails if the store is full and one of the commands adds data. As in Redis, we check this
+    /// only once, so that the soft limit cannot kick in between two writes.
     pub(crate) fn begin_transaction(
         &self,
         watches: Items<'_>,
@@ -94,7 +95,7 @@ impl Store {
             return Ok(false);
         }
 
-        if let Err(full) = self.check_limits(0)
+        if let Err(full) = self.check_soft_limits(0)
             && commands.iter().flat_map(Command::decode_inner).any(|it| it.adds_data())
         {
             return Err(discarded(full));
@@ -103,8 +104,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Runs a transaction of reads. It has nothing to undo, so each command that meets a ceiling
-    /// fails by itself.
+    /// Runs a read-only transaction. There is nothing to undo, so a command that exceeds a hard
+    /// limit fails without affecting the others.
     pub(crate) fn read_transaction(
         &self,
         (mut database, now_ms): (u8, u64),
@@ -127,9 +128,9 @@ impl Store {
                 }
                 self.read((database, now_ms), &command, budget, reply)
             });
-            // The length is checked again, because integers are appended without a check, and
-            // `LPOS` returns any number of them. A very short reply stays even beyond the limit:
-            // the error in its place would be no shorter.
+            // Check the length again, because integers are appended unchecked and `LPOS` can return
+            // any number of them. We keep a very short reply even if it is over the limit, because
+            // the error would be no shorter.
             let fits = reply.len() <= end.max(start + SLACK_BYTES);
             let read = read.and(if fits { Ok(()) } else { Err(REPLY_TOO_LONG) });
             if let Err(failure) = read {

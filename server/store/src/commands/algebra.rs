@@ -1,8 +1,9 @@
 //! Unions, intersections and differences of sets and sorted sets.
 //!
-//! `SUNION`, `ZINTERSTORE`, `SINTERCARD` and all their relatives share one `Calculation`. It builds
-//! the whole result as a new collection before anything is stored. So the destination may be one of
-//! the operands, and a command that meets a ceiling halfway has changed nothing.
+//! `SUNION`, `ZINTERSTORE`, `SINTERCARD` and all related commands share one `Calculation` type. It
+//! builds the whole result as a new collection before storing anything. This allows the destination
+//! to be one of the operands, and means that a command which exceeds a hard limit halfway has
+//! changed nothing.
 
 use super::call::{Call, Outcome, SYNTAX, at_least, integer, is};
 use super::members;
@@ -23,7 +24,7 @@ pub(super) enum Algebra {
     Difference,
 }
 
-/// An operand: an absent key is empty.
+/// An operand. A missing key is treated as an empty set.
 struct Source<'a> {
     collection: Option<View<'a>>,
     weight: f64,
@@ -34,7 +35,7 @@ impl Source<'_> {
         self.collection.map_or(0, View::len)
     }
 
-    /// The weighted score of a member. In a set each one has the score 1.
+    /// A member's weighted score. Members of a plain set have the score 1.
     fn score(&self, member: Member<'_>) -> f64 {
         let is_sorted = self.collection.is_some_and(|it| it.kind() == Kind::SortedSet);
         self.weight * if is_sorted { member.score() } else { 1.0 }
@@ -48,9 +49,9 @@ struct Calculation<'a> {
     sources: Vec<Source<'a>>,
     aggregate: fn(f64, f64) -> f64,
     with_scores: bool,
-    /// Whether the result becomes data. Otherwise it is temporary.
+    /// Whether the result is stored under a key, as opposed to being temporary.
     is_stored: bool,
-    /// The size of the result at which it is complete; 0 for no limit.
+    /// Stop once the result has this many members. 0 means no limit.
     limit: usize,
 }
 
@@ -60,7 +61,8 @@ fn zero_for_nan(score: f64) -> f64 {
 }
 
 impl<'a> Calculation<'a> {
-    /// A calculation with a result of this kind. The operands of a sorted one may be sets.
+    /// Creates a calculation whose result has the given kind. If that is a sorted set, the operands
+    /// may also be plain sets.
     fn new(store: &'a Database, algebra: Algebra, kind: Kind, keys: &[&[u8]]) -> Outcome<Self> {
         // The budget does not count the memory for the operands, so their number is limited.
         if keys.len() > OPERANDS_MAX {
@@ -83,7 +85,7 @@ impl<'a> Calculation<'a> {
         })
     }
 
-    /// Parses `numkeys key … options` of a command on sorted sets. `allowed` has the options.
+    /// Parses `numkeys key … options` for a sorted set command. `allowed` lists the valid options.
     fn parse_sorted(
         store: &'a Database,
         (name, args): (&str, &[&[u8]]),
@@ -132,9 +134,10 @@ impl<'a> Calculation<'a> {
     }
 
     /// Computes the result. A union visits the members of all operands. An intersection or a
-    /// difference visits only those of the first one, and looks each up in the others.
+    /// difference visits only the first operand's members, and looks each up in the others.
     fn result(&mut self, call: &mut Call<'_>) -> Outcome<Collection> {
-        // An intersection visits its smallest operand. Redis also adds scores in this order.
+        // An intersection iterates over its smallest operand. Redis also sums the scores in this
+        // order.
         if self.algebra != Algebra::Difference {
             self.sources.sort_by_key(Source::len);
         }
@@ -161,7 +164,7 @@ impl<'a> Calculation<'a> {
         Ok(result)
     }
 
-    /// The score of a member in the result, if the other operands leave it there.
+    /// Returns a member's score in the result, or `None` if the other operands exclude it.
     fn probe(
         &self,
         call: &mut Call<'_>,

@@ -1,7 +1,8 @@
-//! Strings as arrays of bits. Sidekiq 7 and 8 keep their histograms in them, with `BITFIELD`.
+//! Bitmap commands, which treat a string as an array of bits. Sidekiq 7 and 8 use `BITFIELD` to
+//! store their histograms.
 //!
-//! Bit 0 is the most significant one of the first byte. Bits beyond the end are 0, and a write
-//! there extends the string.
+//! Bit 0 is the most significant bit of the first byte. Bits past the end read as 0, and writing to
+//! them extends the string.
 
 use super::call::TOO_LONG;
 use super::call::{Call, Outcome, SYNTAX, choose, integer, is, ranks};
@@ -31,7 +32,8 @@ impl Field {
         Ok(Self { offset: parse_offset(offset, 1)?, bits: 1, is_signed: false })
     }
 
-    /// A type such as `u16`, and an offset in bits or, behind `#`, in fields of that type.
+    /// Parses a type such as `u16` and an offset. The offset is in bits, or in fields of that type
+    /// if it starts with `#`.
     fn parse(encoding: &[u8], offset: &[u8]) -> Outcome<Self> {
         let (is_signed, bits) = match encoding.split_first().map(|it| (it.0, parse_integer(it.1))) {
             Some((b'i', Some(bits @ 1..=64))) => (true, bits as u32),
@@ -58,7 +60,7 @@ impl Field {
         if self.is_signed { -(1 << (self.bits - 1)) } else { 0 }
     }
 
-    /// The value whose bits are the low ones of `number`.
+    /// Truncates `number` to this field's width, wrapping around on overflow.
     fn wrap(self, number: i128) -> i128 {
         (number - self.min()).rem_euclid(1 << self.bits) + self.min()
     }
@@ -125,8 +127,8 @@ fn parse_accesses(mut args: &[&[u8]]) -> Outcome<Vec<(Field, Access)>> {
     }
 }
 
-/// A string with changes that are not stored yet. Each subcommand of `BITFIELD` sees the changes of
-/// the earlier ones here. The commands that only read use a draft too, and never store it.
+/// A string plus changes that have not been stored yet, so that each `BITFIELD` subcommand sees the
+/// changes made by earlier ones. Read-only commands also use a draft, but never store it.
 struct Draft<'a> {
     stored: &'a [u8],
     changed: BTreeMap<usize, u8>,
@@ -138,7 +140,7 @@ impl<'a> Draft<'a> {
         Ok(Self { stored: stored.unwrap_or_default(), changed: BTreeMap::new() })
     }
 
-    /// The up to nine bytes that contain a field, as one number.
+    /// Reads the bytes that contain a field (at most nine) as one number.
     fn word(&self, field: Field) -> i128 {
         let byte = |index| self.changed.get(&index).or(self.stored.get(index)).copied();
         field.bytes().fold(0, |word, index| word << 8 | i128::from(byte(index).unwrap_or(0)))
@@ -150,7 +152,7 @@ impl<'a> Draft<'a> {
         let old = field.wrap(word >> field.padding());
         let new = match access {
             Access::Get => Some(old),
-            // Redis takes a negative value for a large one if the field has no sign.
+            // For an unsigned field, Redis treats a negative value as a very large one.
             Access::Set(number, overflow) if !field.is_signed => {
                 field.fit(number.cast_unsigned().into(), overflow)
             }
@@ -171,7 +173,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// The length that the writes among the accesses require; 0 if there is none.
+/// The string length that the write accesses need, or 0 if there are no writes.
 fn written_length(accesses: &[(Field, Access)]) -> usize {
     let writes = accesses.iter().filter(|(_, access)| !matches!(access, Access::Get));
     writes.map(|(field, _)| field.bytes().end).max().unwrap_or(0)
@@ -250,9 +252,9 @@ pub(super) fn count(database: &Database, call: &mut Call<'_>) -> Outcome {
     let bytes = &stored[bits.start / 8..bits.end.div_ceil(8)];
     call.spend_visit(bytes.len())?;
     let before = bytes[0] & !(0xff >> (bits.start % 8));
-    let behind = bytes[bytes.len() - 1] & !(0xff << (bits.end.wrapping_neg() % 8));
+    let after = bytes[bytes.len() - 1] & !(0xff << (bits.end.wrapping_neg() % 8));
     let ones = |bytes: &[u8]| bytes.iter().map(|byte| byte.count_ones() as usize).sum::<usize>();
-    call.count(ones(bytes) - ones(&[before, behind]))
+    call.count(ones(bytes) - ones(&[before, after]))
 }
 
 /// The bits that the options of `BITCOUNT` select in a string of `length` bytes.
@@ -269,7 +271,7 @@ fn counted_bits(options: &[&[u8]], length: usize) -> Outcome<Range<usize>> {
     let is_in_bits = unit.first().map_or(Ok(false), |unit| choose(unit, ["byte", "bit"]))?;
     let unit_bits = if is_in_bits { 1 } else { 8 };
     let units = 8 * length / unit_bits;
-    // Unlike for a list, a stop before the beginning means the first element.
+    // Unlike for lists, a stop index before the beginning means the first element.
     let range = ranks(start, stop.max(-(units as i64)), units);
     Ok(range.start * unit_bits..range.end * unit_bits)
 }

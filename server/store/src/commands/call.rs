@@ -1,11 +1,11 @@
-//! [`Call`]: the arguments, the budget and the reply of one operation.
+//! [`Call`] holds the arguments, budget and reply for one execution of a command.
 //!
-//! The function of each command receives a `Call`. Its methods append the reply and count the work
-//! in one step, so a command that returns stored data through `bulk` keeps to the limits without
-//! checks of its own. A command may fail after a part of its reply: its caller then replaces that
-//! part by the `Failure`.
+//! Every command's function receives a `Call`. Its methods append to the reply and charge for the
+//! work in one step, so a command that returns stored data through `bulk` stays within the limits
+//! without any checks of its own. A command may fail after it has written part of its reply. The
+//! caller then replaces the partial reply with the `Failure`.
 //!
-//! The functions at the end parse the arguments that several families of commands share.
+//! The functions at the end of this file parse arguments that several command families share.
 
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, CHANGE_WORK, REPLY_TOO_LONG};
@@ -18,14 +18,15 @@ use std::ops::Range;
 pub(crate) const WRONG_TYPE: &str =
     "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-/// The text is that of Redis, although here that setting does not raise the limit.
+/// This is Redis' exact message, even though `proto-max-bulk-len` does not raise this limit in
+/// Quorate.
 pub(super) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const NOT_POSITIVE: &str = "ERR value is out of range, must be positive";
 
-/// Work for visiting an element, without its bytes.
+/// The work for visiting an element, not counting its bytes.
 const ELEMENT_WORK: u64 = 30;
-/// Bytes that are copied into a reply for one unit of work.
+/// How many bytes can be copied into a reply per unit of work.
 const BYTES_PER_WORK: u64 = 2;
 /// Work for printing a score.
 const SCORE_WORK: u64 = 200;
@@ -37,22 +38,22 @@ pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     text: Cow<'static, str>,
-    /// See [`Token::Ceiling`]. It also ends the transaction or script around the command.
-    is_ceiling: bool,
+    /// See [`Token::HardLimit`]. Such a failure also aborts the enclosing transaction or script.
+    is_hard_limit: bool,
 }
 
 impl Failure {
-    pub(crate) const fn ceiling(text: &'static str) -> Self {
-        Self { text: Cow::Borrowed(text), is_ceiling: true }
+    pub(crate) const fn hard_limit(text: &'static str) -> Self {
+        Self { text: Cow::Borrowed(text), is_hard_limit: true }
     }
 
-    /// The ceiling that a script has met.
+    /// The failure for a script that exceeded a hard limit.
     pub(crate) fn aborted(text: Cow<'static, str>) -> Self {
-        Self { text, is_ceiling: true }
+        Self { text, is_hard_limit: true }
     }
 
-    pub(crate) fn is_ceiling(&self) -> bool {
-        self.is_ceiling
+    pub(crate) fn is_hard_limit(&self) -> bool {
+        self.is_hard_limit
     }
 
     pub(crate) fn prefixed(self, prefix: &str) -> Self {
@@ -63,12 +64,12 @@ impl Failure {
         self.text
     }
 
-    /// Puts the error in place of the reply that begins at `start`.
+    /// Replaces the reply that begins at `start` with this error.
     #[cold]
     pub(crate) fn replace_reply(&self, start: usize, reply: &mut BytesMut) {
         reply.truncate(start);
         let text = self.text.as_bytes();
-        if self.is_ceiling { Token::Ceiling(text) } else { Token::Error(text) }.encode(reply);
+        if self.is_hard_limit { Token::HardLimit(text) } else { Token::Error(text) }.encode(reply);
     }
 }
 
@@ -80,13 +81,13 @@ impl std::fmt::Display for Failure {
 
 impl From<&'static str> for Failure {
     fn from(text: &'static str) -> Self {
-        Self { text: text.into(), is_ceiling: false }
+        Self { text: text.into(), is_hard_limit: false }
     }
 }
 
 impl From<String> for Failure {
     fn from(text: String) -> Self {
-        Self { text: text.into(), is_ceiling: false }
+        Self { text: text.into(), is_hard_limit: false }
     }
 }
 
@@ -94,9 +95,10 @@ impl From<String> for Failure {
 #[derive(Debug)]
 pub(crate) struct Call<'a> {
     pub(crate) name: &'static str,
-    /// The arguments behind the name. Their number satisfies the arity.
+    /// The arguments after the command name. Their count has been checked against the arity.
     pub(crate) args: &'a [&'a [u8]],
-    /// Milliseconds since the Unix epoch: the replicated time, or a later one for a read.
+    /// The current time in milliseconds since the Unix epoch. This is the replicated time, or
+    /// possibly a later time for a read.
     pub(crate) now_ms: u64,
     /// The only randomness that a command may use. Its seed is part of the encoded command, so all
     /// replicas draw the same numbers.
@@ -116,18 +118,19 @@ impl<'a> Call<'a> {
         self.budget.spend(work)
     }
 
-    /// Takes room for data that the arguments do not contain, before it is built or stored.
+    /// Reserves headroom for data that doesn't come from the arguments. Call this before building
+    /// or storing the data.
     pub(super) fn reserve(&mut self, bytes: usize) -> Outcome {
-        self.budget.room.take(bytes)
+        self.budget.headroom.take(bytes)
     }
 
-    /// Spends the work for visiting an element and reading this many of its bytes.
+    /// Charges the work for visiting an element and reading `bytes` bytes of it.
     pub(super) fn spend_visit(&mut self, bytes: usize) -> Outcome {
         self.spend(ELEMENT_WORK + bytes as u64)
     }
 
-    /// Spends the work for searching, adding or removing elements that the request does not name.
-    /// `Operation::call` has counted one change for each argument already.
+    /// Charges the work for searching, adding or removing elements that the request doesn't name.
+    /// `Operation::call` has already charged one change per argument.
     pub(super) fn spend_changes(&mut self, count: usize) -> Outcome {
         self.spend((count as u64).saturating_mul(CHANGE_WORK))
     }
@@ -152,7 +155,7 @@ impl<'a> Call<'a> {
         self.put(Token::Array(length as u64));
     }
 
-    /// Appends bytes, within the limits of work and of the reply.
+    /// Appends a bulk string, enforcing the limits on work and reply size.
     pub(super) fn bulk(&mut self, bytes: &[u8]) -> Outcome {
         if self.reply.len() - self.start + bytes.len() > self.budget.reply_bytes {
             return Err(REPLY_TOO_LONG);
@@ -167,8 +170,8 @@ impl<'a> Call<'a> {
         self.finish(number.map_or(Token::Nil, |number| Token::Int(number as i64)))
     }
 
-    /// Which of these subcommands the first argument is. Each has an arity. `None` for `HELP`,
-    /// whose reply is appended.
+    /// Matches the first argument against these subcommands and checks its arity. For `HELP`,
+    /// appends the reply and returns `None`.
     pub(super) fn subcommand(
         &mut self,
         known: &[(&'static str, i32)],
@@ -219,7 +222,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The beginning of an argument, for an error.
+/// Truncates an argument for quoting in an error.
 pub(super) fn quote(text: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&text[..text.len().min(128)])
 }
@@ -239,13 +242,13 @@ pub(super) fn integer(text: &[u8]) -> Outcome<i64> {
     Ok(parse_integer(text).ok_or(NOT_AN_INTEGER)?)
 }
 
-/// An integer of at least `min`. Anything else gives `error`.
+/// Parses an integer that must be at least `min`, and fails with `error` otherwise.
 pub(super) fn at_least(text: &[u8], min: usize, error: &'static str) -> Outcome<usize> {
     let number = parse_integer(text).and_then(|number| usize::try_from(number).ok());
     Ok(number.filter(|number| *number >= min).ok_or(error)?)
 }
 
-/// The ranks between two inclusive indexes. Negative ones count from the end.
+/// Converts two inclusive indexes into a range of ranks. Negative indexes count from the end.
 pub(super) fn ranks(start: i64, stop: i64, len: usize) -> Range<usize> {
     let len = len as i64;
     let from_start = |index: i64| if index < 0 { index + len } else { index };
@@ -259,7 +262,8 @@ pub(super) fn end_ranks(len: usize, count: usize, is_back: bool) -> Range<usize>
     if is_back { len.saturating_sub(count)..len } else { 0..count.min(len) }
 }
 
-/// A timeout in seconds, as milliseconds. A positive one does not become 0, which means for ever.
+/// Parses a timeout in seconds and returns milliseconds. A positive timeout is never rounded down
+/// to 0, which would mean forever.
 pub(super) fn timeout_ms(text: &[u8]) -> Outcome<u64> {
     let seconds = parse_double(text).ok_or("ERR timeout is not a float or out of range")?;
     if seconds < 0.0 {

@@ -1,4 +1,4 @@
-//! The ACL categories of Redis 7.0, as bits. A command has several.
+//! Redis 7.0's ACL categories as bit flags. A command can be in several categories.
 #![allow(missing_docs, reason = "named as in Redis")]
 
 /// A set of categories.
@@ -24,8 +24,8 @@ pub const CONNECTION: Categories = 1 << 18;
 pub const TRANSACTION: Categories = 1 << 19;
 pub const SCRIPTING: Categories = 1 << 20;
 
-/// The name of each bit, the lowest first. No command has `hyperloglog` or `geo`; rules that were
-/// written for Redis may name them all the same.
+/// The name of each bit, lowest first. No command is in `hyperloglog` or `geo`, but rules written
+/// for Redis may still mention them.
 #[rustfmt::skip]
 pub const NAMES: [&str; 21] = [
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap",
@@ -44,7 +44,7 @@ pub fn names(categories: Categories) -> impl Iterator<Item = &'static str> {
     bits.filter(move |(bit, _)| categories >> bit & 1 == 1).map(|(_, name)| name)
 }
 
-/// Adds what follows from the others: every command that is not fast is slow.
+/// Adds the implied category: every command that is not fast is slow.
 pub const fn completed(categories: Categories) -> Categories {
     if categories & FAST == 0 { categories | SLOW } else { categories }
 }

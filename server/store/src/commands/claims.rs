@@ -1,8 +1,9 @@
-//! `XCLAIM` and `XAUTOCLAIM`: a consumer takes over the pending entries of others.
+//! `XCLAIM` and `XAUTOCLAIM`, which let a consumer take over other consumers' pending entries.
 //!
-//! An entry is pending from its delivery until `XACK`, so these commands recover the work of a
-//! consumer that has failed. Idle times come from the replicated time, which makes all replicas
-//! claim the same entries. Both commands change a clone of the stream, as `consumers.rs` explains.
+//! An entry is pending from when it is delivered until `XACK`, so these commands are how a failed
+//! consumer's work is recovered. Idle times are based on replicated time, so all replicas claim the
+//! same entries. Both commands work on a clone of the stream, for the reason given in
+//! `consumers.rs`.
 
 use super::call::{Call, Outcome, SYNTAX, is, quote};
 use super::consumers::{PENDING_CHANGES, check_consumer, open, put_pending, save};
@@ -20,9 +21,9 @@ const ATTEMPTS_PER_CLAIM: usize = 10;
 struct Claim<'a> {
     consumer: &'a [u8],
     idle_min_ms: u64,
-    /// The new time of delivery.
+    /// The new delivery time.
     time_ms: u64,
-    /// The new number of deliveries (`RETRYCOUNT`).
+    /// The new delivery count (`RETRYCOUNT`).
     deliveries: Option<u64>,
     is_forced: bool,
     has_only_ids: bool,
@@ -41,8 +42,8 @@ impl<'a> Claim<'a> {
         Ok(Self { consumer: call.args[2], idle_min_ms, time_ms: call.now_ms, ..Self::default() })
     }
 
-    /// Takes an entry over, if it is idle for long enough. If the stream no longer has the entry,
-    /// it stops being pending instead, however short its idle time is.
+    /// Claims an entry if it has been idle for long enough. If the entry has been deleted from the
+    /// stream, it is removed from the pending list instead, regardless of its idle time.
     fn attempt(
         &mut self,
         call: &mut Call<'_>,
@@ -67,7 +68,8 @@ impl<'a> Claim<'a> {
         put_pending(call, stream, group, (id, self.consumer), delivery)
     }
 
-    /// Appends the claimed entries. As in Redis 7.0, only a claim creates the consumer.
+    /// Appends the claimed entries. As in Redis 7.0, the consumer is only created if it claimed
+    /// something.
     fn finish(&self, call: &mut Call<'_>, (stream, group): (&mut Collection, Group)) -> Outcome {
         if !self.claimed.is_empty() {
             stream.put_consumer(group, self.consumer, call.now_ms);
@@ -84,7 +86,8 @@ impl<'a> Claim<'a> {
 pub(super) fn claim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (mut stream, mut group) = open(store, call.key(), call.args[1])?;
     let mut claim = Claim::new(call)?;
-    // No keyword ends the IDs: the options begin at the first argument that is no ID.
+    // There is no keyword after the IDs, so the options start at the first argument that is not an
+    // ID.
     let ids: Vec<_> = call.args[4..].iter().map_while(|id| parse_id(id, 0).ok()).collect();
 
     let mut options = call.args[4 + ids.len()..].iter();
@@ -95,7 +98,7 @@ pub(super) fn claim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
             parse_integer(value())
                 .ok_or_else(|| format!("ERR Invalid {name} option argument for XCLAIM"))
         };
-        // A time in the future, or before 1970, is the present.
+        // A time in the future or before 1970 is treated as now.
         let past = |time_ms: Option<u64>| time_ms.unwrap_or(call.now_ms).min(call.now_ms);
         match word {
             _ if is(word, "force") => claim.is_forced = true,
@@ -133,7 +136,7 @@ pub(super) fn claim_idle(store: &mut Store, call: &mut Call<'_>) -> Outcome {
             claim.has_only_ids = true;
         } else if is(word, "count") {
             let number = parse_integer(options.next().ok_or(SYNTAX)?);
-            // The upper bound is that of Redis, which reports it with this text too.
+            // Redis has the same upper bound, and also reports it with this message.
             count = number.filter(|it| (1..1 << 59).contains(it)).ok_or("ERR COUNT must be > 0")?;
         } else {
             return Err(SYNTAX.into());

@@ -1,10 +1,10 @@
-//! `XGROUP`, `XREADGROUP` and `XACK`.
+//! The consumer group commands `XGROUP`, `XREADGROUP` and `XACK`. See `data/groups.rs` for how
+//! groups are stored.
 //!
-//! These are the commands on consumer groups; `data/groups.rs` stores the groups.
-//!
-//! `XREADGROUP` changes its group entry by entry while it writes a long reply, and may meet a
-//! ceiling at any of them. So it changes a clone of the stream (`open`), and stores that at its end
-//! (`save`): an error in between has no effect. The clone is cheap, since it shares all entries.
+//! `XREADGROUP` updates its group entry by entry while it writes a potentially long reply, and it
+//! may exceed a hard limit at any point. It therefore works on a clone of the stream (`open`) and
+//! only stores the clone at the end (`save`), so that an error has no effect. Cloning is cheap,
+//! because the clone shares all entries.
 
 use super::call::{Call, Outcome, integer, is, quote};
 use super::streams::{
@@ -18,11 +18,11 @@ use crate::formats::reply::Token;
 use crate::store::Store;
 use std::collections::BTreeMap;
 
-/// Maximum length of the name of a consumer. Each of its pending entries repeats it.
+/// The maximum length of a consumer name. It is limited because each pending entry stores a copy.
 const NAME_BYTES_MAX: usize = 1_024;
-/// The most that a record of a group takes besides the name of a consumer.
+/// The maximum size of a group record, not counting the consumer name.
 const RECORD_BYTES: usize = 128;
-/// Changes of the tree for one pending entry.
+/// The number of tree changes per pending entry.
 pub(super) const PENDING_CHANGES: usize = 4;
 
 const SUBCOMMANDS: [(&str, i32); 5] =
@@ -31,7 +31,7 @@ const SUBCOMMANDS: [(&str, i32); 5] =
 pub(super) fn check_consumer(name: &[u8]) -> Outcome {
     match name.len() <= NAME_BYTES_MAX {
         true => Ok(()),
-        false => Err("ERR the name of a consumer must not be longer than 1024 bytes".into()),
+        false => Err("ERR the consumer name is too long. Use at most 1024 bytes".into()),
     }
 }
 
@@ -45,8 +45,8 @@ pub(super) fn open(store: &Database, key: &[u8], name: &[u8]) -> Outcome<(Collec
     Ok((stream.into_owned(), group))
 }
 
-/// Stores the changed clone of a stream. As in Redis, deliveries neither notify subscribers nor
-/// abort a transaction that watches the key.
+/// Stores the modified clone of a stream. As in Redis, deliveries don't notify subscribers, and
+/// don't abort a transaction that watches the key.
 pub(super) fn save(store: &mut Store, key: &[u8], changed: Collection) -> Outcome {
     store.change(key, Stream, "", |stream| {
         *stream = changed;
@@ -54,12 +54,13 @@ pub(super) fn save(store: &mut Store, key: &[u8], changed: Collection) -> Outcom
     })
 }
 
-/// The error for a group that an existing stream lacks.
+/// The error for when the stream exists but the group doesn't.
 pub(super) fn no_group(key: &[u8], name: &[u8]) -> String {
     format!("NOGROUP No such consumer group '{}' for key name '{}'", quote(name), quote(key))
 }
 
-/// The options of `XGROUP CREATE` and `SETID`: whether to create the stream, and the entries read.
+/// Parses the options of `XGROUP CREATE` and `XGROUP SETID`. Returns whether to create the stream,
+/// and the `ENTRIESREAD` value.
 fn parse_options(call: &Call<'_>, is_create: bool) -> Outcome<(bool, Option<u64>)> {
     let mut creates_stream = false;
     let mut read = None;
@@ -86,10 +87,10 @@ fn parse_options(call: &Call<'_>, is_create: bool) -> Outcome<(bool, Option<u64>
 /// `XGROUP`.
 pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let Some(subcommand) = call.subcommand(&SUBCOMMANDS)? else { return Ok(()) };
-    // The table has one row for all subcommands, which a full store admits. As in Redis, it must
-    // still reject `CREATE` and `CREATECONSUMER`.
+    // All subcommands share one table row, which is allowed even when the store is full. As in
+    // Redis, `CREATE` and `CREATECONSUMER` must still be rejected then.
     if subcommand.starts_with("create") {
-        store.check_limits(0)?;
+        store.check_soft_limits(0)?;
     }
     let (creates_stream, read) = parse_options(call, subcommand == "create")?;
     let key = call.args[1];
@@ -105,8 +106,8 @@ pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         }
     };
 
-    // This is an ID only for `CREATE` and `SETID`, so only they report an invalid one. `CREATE`
-    // does so before `BUSYGROUP`, as in Redis.
+    // This argument is only an ID for `CREATE` and `SETID`, so only they report it as invalid. As
+    // in Redis, `CREATE` does so before checking for `BUSYGROUP`.
     let argument = call.args.get(3).copied().unwrap_or_default();
     let id = match argument {
         b"$" => Ok(stream.last_id),
@@ -150,7 +151,7 @@ pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         *old = stream;
         true
     })?;
-    // A blocked reader may find entries now, or no group.
+    // Wake blocked readers, which may now find new entries or find that their group is gone.
     store.notify_ready(key, usize::MAX);
     call.finish(reply)
 }
@@ -165,7 +166,7 @@ pub(super) fn acknowledge(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let mut count = 0;
     store.change(call.key(), Stream, "", |stream| {
         count = ids.into_iter().filter(|id| stream.remove_pending(group, *id)).count();
-        // The change is kept, but counts as no modification of the key, as in `save`.
+        // As in `save`, the change is kept but doesn't count as modifying the key.
         false
     })?;
     call.count(count)
@@ -177,8 +178,9 @@ pub(super) fn read(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (name, consumer) = options.reader.ok_or("ERR Missing GROUP option for XREADGROUP")?;
     check_consumer(consumer)?;
 
-    // The reply begins with the number of its streams, so a first pass selects them. A key that is
-    // named twice has one clone, or the second copy would overwrite the deliveries of the first.
+    // The reply starts with the number of streams in it, so we select them in a first pass. A key
+    // that is listed twice gets only one clone, because a second clone would overwrite the first
+    // one's deliveries.
     let mut streams = BTreeMap::new();
     let mut requests = Vec::new();
     for (key, id) in options.keys.iter().zip(options.ids) {
@@ -235,9 +237,10 @@ fn undelivered(stream: &Collection, group: Group) -> std::ops::Range<usize> {
     step(group.last_id, 1).map_or(0..0, |first| ranks(stream, first, ID_MAX))
 }
 
-/// Appends entries that the group has not delivered, for one of `shares` streams. Without `COUNT` a
-/// backlog may exceed the longest reply, or the room for pending entries. The consumer then gets
-/// fewer, and asks again: an error would only be repeated.
+/// Appends the entries that the group has not delivered yet, for one of `shares` streams. Without
+/// `COUNT`, the backlog may exceed the maximum reply size or the headroom for pending entries. In
+/// that case we return fewer entries and let the consumer ask again, because an error would just
+/// recur on every retry.
 fn deliver_new(
     call: &mut Call<'_>,
     stream: &mut Collection,
@@ -248,7 +251,7 @@ fn deliver_new(
     let mut count = options.count;
     if !options.skips_pending {
         let pending_bytes = 2 * (RECORD_BYTES + consumer.len()) * shares;
-        count = count.min((call.budget.room.bytes / pending_bytes as u64).max(1) as usize);
+        count = count.min((call.budget.headroom.bytes / pending_bytes as u64).max(1) as usize);
     }
     let ranks = undelivered(stream, *group);
     let ranks = ranks.clone().take(fitting(call, stream, ranks, (count, shares)));
@@ -266,7 +269,8 @@ fn deliver_new(
     Ok(())
 }
 
-/// Appends the pending entries of a consumer. One that was removed from the stream has only its ID.
+/// Appends a consumer's pending entries. For an entry that was deleted from the stream, only the ID
+/// is returned.
 fn deliver_again(
     call: &mut Call<'_>,
     stream: &mut Collection,
@@ -295,7 +299,7 @@ fn deliver_again(
     Ok(())
 }
 
-/// Gives an entry of the clone of a stream to a consumer, and counts the work and the room.
+/// Assigns an entry in the cloned stream to a consumer, and charges for the work and the headroom.
 pub(super) fn put_pending(
     call: &mut Call<'_>,
     stream: &mut Collection,

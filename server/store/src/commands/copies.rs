@@ -1,7 +1,8 @@
-//! `COPY`, `MOVE`, `DUMP` and `RESTORE`: whole values of any type.
+//! `COPY`, `MOVE`, `DUMP` and `RESTORE`, which operate on whole values of any type.
 //!
 //! `COPY` and `MOVE` share the value instead of copying its elements. `DUMP` and `RESTORE` use
-//! Redis' own encoding (`formats/rdb`), so tools can move keys between Redis and this store.
+//! Redis' own encoding (see `formats/rdb`), so existing tools can move keys between Redis and
+//! Quorate.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use crate::data::database::{DATABASES, Database};
@@ -20,14 +21,15 @@ fn parse_database(text: &[u8]) -> Outcome<u8> {
     Ok(number.filter(|number| *number < DATABASES).ok_or("ERR DB index is out of range")?)
 }
 
-/// Gives a key a value and a deadline, and wakes the clients that wait for it.
+/// Sets a key's value and deadline, and wakes any clients that are blocked on it.
 fn place(store: &mut Store, key: &[u8], (value, deadline_ms): (Value, u64), event: &'static str) {
     store.put_until(key, NewValue::Moved(value), deadline_ms);
     store.notify(event, key);
     store.notify_ready(key, usize::MAX);
 }
 
-/// Shares a value with a key of some database. Returns whether it did.
+/// Stores a shared reference to a value under a key in the given database. Returns whether it did
+/// so.
 fn share(
     store: &mut Store,
     from: &[u8],
@@ -62,13 +64,14 @@ pub(super) fn copy(store: &mut Store, call: &mut Call<'_>) -> Outcome {
             _ => return Err(SYNTAX.into()),
         }
     }
-    // Sharing a string is free, but its next change in place copies it. That work is counted now.
+    // Sharing a string is free, but the next in-place change will copy it. We charge for that copy
+    // now.
     call.spend_visit(store.value(call.key()).map_or(0, <[u8]>::len))?;
-    // A copy of a collection costs no work and no memory yet, but a checkpoint and a restart need
-    // its full size.
+    // Copying a collection takes no work or memory yet, but the copy needs its full size in a
+    // checkpoint and after a restart.
     let size = |entry: Entry<'_>| entry_bytes(call.args[1], entry.value, entry.collection);
     if let Some(entry) = store.entry(call.key()) {
-        store.check_limits(size(entry))?;
+        store.check_soft_limits(size(entry))?;
         call.reserve(size(entry))?;
     }
     let is_copied = share(store, call.key(), (database, call.args[1]), (replaces, "copy_to"))?;
@@ -105,7 +108,7 @@ pub(super) fn restore(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         match word {
             _ if is(word, "replace") => replaces = true,
             _ if is(word, "absttl") => base_ms = 0,
-            // Tools that copy keys send them. They concern eviction, which does not exist.
+            // Migration tools send these options. They only matter for eviction, which we don't do.
             _ if is(word, "idletime") || is(word, "freq") => {
                 integer(options.next().ok_or(SYNTAX)?)?;
             }
@@ -128,9 +131,9 @@ pub(super) fn restore(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let value = loaded.map_err(|error| match error {
         rdb::Error::Checksum => "ERR DUMP payload version or checksum are wrong".into(),
         rdb::Error::TooMuchWork => TOO_MUCH_WORK,
-        rdb::Error::TooLarge => call.budget.room.failure(),
+        rdb::Error::TooLarge => call.budget.headroom.failure(),
         rdb::Error::Unsupported(what) | rdb::Error::Unreadable(what) => {
-            format!("ERR {what} is not supported").into()
+            format!("ERR cannot restore the payload: {what} is not supported").into()
         }
         _ => "ERR Bad data format".into(),
     })?;

@@ -1,5 +1,5 @@
-//! The commands on hashes. Those that hashes share with sets, such as `HDEL` and `HSCAN`, are in
-//! `members.rs`.
+//! Hash commands. The ones that share an implementation with sets, such as `HDEL` and `HSCAN`, are
+//! in `members.rs`.
 
 use super::call::{Call, Outcome, integer};
 use crate::data::collection::Kind::Hash;
@@ -14,7 +14,7 @@ fn find<'a>(hash: Option<View<'a>>, field: &[u8]) -> Option<Text<'a>> {
     hash?.find(field).map(Member::into_value)
 }
 
-/// The value of the field that the second argument names.
+/// Returns the value of the field given in the second argument.
 fn field<'a>(store: &'a Database, call: &Call<'_>) -> Outcome<Option<Text<'a>>> {
     Ok(find(store.view(call.key(), Hash)?, call.args[1]))
 }
@@ -93,7 +93,8 @@ pub(super) fn increment(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let by = call.args[2];
     call.spend_visit(crate::limits::budget::FLOAT_WORK as usize)?;
-    // Adding to 0 only validates the increment. As in Redis, its error precedes those of the key.
+    // Adding to 0 just validates the increment. As in Redis, an invalid increment is reported
+    // before any error about the key.
     add_decimals(b"0", by).map_err(|error| match error {
         FloatError::NotANumber => "ERR value is not a valid float",
         FloatError::NotFinite => "ERR value is NaN or Infinity",
@@ -103,7 +104,7 @@ pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome
         FloatError::NotANumber => "ERR hash value is not a float",
         FloatError::NotFinite => "ERR increment would produce NaN or Infinity",
     })?;
-    // The reply can meet a ceiling, so it precedes the change.
+    // Writing the reply can exceed a hard limit, so do it before making the change.
     call.bulk(new.as_bytes())?;
     put(store, call, "hincrbyfloat", &[[call.args[1], new.as_bytes()]]).map(drop)
 }

@@ -1,7 +1,8 @@
-//! Keys of any type: their existence, their deadlines and their names.
+//! Commands that work on keys of any type: checking existence, deleting, expiring and renaming.
 //!
-//! A deadline is stored in milliseconds since the Unix epoch, with 0 for none. It is compared only
-//! with the replicated time (`data/deadlines.rs`), and setting one in the past removes the key.
+//! A key's deadline (its expiry time) is stored in milliseconds since the Unix epoch, where 0 means
+//! no expiry. Deadlines are only ever compared with replicated time (see `data/deadlines.rs`).
+//! Setting a deadline in the past deletes the key.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is, quote};
 use super::strings::{Origin, Unit, time_ms};
@@ -22,8 +23,8 @@ pub(super) fn kind(store: &Database, call: &mut Call<'_>) -> Outcome {
     call.finish(Token::Simple(name.as_bytes()))
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`: what the key counts for in `used_memory`. That is always
-/// known exactly, so there is nothing to sample.
+/// `MEMORY USAGE key [SAMPLES count]` returns the key's contribution to `used_memory`. We always
+/// know that exactly, so there is nothing to sample.
 pub(super) fn memory(store: &Database, call: &mut Call<'_>) -> Outcome {
     if call.subcommand(&[("usage", -3)])?.is_none() {
         return Ok(());
@@ -45,7 +46,7 @@ pub(super) fn delete(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     call.count(call.args.iter().filter(|key| store.delete(key)).count())
 }
 
-/// `DELIFEQ key value` of Valkey, and `DELEX key [IFEQ value]` of Redis 8.4.
+/// Valkey's `DELIFEQ key value` and Redis 8.4's `DELEX key [IFEQ value]`.
 pub(super) fn delete_if_equal(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let value = match call.args[1..] {
         [] => return delete(store, call),
@@ -68,7 +69,8 @@ pub(super) fn deadline(
         None => return call.finish(Token::Int(-2)),
         Some(0) => return call.finish(Token::Int(-1)),
         Some(deadline_ms) if origin == Origin::Epoch => deadline_ms,
-        // The key exists by replicated time, so at least 1 ms remains whatever the clock shows.
+        // The key still exists according to replicated time, so report at least 1 ms regardless of
+        // the local clock.
         Some(deadline_ms) => deadline_ms.saturating_sub(call.now_ms).max(1),
     };
     // Redis rounds to the nearest second.
@@ -79,10 +81,10 @@ pub(super) fn deadline(
 /// The options of the `EXPIRE` family.
 #[derive(Default)]
 struct ExpireOptions {
-    /// `NX` and `XX`: the key must have no deadline, or one.
+    /// `NX` requires that the key has no deadline, and `XX` that it has one.
     needs_none: bool,
     needs_some: bool,
-    /// `GT` and `LT`: the new deadline must be later, or earlier.
+    /// `GT` requires that the new deadline is later, and `LT` that it is earlier.
     needs_later: bool,
     needs_earlier: bool,
 }
@@ -157,7 +159,7 @@ pub(super) fn persist(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     call.count(had_deadline.into())
 }
 
-/// Gives a key another name, and returns whether anything has changed.
+/// Renames a key, and returns whether anything changed.
 fn move_value(store: &mut Store, from: &[u8], to: &[u8]) -> Outcome<bool> {
     if from == to {
         return if store.contains(from) { Ok(false) } else { Err(NO_SUCH_KEY.into()) };

@@ -1,11 +1,12 @@
-//! The commands on lists. The left end is the front, and the right end the back.
+//! List commands. In this module, the left end of a list is called the front and the right end the
+//! back.
 //!
-//! A list is accessed by rank, the position from the front. No stored list is empty:
-//! `Store::edit` removes the key with its last element.
+//! Elements are accessed by rank, which is their position from the front. A stored list is never
+//! empty, because `Store::edit` deletes the key along with its last element.
 //!
-//! Nothing blocks here. A command such as `BLPOP` only validates its timeout, makes one attempt,
-//! and replies with nil if it finds no element. The front end waits and repeats it
-//! (`server/resp/src/connection/blocking.rs`).
+//! Nothing in here blocks. A command such as `BLPOP` validates its timeout, makes a single attempt,
+//! and replies with nil if there is no element. The front end does the waiting and retrying (see
+//! `server/resp/src/connection/blocking.rs`).
 
 use super::call::{
     Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, choose, end_ranks, integer, is, parse_pop_many,
@@ -35,9 +36,9 @@ fn remove_end(list: &mut Editor<'_>, count: usize, is_back: bool) {
     list.remove_range(end_ranks(list.len(), count, is_back));
 }
 
-/// Appends up to `count` elements of one end to the reply, and removes them. Without a `count` the
-/// reply is one element instead of an array. The reply comes first, so that no element is lost if
-/// it turns out too long.
+/// Pops up to `count` elements from one end into the reply. Without a `count`, the reply is a
+/// single element instead of an array. We write the reply before removing anything, so that no
+/// element is lost if the reply turns out to be too long.
 fn pop_into_reply(
     store: &mut Store,
     call: &mut Call<'_>,
@@ -90,7 +91,7 @@ pub(super) fn pop(store: &mut Store, call: &mut Call<'_>, is_back: bool) -> Outc
     pop_into_reply(store, call, call.key(), count, is_back)
 }
 
-/// Pops from the first of the keys that exists. The reply names that key.
+/// Pops from the first key that exists, and includes that key in the reply.
 fn pop_from_any(
     store: &mut Store,
     call: &mut Call<'_>,
@@ -122,7 +123,8 @@ pub(super) fn blocking_pop_many(store: &mut Store, call: &mut Call<'_>) -> Outco
     pop_from_any(store, call, keys, Some(count), is_back)
 }
 
-/// The ends of `LMOVE`, or those of `RPOPLPUSH`: whether each is the back.
+/// Parses the source and destination ends for `LMOVE` or `RPOPLPUSH`. Returns whether each one is
+/// the back.
 fn ends_of_move(args: &[&[u8]]) -> Outcome<(bool, bool)> {
     match args {
         [_, _, from, to, ..] => Ok((choose(from, ENDS)?, choose(to, ENDS)?)),
@@ -140,8 +142,8 @@ pub(super) fn move_element(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let element = element.expect("no list is empty");
     call.bulk(element.name())?;
 
-    // The push precedes the pop. Otherwise a list that rotates its only element would be removed in
-    // between, and lose its deadline.
+    // Push before popping. Otherwise, rotating a one-element list would delete the key in between,
+    // and it would lose its deadline.
     store.edit(to, List, push_event(to_back), call.budget, |list| {
         push_element(list, element, to_back);
         true
@@ -160,7 +162,7 @@ pub(super) fn blocking_move(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     move_element(store, call)
 }
 
-/// The rank of an index. A negative one counts from the end.
+/// Converts an index into a rank. A negative index counts from the end.
 fn rank_of(list: View<'_>, index: &[u8]) -> Outcome<Option<usize>> {
     let index = integer(index)?;
     let rank = if index < 0 { index + list.len() as i64 } else { index };
@@ -168,7 +170,7 @@ fn rank_of(list: View<'_>, index: &[u8]) -> Outcome<Option<usize>> {
 }
 
 pub(super) fn index(store: &Database, call: &mut Call<'_>) -> Outcome {
-    // As in Redis, an absent key gives nil even if the index is no number.
+    // As in Redis, a missing key returns nil even if the index is not a number.
     let Some(list) = store.view(call.key(), List)? else { return call.finish(Token::Nil) };
     let element = rank_of(list, call.args[1])?.and_then(|rank| list.get(rank));
     call.bulk_or_nil(element.as_ref().map(Member::name))

@@ -1,8 +1,8 @@
-//! Commands that several kinds of collections share: lengths, removal by name or by range, random
-//! members, and the scans of one key.
+//! Commands that several collection types have in common: getting the length, removing by name or
+//! range, picking random members, and scanning a single key.
 //!
-//! The row of each command in `table.rs` passes the `Kind` that its key must have. A *member* here
-//! is also a field of a hash, and a *rank* is a position in a collection.
+//! Each command's row in `table.rs` passes in the `Kind` that the key must have. In this module,
+//! "member" also covers hash fields, and a rank is a position within a collection.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::scans::HASHES_PER_CURSOR;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Most elements, and most bytes, after which a step of a scan ends, whatever its `COUNT`.
+/// A scan step stops after this many elements or bytes, regardless of `COUNT`.
 const SCAN_ELEMENTS_MAX: usize = 50_000;
 const SCAN_BYTES_MAX: usize = 1 << 20;
 /// As in Redis, a scan returns a collection of up to this size in one step.
@@ -46,20 +46,20 @@ pub(super) fn remove(
     call.count(count)
 }
 
-/// The removal of ranges of ranks from a list, a sorted set or a stream.
+/// Removes ranges of ranks from a list, sorted set or stream.
 ///
-/// The cleanup of a queue after a long pause removes nearly all elements, which one at a time would
-/// exceed the limit of work. So if fewer remain than go, those form a new collection, and the old
-/// one is freed as after `DEL`.
+/// When a job queue cleans up after a long pause, it removes nearly all elements, and doing that
+/// one at a time would exceed the work limit. So if we keep fewer elements than we remove, we copy
+/// the survivors into a new collection and free the old one as `DEL` would.
 pub(super) struct Trim {
-    /// The smaller one of the two parts, in ascending order.
+    /// The ranks to keep or the ranks to remove, whichever are fewer, in ascending order.
     ranges: [Range<usize>; 2],
-    /// Whether that part remains.
+    /// Whether `ranges` holds the ranks to keep.
     keeps_ranges: bool,
 }
 
 impl Trim {
-    /// Removes these ranks of `len` elements.
+    /// Plans the removal of `ranks` from a collection of `len` elements.
     pub(super) fn removing(ranks: Range<usize>, len: usize) -> Self {
         if ranks.len() <= len / 2 {
             Self { ranges: [ranks, len..len], keeps_ranges: false }
@@ -68,7 +68,7 @@ impl Trim {
         }
     }
 
-    /// Removes all other ranks.
+    /// Plans the removal of everything except `ranks`.
     pub(super) fn keeping(ranks: Range<usize>, len: usize) -> Self {
         let Self { ranges, keeps_ranges } = Self::removing(ranks, len);
         Self { ranges, keeps_ranges: !keeps_ranges }
@@ -79,13 +79,14 @@ impl Trim {
         self.ranges.iter().map(Range::len).sum()
     }
 
-    /// The length of those elements.
+    /// The total size of those elements.
     pub(super) fn bytes(&self, collection: View<'_>) -> usize {
         let members = self.ranges.iter().flat_map(|ranks| collection.range(ranks.clone(), false));
         members.map(|member| member.bytes()).sum()
     }
 
-    /// Changes the call's key, which must exist. The caller has spent the work.
+    /// Applies the trim to the call's key, which must exist. The caller must already have charged
+    /// for the work.
     pub(super) fn apply(
         self,
         store: &mut Store,
@@ -107,7 +108,7 @@ impl Trim {
     }
 }
 
-/// Appends a member, and with `with_value` as a pair with its value or score.
+/// Appends a member. If `with_value` is set, appends it as a pair with its value or score.
 pub(super) fn put(
     call: &mut Call<'_>,
     kind: Kind,
@@ -127,7 +128,8 @@ pub(super) fn header(count: usize, with_values: bool) -> Token<'static> {
     if with_values { Token::Pairs(count as u64) } else { Token::Array(count as u64) }
 }
 
-/// `count` different ranks below `len`, or all of them, in order (Floyd's algorithm).
+/// Picks `count` distinct ranks below `len`, or all of them if there are fewer, using Floyd's
+/// algorithm. They are returned in order.
 pub(super) fn sample(call: &mut Call<'_>, count: usize, len: usize) -> Outcome<BTreeSet<usize>> {
     let count = count.min(len);
     call.spend_changes(count)?;
@@ -171,7 +173,7 @@ pub(super) fn random(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outco
     members.try_for_each(|member| put(call, kind, member, with_values))
 }
 
-/// `HSCAN`, `SSCAN` and `ZSCAN`. The cursor is a position in the order of hashes, as for `SCAN`.
+/// `HSCAN`, `SSCAN` and `ZSCAN`. As for `SCAN`, the cursor is a position in hash order.
 pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
     let cursor = std::str::from_utf8(call.args[1]).ok().and_then(|text| text.parse::<u64>().ok());
     let first = cursor.ok_or("ERR invalid cursor")?.saturating_mul(HASHES_PER_CURSOR);
@@ -190,8 +192,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
     }
 
     let View::Tree(tree) = collection else {
-        // As in Redis, one step returns all of a packed collection. If the scan began on a tree,
-        // the elements before the cursor have been returned already.
+        // As in Redis, a packed collection is returned in one step. If the scan started while it
+        // was still a tree, the elements before the cursor have already been returned.
         let mut found = Vec::new();
         for member in collection.iter() {
             call.spend_visit(member.name().len())?;
@@ -217,8 +219,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
             found.push(element.into());
         }
 
-        // A cursor cannot point between elements whose hashes have the same leading bits. So a step
-        // that is full still takes the remaining elements with this cursor.
+        // A cursor cannot point between elements whose hashes share the same leading bits, so even
+        // a full step must take all remaining elements at this cursor.
         bytes += element.bytes();
         if visited + 1 >= count.min(SCAN_ELEMENTS_MAX) || bytes >= SCAN_BYTES_MAX {
             last_cursor = cursor;

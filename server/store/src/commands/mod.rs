@@ -1,11 +1,12 @@
-//! The Redis commands that reach the store.
+//! The Redis commands that the store implements.
 //!
-//! A row of [`OPERATIONS`] declares one completely: the front end takes its name, arity, keys and
-//! categories from there, and the log carries its code and its arguments as text.
+//! Each command is fully declared by its row in [`OPERATIONS`]. The front end takes the command's
+//! name, arity, keys and categories from the row, and the log stores the row's code followed by the
+//! arguments as text.
 //!
-//! Errors and their precedence match Redis 7.0. A write checks its arguments, spends its work,
-//! reserves its room and writes a long reply before its first change, so that an error leaves no
-//! effect.
+//! Error messages, and the order in which errors are detected, match Redis 7.0. A failed command
+//! must have no effect. A write therefore validates its arguments, charges for its work, reserves
+//! headroom and writes any long reply before it makes its first change.
 
 mod algebra;
 mod bits;
@@ -46,8 +47,8 @@ use quorate_consensus::prng::Prng;
 /// Up to this many arguments need no allocation.
 const FEW_ARGUMENTS: usize = 8;
 
-/// The rows by their codes. A code that occurs twice, or a version that no cluster would activate,
-/// fails the build.
+/// The rows, indexed by code. The build fails if a code is used twice, or if a row has a version
+/// that no cluster would ever activate.
 static BY_CODE: [Option<&Operation>; 256] = {
     let mut by_code = [None; 256];
     let mut rows = OPERATIONS;
@@ -62,25 +63,26 @@ static BY_CODE: [Option<&Operation>; 256] = {
 
 /// A Redis command: one row of [`OPERATIONS`].
 pub struct Operation {
-    /// The name in lower case. That of a subcommand has the form `script|flush`, and the subcommand
-    /// is its first argument.
+    /// The lowercase name. A subcommand's name has the form `script|flush`, and the subcommand is
+    /// passed as the first argument.
     pub name: &'static str,
-    /// What stands for it in the log.
+    /// The code that identifies the command in the log.
     pub code: u8,
-    /// The protocol version that must be active before it may enter the log.
+    /// The protocol version that must be active before the command may enter the log.
     pub introduced_in: u16,
-    /// The number of arguments, including the name. Negative: the minimum.
+    /// The number of arguments, including the name. A negative value `-N` means at least `N`.
     pub arity: i32,
     /// Its ACL categories, as in Redis.
     pub categories: Categories,
-    /// Where its keys are.
+    /// Which arguments are keys.
     pub keys: Keys,
-    /// Whether it exists to add data, so that a full store rejects it: Redis' flag `denyoom`. The
-    /// ceiling of memory does not rest on this (`limits/room.rs`).
+    /// Whether the command's purpose is to add data, so that it is rejected at the soft limit. This
+    /// is Redis' `denyoom` flag. The hard limit on memory doesn't depend on it (see
+    /// `limits/headroom.rs`).
     pub adds_data: bool,
     /// Whether its result depends on a seed.
     pub is_random: bool,
-    /// Where its timeout is, if it can block.
+    /// Which argument is the timeout, if the command can block.
     pub timeout: Option<Timeout>,
     pub(crate) run: Run,
 }
@@ -94,45 +96,47 @@ impl std::fmt::Debug for Operation {
 type Read = fn(&Database, &mut Call<'_>) -> Outcome;
 type Write = fn(&mut Store, &mut Call<'_>) -> Outcome;
 
-/// The function of a command. Its variant decides whether the command needs the log.
+/// The function that implements a command. The variant determines whether the command has to go
+/// through the log.
 pub(crate) enum Run {
     Read(Read),
-    /// A read of something that belongs to no database.
+    /// A read of state that doesn't belong to any database.
     ReadStore(fn(&Store, &mut Call<'_>) -> Outcome),
     Write(Write),
 }
 
-/// The positions of keys among the arguments behind the name.
+/// Which of the arguments after the command name are keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keys {
-    /// It neither shows nor changes a key.
+    /// The command doesn't reveal or change any key.
     None,
-    /// It names no key, and may show or change any.
+    /// The command takes no keys, but may reveal or change any key.
     Any,
-    /// It shows the keys that match its first argument.
+    /// The command reveals the keys that match its first argument.
     Matching,
-    /// It shows the keys that match its option `MATCH`.
+    /// The command reveals the keys that match its `MATCH` option.
     Scanned,
-    /// Every other argument, from the first one on.
+    /// Every other argument, starting with the first.
     Pairs,
     /// The first N arguments.
     First(usize),
-    /// The argument behind a subcommand.
+    /// The argument after the subcommand.
     Second,
-    /// The first argument, and that of the option `STORE`.
+    /// The first argument, and the value of the `STORE` option.
     Sorted,
     /// All arguments but the last N.
     AllBut(usize),
     /// The argument at this index is the number of keys, which follow it.
     Counted(usize),
-    /// A destination, then as `Counted(1)`.
+    /// A destination key, followed by keys as for `Counted(1)`.
     StoredCounted,
-    /// The first half of the arguments behind `STREAMS`.
+    /// The first half of the arguments after `STREAMS`.
     Streams,
 }
 
 impl Keys {
-    /// The keys among `args`, which lack the `name` of their command.
+    /// Returns the keys in `args`. The command's `name` is passed separately and is not part of
+    /// `args`.
     pub fn among<'a>(self, name: &str, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
         let counted = |at: usize| {
             let count = args.get(at).copied().and_then(parse_integer).unwrap_or(0);
@@ -157,8 +161,8 @@ impl Keys {
     }
 }
 
-/// The position of the timeout of a blocking command. The store never blocks: it replies with nil,
-/// and the front end repeats the command when a key has received elements.
+/// Which argument of a blocking command is its timeout. The store itself never blocks. It replies
+/// with nil, and the front end retries the command once a key receives elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeout {
     /// The first argument, in seconds.
@@ -186,25 +190,25 @@ impl Operation {
         matches!(self.run, Run::Write(_))
     }
 
-    /// The pattern of the keys that it shows without naming them, if there is one. `args` lack the
-    /// name, and satisfy the arity.
+    /// If the command reveals keys without naming them, returns the pattern that they match. `args`
+    /// must exclude the command name and satisfy the arity.
     pub fn pattern_of<'a>(&self, args: &[&'a [u8]]) -> Option<&'a [u8]> {
         match self.keys {
             Keys::Any => Some(b"*"),
             Keys::Matching => Some(args[0]),
-            // With invalid options it shows nothing.
+            // With invalid options, the command reveals nothing.
             Keys::Scanned => scans::Options::parse(args).ok().map(|options| options.pattern),
             _ => None,
         }
     }
 
-    /// The consumer group among the `args` of a command that reads streams.
+    /// Returns the consumer group in the `args` of a command that reads streams.
     pub fn group_of<'a>(&self, args: &[&'a [u8]]) -> Option<&'a [u8]> {
         streams::ReadOptions::parse(self.name, args).ok()?.reader.map(|(group, _)| group)
     }
 
-    /// How long the command blocks, in milliseconds; 0 for ever. `None` if it does not block, or if
-    /// the timeout is invalid.
+    /// How long the command blocks in milliseconds, where 0 means forever. Returns `None` if it
+    /// doesn't block or if the timeout is invalid.
     pub fn timeout_ms(&self, args: &[&[u8]]) -> Option<u64> {
         match self.timeout? {
             Timeout::First => call::timeout_ms(args.first()?).ok(),
@@ -213,7 +217,7 @@ impl Operation {
         }
     }
 
-    /// Prepares a call for `run`, and spends the work for its arguments.
+    /// Prepares a call for `run`, and charges the work for its arguments.
     #[inline]
     pub(crate) fn call(
         &self,
@@ -295,8 +299,8 @@ const fn read(
     other(name, id, arity, of | category::READ, Run::Read(run)).keys(Keys::First(1))
 }
 
-/// A row for a write that a full store still admits. It need not remove anything: `EXPIRE` and
-/// `XREADGROUP` are such rows too.
+/// A row for a write that is allowed even when the store is full. It doesn't have to remove
+/// anything: `EXPIRE` and `XREADGROUP` use this kind of row too.
 const fn remove(
     name: &'static str,
     id: (u8, u16),

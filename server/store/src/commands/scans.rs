@@ -1,9 +1,9 @@
-//! `KEYS`, `SCAN` and `RANDOMKEY`: reads that visit keys which they do not name.
+//! `KEYS`, `SCAN` and `RANDOMKEY`, which read keys without naming them.
 //!
-//! They walk the table in the order of its hashes, which is the same on all replicas. That matters
-//! even for reads: in a pipeline with a write they pass through the log, and every replica must
-//! then compute the same reply and the same work. Keys that have expired and are not removed yet
-//! are visited, but never returned.
+//! These commands walk the table in hash order, which is the same on all replicas. Determinism
+//! matters even though they are reads, because in a pipeline with a write they go through the log,
+//! and every replica must then compute the same reply and the same work. Expired keys that have not
+//! been removed yet are visited but never returned.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use crate::data::collection::Kind;
@@ -14,14 +14,14 @@ use crate::limits::budget::{Budget, SEEK_WORK, TURN_WORK};
 
 /// Keys per step of `SCAN` without `COUNT`, as in Redis.
 const DEFAULT_COUNT: u64 = 10;
-/// Total length of the visited keys after which a step of `SCAN` ends, whatever its `COUNT`.
+/// A `SCAN` step stops once the visited keys add up to this many bytes, regardless of `COUNT`.
 const SCAN_BYTES_MAX: usize = 1 << 20;
-/// A step of `SCAN` covers at most the range of hashes that has this number of keys on average.
+/// A `SCAN` step covers at most a hash range that holds this many keys on average.
 const SCAN_KEYS_MAX: u64 = 100_000;
-/// A cursor of `SCAN` has the leading bits of a hash. Clients that read it as a floating-point
-/// number keep it exact.
+/// A `SCAN` cursor holds only the leading bits of a hash, so it stays exact in clients that parse
+/// it as a floating-point number.
 pub(super) const HASHES_PER_CURSOR: u64 = 1 << 16;
-/// Most entries that `RANDOMKEY` visits to find one that has not expired.
+/// The most entries that `RANDOMKEY` visits while looking for one that has not expired.
 const RANDOM_KEY_TRIES: usize = 100;
 
 /// The arguments of `SCAN`.
@@ -57,7 +57,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// `RANDOMKEY`: the first key at or behind a position that the seed chooses.
+/// `RANDOMKEY` returns the first key at or after a position chosen by the seed.
 pub(super) fn random_key(store: &Database, call: &mut Call<'_>) -> Outcome {
     call.spend(SEEK_WORK)?;
     let position = call.random.below(u64::MAX);
@@ -88,9 +88,9 @@ pub(super) fn keys(store: &Database, call: &mut Call<'_>) -> Outcome {
     put_keys(call, &keys)
 }
 
-/// One step of `SCAN`. The cursor is a position in the order of the keys; 0 starts a scan and, in
-/// the reply, ends it. The order never changes, so a scan returns each lasting key exactly once,
-/// also if it continues at another replica.
+/// Runs one `SCAN` step. The cursor is a position in key order. Cursor 0 starts a scan, and a 0 in
+/// the reply ends it. The order never changes, so a key that exists throughout the scan is returned
+/// exactly once, even if the scan continues on another replica.
 pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
     let options = Options::parse(call.args)?;
     call.spend(SEEK_WORK)?;
@@ -100,8 +100,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
     let width = (u64::MAX / store.table.len().max(1) as u64).saturating_mul(SCAN_KEYS_MAX);
     let last = first.saturating_add(width) | (HASHES_PER_CURSOR - 1);
 
-    // The client continues wherever a step ends. So the step stops after the work of one turn, or
-    // half of its budget, instead of failing at the ceiling.
+    // The client continues from wherever a step stops. Rather than fail at the hard limit, we
+    // therefore stop after `TURN_WORK` or half of the budget.
     let work_left = call.budget.work.saturating_sub(TURN_WORK).max(call.budget.work / 2);
     let mut keys = Vec::new();
     let mut visited = 0;
@@ -115,8 +115,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
             keys.push(entry.key);
         }
 
-        // A cursor cannot point between keys whose hashes have the same leading bits. So a step
-        // that is full still takes the remaining keys with this cursor.
+        // A cursor cannot point between keys whose hashes share the same leading bits, so even a
+        // full step must take all remaining keys at this cursor.
         visited += 1;
         bytes += entry.key.len();
         if visited >= options.count || bytes >= SCAN_BYTES_MAX || budget.work < work_left {
@@ -131,8 +131,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
     put_keys(call, &keys)
 }
 
-/// Passes the entries of a range of hashes to `visit` until it returns `false`, and returns the
-/// hash of that entry. The work depends only on the keys, so it is equal on all replicas.
+/// Calls `visit` on the entries in a hash range until it returns `false`, and returns that entry's
+/// hash. The work depends only on the keys, so it is the same on all replicas.
 fn visit<'a>(
     store: &'a Database,
     first: u64,
@@ -154,9 +154,9 @@ fn matches(store: &Database, entry: Entry<'_>, pattern: &[u8], budget: &mut Budg
     !store.is_past(entry.deadline_ms) && (pattern == b"*" || budget.spend_steps(glob))
 }
 
-/// Appends the keys that a visit has found, unless it was cut off by the ceiling of work.
+/// Appends the keys that a visit found, or fails if the visit ran into the hard limit on work.
 fn put_keys(call: &mut Call<'_>, keys: &[&[u8]]) -> Outcome {
-    // A visit only stops when the budget is spent. This turns that into the error.
+    // When the budget runs out, a visit just stops. This turns that into an error.
     call.spend(0)?;
     call.array(keys.len());
     keys.iter().try_for_each(|key| call.bulk(key))

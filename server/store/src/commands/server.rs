@@ -1,4 +1,4 @@
-//! Commands without a key: flushes, messages, and the known scripts.
+//! Commands that take no key: flushing, publishing, and managing the script cache.
 
 use super::call::{Call, Outcome, SYNTAX, is};
 use crate::data::collection::{Collection, Kind};
@@ -7,7 +7,8 @@ use crate::formats::reply::Token;
 use crate::store::Store;
 use crate::subscriptions::SubscriptionKind;
 
-/// Whether these are valid options of a flush. They have no effect: another thread frees the data.
+/// Whether these are valid options for a flush. They make no difference, because another thread
+/// frees the data either way.
 fn is_flush_mode(options: &[&[u8]]) -> bool {
     match options {
         [] => true,
@@ -40,8 +41,8 @@ pub(super) fn flush(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     call.finish(Token::Ok)
 }
 
-/// `PUBLISH` and `SPUBLISH`. They change no state. The reply is 0 on every replica, and the front
-/// end replaces it by the number of receivers.
+/// `PUBLISH` and `SPUBLISH`, which change no state. The store replies with 0 on every replica, and
+/// the front end replaces that with the number of receivers.
 pub(super) fn publish(store: &mut Store, call: &mut Call<'_>, kind: SubscriptionKind) -> Outcome {
     store.publish(kind, call.args[0], call.args[1]);
     call.count(0)

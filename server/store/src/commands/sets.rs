@@ -1,8 +1,8 @@
-//! The commands that only sets have. `members.rs` has those that they share with other types, such
-//! as `SREM`, and `algebra.rs` the unions, intersections and differences.
+//! Commands that are specific to sets. Those shared with other types, such as `SREM`, are in
+//! `members.rs`. Unions, intersections and differences are in `algebra.rs`.
 //!
-//! A set consists of members with empty values, in the order of their hashes. That order is the
-//! same on all replicas, so `SPOP` removes the same members everywhere from the seed in the log.
+//! A set is stored as members with empty values, sorted by hash. The order is the same on all
+//! replicas and the random seed is in the log, so `SPOP` removes the same members everywhere.
 
 use super::call::{Call, NOT_POSITIVE, Outcome, SYNTAX, at_least};
 use super::members::sample;
@@ -37,7 +37,7 @@ pub(super) fn contains_many(store: &Database, call: &mut Call<'_>) -> Outcome {
 pub(super) fn move_member(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (from, to, member) = (call.args[0], call.args[1], call.args[2]);
     let Some(source) = store.view(from, Set)? else { return call.count(0) };
-    // The type of the destination is checked before the removal, or an error would lose the member.
+    // Check the destination's type before removing the member, or an error would lose it.
     store.view(to, Set)?;
     let is_member = source.find(member).is_some();
     if is_member && from != to {

@@ -1,11 +1,11 @@
 //! `SORT` and `SORT_RO`.
 //!
-//! A sort has two steps: `ordered` orders the elements by their weights (`BY`) and applies `LIMIT`,
-//! and `sorted` replaces each by what its `GET` patterns give. Both copy values, which counts as
-//! temporary memory of the command.
+//! Sorting has two steps. First, `ordered` sorts the elements by their weights (`BY`) and applies
+//! `LIMIT`. Then `sorted` replaces each element with the values of the `GET` patterns. Both steps
+//! copy values, and the copies count towards the command's temporary memory.
 //!
-//! A pattern reads keys that the request does not name. The front end therefore permits a `*` only
-//! to users that may access all keys.
+//! Patterns read keys that the request doesn't name, so the front end only allows a `*` for users
+//! who may access all keys.
 
 use super::call::{Call, Outcome, SYNTAX, WRONG_TYPE, integer, is};
 use crate::data::collection::{Collection, Kind, score_order};
@@ -15,7 +15,7 @@ use crate::data::view::Member;
 use crate::number::parse_double;
 use crate::store::Store;
 
-/// What the temporary copy of an element takes besides its bytes.
+/// The overhead of an element's temporary copy, on top of its bytes.
 const COPY_BYTES: usize = 48;
 
 #[derive(Default)]
@@ -53,9 +53,9 @@ impl<'a> Options<'a> {
     }
 }
 
-/// What a pattern of `BY` or `GET` gives for an element. `#` gives the element itself. Otherwise
-/// the element replaces the first `*` to form a key, and the result is the string of that key or,
-/// with `->field`, a field of its hash. `None` if there is no such value.
+/// Evaluates a `BY` or `GET` pattern for an element. The pattern `#` returns the element itself.
+/// Otherwise, the element is substituted for the first `*` to form a key. The result is that key's
+/// string value or, with `->field`, a field of its hash. Returns `None` if there is no such value.
 fn look_up(
     store: &Database,
     call: &mut Call<'_>,
@@ -81,7 +81,7 @@ fn look_up(
     Ok(value.map(Into::into))
 }
 
-/// The elements in the requested order. Equal ones are in the order of their bytes.
+/// Returns the elements in the requested order. Ties are broken by comparing their bytes.
 fn ordered<'a>(
     store: &Database,
     call: &mut Call<'_>,
@@ -106,8 +106,8 @@ fn ordered<'a>(
             Some(pattern) if !is_constant => look_up(store, call, pattern, name)?,
             _ => call.budget.hold(COPY_BYTES + name.len()).map(|()| Some(name.to_vec()))?,
         };
-        // The sort cannot be interrupted, so the work of comparing long names and weights is
-        // counted in advance.
+        // Sorting cannot be interrupted, so we charge for comparing long names and weights up
+        // front.
         call.spend_visit(8 * (name.len() + weight.as_ref().map_or(0, Vec::len)))?;
         if options.is_alphabetic || is_constant {
             keyed.push((0, weight, name));

@@ -1,8 +1,8 @@
-//! Ranges of sorted sets, by rank, score or name.
+//! Range commands on sorted sets, by rank, score or name.
 //!
-//! This has `ZRANGE` with its older forms, `ZRANGESTORE`, and the commands that count or remove a
-//! range. Each first turns its limits into ranks in the order of scores. So counting
-//! a range, and skipping the offset of `LIMIT`, visit no members.
+//! This module implements `ZRANGE` and its older variants, `ZRANGESTORE`, and the commands that
+//! count or remove a range. Each one first converts its bounds into ranks in score order. As a
+//! result, counting a range or skipping the `LIMIT` offset doesn't have to visit any members.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is, ranks};
 use super::members::{self, Trim};
@@ -15,7 +15,7 @@ use crate::number::parse_double;
 use crate::store::Store;
 use std::ops::Range;
 
-/// What the limits of a range are.
+/// What a range's bounds refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     Rank,
@@ -23,12 +23,12 @@ pub(super) enum By {
     Name,
 }
 
-/// A place between two members.
+/// A boundary between two adjacent members.
 #[derive(Clone, Copy)]
 enum Cut<'a> {
-    /// Before all members with at least this order of the score.
+    /// Just before the members whose `score_order` is at least this value.
     Score(u64),
-    /// Before this name, or behind it if the flag is set.
+    /// Just before this name, or just after it if the flag is set.
     Name(&'a [u8], bool),
 }
 
@@ -38,8 +38,9 @@ impl<'a> Cut<'a> {
             let exclusive = text.strip_prefix(b"(");
             let score = parse_double(exclusive.unwrap_or(text));
             let order = score_order(score.ok_or("ERR min or max is not a float")?);
-            // An inclusive upper limit and an exclusive lower one cut behind the members with this
-            // score. Orders are integers, so that is before the next order.
+            // An inclusive upper bound and an exclusive lower bound both cut after the members with
+            // this score. Score orders are integers, so that is the same as cutting before the next
+            // one.
             return Ok(Cut::Score(order + u64::from(is_upper != exclusive.is_some())));
         }
         match text {
@@ -54,26 +55,28 @@ impl<'a> Cut<'a> {
     fn rank(self, members: View<'_>) -> usize {
         match self {
             Cut::Score(order) => members.rank(order, b""),
-            // Names are sorted only among equal scores. With others, Redis leaves the result open,
-            // but here it must not depend on the shape of the tree: the lowest score counts.
-            Cut::Name(name, is_behind) => {
+            // Names are only sorted among members with equal scores. If the scores differ, Redis
+            // leaves the result unspecified. Ours must not depend on the tree's shape, so we use
+            // the lowest score.
+            Cut::Name(name, is_after) => {
                 let order = members.get(0).map_or(0, |first| score_order(first.score()));
                 let rank = members.rank(order, name);
                 let next = members.get(rank).filter(|it| score_order(it.score()) == order);
-                rank + usize::from(is_behind && next.is_some_and(|it| it.name() == name))
+                rank + usize::from(is_after && next.is_some_and(|it| it.name() == name))
             }
         }
     }
 }
 
-/// The limits of a range.
+/// The bounds of a range.
 enum Limits<'a> {
     Indexes(i64, i64),
     Cuts(Cut<'a>, Cut<'a>),
 }
 
 impl<'a> Limits<'a> {
-    /// In a reversed range, indexes count from the back, and other limits have the upper one first.
+    /// Parses the bounds. In a reversed range, indexes count from the back, and for other kinds of
+    /// bounds the upper one comes first.
     fn parse(by: By, first: &'a [u8], second: &'a [u8], is_reversed: bool) -> Outcome<Self> {
         let (min, max) = if is_reversed { (second, first) } else { (first, second) };
         Ok(match by {
@@ -95,7 +98,7 @@ impl<'a> Limits<'a> {
     }
 }
 
-/// The arguments of `ZRANGE` behind the key.
+/// The arguments of `ZRANGE` after the key.
 struct Query<'a> {
     limits: Limits<'a>,
     is_reversed: bool,
@@ -106,7 +109,8 @@ struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// `form` has the kind of limits and the direction, if the name of the command fixes them.
+    /// Parses the arguments. `form` gives the kind of bounds and the direction, if the command name
+    /// determines them.
     fn parse(args: &[&'a [u8]], form: Option<(By, bool)>, may_have_scores: bool) -> Outcome<Self> {
         let (mut by, mut is_reversed) = form.unzip();
         let (mut with_scores, mut offset, mut count) = (false, 0, -1);
@@ -143,7 +147,8 @@ impl<'a> Query<'a> {
 
     fn ranks(&self, set: View<'_>) -> Range<usize> {
         let all = self.limits.ranks(set);
-        // A negative number stands for all members. As in Redis, such an offset leaves none.
+        // A negative number is treated as all members. As in Redis, a negative offset therefore
+        // skips everything.
         let at_most = |number: i64, max: usize| usize::try_from(number).unwrap_or(max).min(max);
         let skipped = at_most(self.offset, all.len());
         let count = at_most(self.count, all.len() - skipped);

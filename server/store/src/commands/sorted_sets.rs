@@ -1,8 +1,9 @@
-//! Sorted sets: adding, scores, ranks and pops.
+//! Sorted set commands for adding members, reading scores and ranks, and popping. Range commands
+//! are in `sorted_ranges.rs`.
 //!
-//! A large sorted set has each member in two trees, one ordered by name hash and one by score
-//! (`data/collection.rs`). That is why a pop counts two changes for each member. Ranges are in
-//! `sorted_ranges.rs`. As for lists, the blocking pops make one attempt, and the front end waits.
+//! A large sorted set keeps each member in two trees, one ordered by the name's hash and one by
+//! score (see `data/collection.rs`). That is why a pop is charged two changes per member. As with
+//! lists, blocking pops make a single attempt and leave the waiting to the front end.
 
 use super::call::{
     Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, end_ranks, is, parse_pop_many, timeout_ms,
@@ -58,7 +59,8 @@ impl AddOptions {
         }
     }
 
-    /// The next score of a member, unless an option prevents it. A sum may be NaN.
+    /// Returns a member's new score, or `None` if an option prevents the update. An increment may
+    /// produce NaN.
     fn next_score(&self, old: Option<f64>, score: f64) -> Option<f64> {
         let Some(old) = old else { return (!self.only_existing).then_some(score) };
         let new = if self.increments { old + score } else { score };
@@ -68,7 +70,7 @@ impl AddOptions {
     }
 }
 
-/// `ZADD`, and `ZINCRBY`, which `increments`.
+/// `ZADD`, or `ZINCRBY` if `increments` is set.
 pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> Outcome {
     let mut options = AddOptions { increments, ..AddOptions::default() };
     let mut rest = &call.args[1..];
@@ -78,7 +80,7 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> O
     let scores: Option<Vec<f64>> = pairs.iter().map(|[score, _]| parse_double(score)).collect();
     let scores = scores.ok_or("ERR value is not a valid float")?;
 
-    // The reply to an increment precedes the change, since it can fail.
+    // Writing the reply to an increment can fail, so do it before making the change.
     if options.increments {
         let set = store.view(call.key(), SortedSet)?;
         let old = set.and_then(|set| set.find(pairs[0][1]).map(Member::score));
@@ -136,8 +138,9 @@ pub(super) fn rank(store: &Database, call: &mut Call<'_>, is_reversed: bool) -> 
     call.finish(rank.map_or(Token::Nil, |rank| Token::Int(rank as i64)))
 }
 
-/// Pops up to `count` members, and appends each with its score. Every command nests this reply
-/// differently: `header` gives the token before all members, and `each` the one before each.
+/// Pops up to `count` members and appends each with its score. Each command nests this reply
+/// differently, so `header` supplies the token that precedes all members, and `each` the token that
+/// precedes each member.
 fn pop_into_reply(
     store: &mut Store,
     call: &mut Call<'_>,

@@ -1,7 +1,7 @@
-//! `XPENDING` and `XINFO`: reports about a stream and its consumer groups (`data/groups.rs`).
+//! `XPENDING` and `XINFO`, which report on a stream and its consumer groups (see `data/groups.rs`).
 //!
-//! They change nothing. The names and the order of their fields are those of Redis 7.0. A map
-//! states its number of fields first, so that number includes the fields which helpers append.
+//! Both are read-only. Their field names and order match Redis 7.0. A map reply starts with its
+//! field count, so each count in this file has to include the fields that helper functions append.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::consumers::{no_group, open};
@@ -139,7 +139,7 @@ fn put_groups(call: &mut Call<'_>, stream: &Collection) -> Outcome {
 /// The first seven fields of `XINFO STREAM`.
 fn put_counters(call: &mut Call<'_>, stream: &Collection) -> Outcome {
     call.field("length", Some(stream.len() as u64))?;
-    // Clients expect these two. There is no radix tree.
+    // Clients expect these two fields, although we have no radix tree.
     call.field("radix-tree-keys", Some(0))?;
     call.field("radix-tree-nodes", Some(0))?;
     put_id_field(call, "last-generated-id", stream.last_id)?;

@@ -1,9 +1,10 @@
-//! The commands on the entries of streams, such as `XADD`, `XRANGE`, `XTRIM` and `XREAD`. Those on
-//! consumer groups (`consumers.rs`, `claims.rs`) use the IDs and replies of this file.
+//! Commands on stream entries, such as `XADD`, `XRANGE`, `XTRIM` and `XREAD`. The consumer group
+//! commands (`consumers.rs`, `claims.rs`) reuse this file's ID parsing and reply helpers.
 //!
-//! A new entry has a higher ID than the stream's `last_id`, so appending keeps the tree sorted. An
-//! automatic ID comes from the replicated time, and is the same on all replicas. Unlike other
-//! collections, a stream remains when it is empty, with its last ID and its groups.
+//! A new entry always has a higher ID than the stream's `last_id`, so appending keeps the tree
+//! sorted. Automatic IDs are derived from replicated time, so they are the same on all replicas.
+//! Unlike other collections, a stream is not deleted when it becomes empty, and keeps its last ID
+//! and its groups.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::members::Trim;
@@ -20,16 +21,16 @@ const INVALID_ID: &str = "ERR Invalid stream ID specified as stream command argu
 const TOO_SMALL: &str =
     "ERR The ID specified in XADD is equal or smaller than the target stream top item";
 pub(super) const ID_MAX: StreamId = (u64::MAX, u64::MAX);
-/// What an entry takes in a reply besides its fields and values: its ID, and headers.
+/// The reply overhead per entry on top of its fields and values, for the ID and headers.
 const ENTRY_REPLY_BYTES: usize = 48;
-/// Most entries that a trim with `~` removes without `LIMIT`, as in Redis.
+/// The most entries that a `~` trim removes if no `LIMIT` is given, as in Redis.
 const APPROXIMATE_LIMIT: usize = 10_000;
 
 fn number(text: &[u8]) -> Outcome<u64> {
     Ok(std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(INVALID_ID)?)
 }
 
-/// `time-sequence`, or a time alone, which has the given sequence number.
+/// Parses `time-sequence`. If only the time is given, `sequence` is used as the sequence number.
 pub(super) fn parse_id(text: &[u8], sequence: u64) -> Outcome<StreamId> {
     match text.iter().position(|byte| *byte == b'-') {
         Some(at) => Ok((number(&text[..at])?, number(&text[at + 1..])?)),
@@ -37,13 +38,13 @@ pub(super) fn parse_id(text: &[u8], sequence: u64) -> Outcome<StreamId> {
     }
 }
 
-/// The ID that is `by` after this one, or `None` beyond the lowest or the highest ID.
+/// Adds `by` to an ID. Returns `None` if the result is out of range.
 pub(super) fn step((time, sequence): StreamId, by: i128) -> Option<StreamId> {
     let id = (u128::from(time) << 64 | u128::from(sequence)).checked_add_signed(by)?;
     Some(((id >> 64) as u64, id as u64))
 }
 
-/// An inclusive limit of `XRANGE`.
+/// Parses an `XRANGE` bound and converts it into an inclusive one.
 pub(super) fn parse_limit(text: &[u8], is_upper: bool) -> Outcome<StreamId> {
     let sequence = if is_upper { u64::MAX } else { 0 };
     match text {
@@ -82,9 +83,9 @@ pub(super) fn put_entries(
     entries.try_for_each(|entry| put_entry(call, entry))
 }
 
-/// How many of these entries a reader gets from one of `shares` streams: at most `count`, and at
-/// least one. All streams together take about a quarter of the longest reply, so that the reply
-/// also fits the effects of a script.
+/// How many of these entries to return from one of `shares` streams. The result is at least one and
+/// at most `count`. All streams together use about a quarter of the maximum reply size, so that the
+/// reply also fits into a script's effects.
 pub(super) fn fitting(
     call: &Call<'_>,
     stream: &Collection,
@@ -185,7 +186,7 @@ impl TrimOptions {
         Ok(())
     }
 
-    /// The number of entries to remove, after one with the ID `added` was appended.
+    /// How many entries to remove once an entry with the ID `added` has been appended.
     fn excess(&self, stream: Option<&Collection>, added: Option<StreamId>) -> usize {
         let len = stream.map_or(0, Collection::len) + usize::from(added.is_some());
         let excess = match self.id_min {
@@ -201,7 +202,7 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let mut rest = &call.args[1..];
     let options = TrimOptions::take(&mut rest, true)?;
     let [id, fields @ ..] = rest else { return call.wrong_arity() };
-    // The time and the sequence number, as far as the client gives them.
+    // The time and the sequence number, if the client specified them.
     let wanted = match (*id, id.strip_suffix(b"-*")) {
         (b"*", _) => (None, None),
         (_, Some(time)) => (Some(number(time)?), None),
@@ -230,8 +231,8 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         return Err(TOO_SMALL.into());
     }
 
-    // The trim is planned and its work counted before the entry is added, since nothing may fail
-    // after the first change.
+    // Plan the trim and charge for it before adding the entry, because nothing may fail after the
+    // first change.
     let excess = options.excess(stream, Some(id));
     let trim = Trim::removing(0..excess, stream.map_or(0, Collection::len) + 1);
     call.spend_changes(trim.changes())?;
@@ -410,8 +411,9 @@ pub(super) fn read(store: &Database, call: &mut Call<'_>) -> Outcome {
     for (key, id) in options.keys.iter().zip(options.ids) {
         let stream = store.collection(key, Stream)?;
         let after = match *id {
-            // No entry is newer than the newest one. For a read that blocks, the front end has
-            // replaced `$` by the last ID at its start (`Command::LastIds`).
+            // `$` never matches an existing entry. For a blocking read, the front end has already
+            // replaced `$` with the last ID at the time the command started (see
+            // `Command::LastIds`).
             b"$" => ID_MAX,
             b">" => {
                 let text = "ERR The > ID can be specified only when calling XREADGROUP using the \

@@ -1,11 +1,11 @@
-//! Strings and counters.
+//! String and counter commands.
 //!
-//! A counter is a string in decimal, which each increment parses again. A command that replaces a
-//! value, such as `SET`, drops the deadline of the key. One that changes it, such as `INCR` or
-//! `APPEND`, keeps the deadline.
+//! A counter is just a decimal string, which is parsed again on every increment. Commands that
+//! replace a value, such as `SET`, clear the key's deadline. Commands that modify a value, such as
+//! `INCR` or `APPEND`, keep it.
 //!
-//! A command that returns the old value appends it before its change. If the key has another type
-//! or the reply is too long, the command then has no effect.
+//! A command that returns the old value writes its reply before making any change. That way it has
+//! no effect if the key has the wrong type or the reply is too long.
 
 use super::call::{Call, NOT_AN_INTEGER, Outcome, SYNTAX, TOO_LONG, integer, is};
 use crate::data::database::Database;
@@ -19,7 +19,7 @@ use std::io::Write as _;
 /// The longest `i64` in decimal, with its sign.
 const INTEGER_BYTES_MAX: usize = 20;
 
-/// The unit of a duration or of a time, as its number of milliseconds.
+/// A time unit. The discriminant is its length in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     Seconds = 1_000,
@@ -51,15 +51,16 @@ fn invalid_expiry(call: &Call<'_>) -> String {
 enum Expiry<'a> {
     /// Without an option.
     Default,
-    /// `KEEPTTL` of `SET`, or `PERSIST` of `GETEX`: the opposite of the command's default.
+    /// `KEEPTTL` for `SET`, or `PERSIST` for `GETEX`. Each does the opposite of its command's
+    /// default.
     Opposite,
     /// `EX`, `PX`, `EXAT` or `PXAT`. As in Redis, its value is parsed after all options.
     After(&'a [u8], Unit, Origin),
 }
 
 impl<'a> Expiry<'a> {
-    /// Adds the option `word`. The same option may be repeated, and its last value counts. Two
-    /// different ones are a syntax error.
+    /// Adds the option `word`. If the same option is repeated, the last value wins. Combining two
+    /// different options is a syntax error.
     fn with(
         self,
         word: &[u8],
@@ -104,7 +105,7 @@ enum Condition<'a> {
     Equals(&'a [u8]),
 }
 
-/// Sets a value and a deadline: 0 for none, `None` to keep the present one.
+/// Sets a value and a deadline. Pass 0 for no deadline, or `None` to keep the current one.
 #[inline]
 fn assign(store: &mut Store, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
     match deadline_ms {
@@ -309,8 +310,9 @@ pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome
 
 /// `APPEND key value`.
 ///
-/// A new value is an argument, which the front end limits. The bytes of arguments need no room and
-/// no work here: `limits/room.rs` allows for them, and the length of a log entry bounds them.
+/// A new value comes straight from an argument, whose size the front end limits. Argument bytes
+/// don't have to be charged as headroom or work here, because `limits/headroom.rs` already allows
+/// for them and the size of a log entry bounds them.
 pub(super) fn append(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let key = call.key();
     let tail = call.args[1];
@@ -339,7 +341,8 @@ pub(super) fn set_range(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
     let end = offset.checked_add(part.len()).filter(|end| *end <= store.limits.max_value_bytes);
     let end = end.ok_or(TOO_LONG)?;
-    // The zeros before the offset are data that the request does not contain.
+    // The zero padding before the offset doesn't come from the request, so we have to reserve
+    // headroom for it.
     let gap = offset.saturating_sub(old_length);
     call.reserve(gap)?;
     call.spend_visit(gap)?;

@@ -1,8 +1,8 @@
-//! The table of all Redis commands that reach the store.
+//! The table of all Redis commands that the store implements.
 //!
-//! A row has the name, then **the code in the log and the protocol version that introduced it**,
-//! the arity, the ACL categories, and the function. The order of the rows means nothing. Never
-//! change or reuse a code; `formats/command.rs` explains the versions.
+//! Each row has the command's name, then **its code in the log and the protocol version that
+//! introduced it**, followed by its arity, ACL categories and function. The order of the rows
+//! doesn't matter. Never change or reuse a code. See `formats/command.rs` for how versions work.
 
 use super::algebra::Algebra::{Difference, Intersection, Union};
 use super::category::*;
@@ -17,8 +17,9 @@ const ALL: Keys = Keys::AllBut(0);
 const TWO: Keys = Keys::First(2);
 const COUNTED: Keys = Keys::Counted(0);
 
-/// All Redis commands that reach the store. `read` only reads, `add` exists to add data, and
-/// `remove` is any other write. Each has one key, its first argument, unless it states others.
+/// All Redis commands that the store implements. `read` rows are read-only, `add` rows are writes
+/// whose purpose is to add data, and `remove` rows are all other writes. Unless a row says
+/// otherwise, the command's only key is its first argument.
 #[rustfmt::skip]
 pub static OPERATIONS: &[Operation] = &[
     add("append", (32, 1), 3, STRING | FAST, strings::append),

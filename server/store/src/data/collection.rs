@@ -1,4 +1,5 @@
-//! Hashes, lists, sets, sorted sets and streams, as trees of [`Element`]s.
+//! Stores hashes, lists, sets, sorted sets and streams as trees of [`Element`]s. Each type uses an
+//! element's three parts as follows:
 //!
 //! | kind | order | name | value |
 //! | --- | --- | --- | --- |
@@ -8,9 +9,9 @@
 //! | list | 0 | element | |
 //! | stream | time of the ID | sequence number of the ID | fields and values, as frames |
 //!
-//! The order of hashes gives `HSCAN` and its relatives a cursor that is valid on every replica.
-//! Unlike that of the table, this hash function needs no secret key: a tree orders equal hashes by
-//! name, so a client that chooses colliding names still gets searches in O(log n).
+//! Sorting by hash gives `HSCAN` and similar commands a cursor that is valid on every replica.
+//! Unlike the table's hash function, this one needs no secret key. A tree breaks ties between equal
+//! hashes by name, so searches stay O(log n) even if a client picks colliding names.
 //!
 //! Small collections are stored in a compact encoding instead (`packed.rs`). Commands use `View`
 //! and `Editor`, which work on both.
@@ -22,12 +23,13 @@ use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 use std::ops::Range;
 
-/// What an element counts for besides its bytes: its place in a leaf, and its allocation.
+/// The per-element overhead that we count on top of its bytes, for its leaf slot and its
+/// allocation.
 pub(crate) const ELEMENT_OVERHEAD_BYTES: usize = 64;
-/// What a collection counts for besides its elements.
+/// The per-collection overhead that we count on top of its elements.
 const OVERHEAD_BYTES: usize = 256;
 
-/// The type of a key. The numbers are part of the formats of checkpoints and commands.
+/// The type of a key. The numeric values are part of the checkpoint and command formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the types of Redis")]
 pub enum Kind {
@@ -56,7 +58,7 @@ pub(crate) type Pair<'a> = [&'a [u8]; 2];
 /// The ID of a stream entry: milliseconds, and a sequence number.
 pub(crate) type StreamId = (u64, u64);
 
-/// The value of a key that is no string. A clone shares the elements.
+/// The value of a key that is not a string. Clones share their elements.
 #[derive(Clone, Debug)]
 pub struct Collection {
     pub(crate) kind: Kind,
@@ -65,7 +67,7 @@ pub struct Collection {
     ranked: Tree,
     /// The consumer groups of a stream (`groups.rs`).
     groups: Tree,
-    /// What the elements count for, and the records of the groups.
+    /// The accounted size of the elements and the consumer group records.
     element_bytes: usize,
     group_bytes: usize,
     /// The highest ID that a stream has ever had.
@@ -101,7 +103,7 @@ impl Collection {
         }
     }
 
-    /// The numbers that a stream has besides its elements.
+    /// A stream's metadata counters.
     pub(crate) fn counters(&self) -> [u64; 5] {
         [self.last_id.0, self.last_id.1, self.deleted_id.0, self.deleted_id.1, self.added]
     }
@@ -111,8 +113,9 @@ impl Collection {
         self.kind
     }
 
-    /// Each element as a list of texts: field and value; member and score; the ID of a stream entry
-    /// with its fields and values; or the element alone.
+    /// Exports each element as a list of byte strings. That is a field and value for a hash, a
+    /// member and score for a sorted set, the ID followed by fields and values for a stream, and
+    /// just the element otherwise.
     pub fn export(&self) -> impl Iterator<Item = Vec<Vec<u8>>> {
         self.elements.iter().map(|element| match self.kind {
             Kind::Hash => vec![element.name().into(), element.value().into()],
@@ -144,7 +147,7 @@ impl Collection {
         self.elements.len()
     }
 
-    /// What the collection counts for in [`crate::Store::memory_bytes`].
+    /// The collection's contribution to [`crate::Store::memory_bytes`].
     pub(crate) fn bytes(&self) -> usize {
         OVERHEAD_BYTES + self.element_bytes + self.group_bytes
     }
@@ -153,7 +156,7 @@ impl Collection {
         &self.elements
     }
 
-    /// The elements in the order that commands rank them: by score for a sorted set.
+    /// The elements in rank order, which for a sorted set means by score.
     pub(crate) fn by_rank(&self) -> &Tree {
         if self.kind == Kind::SortedSet { &self.ranked } else { &self.elements }
     }
@@ -232,7 +235,8 @@ impl Collection {
     /// Removes these ranks of [`Collection::by_rank`].
     pub(crate) fn remove_range(&mut self, ranks: Range<usize>) {
         for rank in ranks.rev() {
-            // Only a sorted set has this tree. Its ranks are not those that `remove_at` takes.
+            // Only sorted sets have this tree. Its ranks differ from the ones that `remove_at`
+            // expects.
             if let Some(member) = self.ranked.get(rank).cloned() {
                 self.remove(member.name());
             } else {
@@ -241,7 +245,8 @@ impl Collection {
         }
     }
 
-    /// This collection with only these ascending ranges of [`Collection::by_rank`].
+    /// Returns a copy that keeps only these ranges of [`Collection::by_rank`]. The ranges must be
+    /// ascending.
     pub(crate) fn with_ranges(&self, ranges: &[Range<usize>]) -> Self {
         let mut rest = Self {
             elements: Tree::default(),
@@ -260,13 +265,15 @@ impl Collection {
         rest
     }
 
-    /// Appends an element of a checkpoint. Returns `false` if it cannot belong there.
+    /// Appends an element read from a checkpoint. Returns `false` if it is not valid at that
+    /// position.
     pub(crate) fn restore(&mut self, element: Element) -> bool {
         let is_hashed = !matches!(self.kind, Kind::List | Kind::Stream);
         (!is_hashed || element.order == hash(element.name())) && self.push(element)
     }
 
-    /// Appends an element whose order is correct. Returns `false` if it cannot belong there.
+    /// Appends an element whose `order` is already correct. Returns `false` if it is not valid at
+    /// that position.
     fn push(&mut self, element: Element) -> bool {
         let (name, value) = (element.name(), element.value());
         let last = self.len().checked_sub(1).and_then(|rank| self.elements.get(rank));
@@ -303,10 +310,10 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Maps a score to an integer that sorts as the scores do. `score_of` is the reverse.
+/// Maps a score to an integer that sorts in the same order. `score_of` is the inverse.
 ///
-/// The bits of a float sort by its magnitude. So those of a negative score are inverted, and a
-/// positive one gets the highest bit. Adding 0.0 first turns -0 into 0.
+/// A float's bits sort by magnitude, so we invert all bits of a negative score and set the top bit
+/// of a positive one. Adding 0.0 first turns -0 into 0.
 pub(crate) fn score_order(score: f64) -> u64 {
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
@@ -325,7 +332,7 @@ pub(crate) fn decode_score(value: &[u8]) -> f64 {
 
 /// The ID of a stream entry.
 pub(crate) fn id_of(entry: &Element) -> StreamId {
-    // The name is big endian, so that the order of its bytes is that of the sequence numbers.
+    // The name is big endian, so that sorting by bytes also sorts by sequence number.
     (entry.order, number(entry.name()).swap_bytes())
 }
 
@@ -336,7 +343,7 @@ pub(crate) fn fields_of(entry: &Element) -> impl Iterator<Item = &[u8]> {
 
 /// A stream entry with these fields and values.
 pub(crate) fn stream_entry<'a>(id: StreamId, texts: impl Iterator<Item = &'a [u8]>) -> Element {
-    // Most entries fit, and each growth would copy them.
+    // Large enough for most entries, which avoids reallocating.
     let mut packed = BytesMut::with_capacity(256);
     texts.for_each(|text| put_bytes(&mut packed, text));
     Element::new(id.0, &id.1.to_be_bytes(), &packed)

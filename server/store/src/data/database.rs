@@ -1,8 +1,9 @@
-//! One numbered database: its keys, and how commands find them.
+//! A single numbered database, and the key lookups that commands use.
 //!
-//! A key that has expired can remain in the table for a while, since each step of time removes only
-//! a bounded number. The lookups here treat it as absent, so commands use them instead of the
-//! table. Changes go through `Store`, which keeps the deadlines and the size in step with it.
+//! An expired key can stay in the table for a while, because each advance of time only removes a
+//! limited number of keys. The lookups in this module treat such keys as missing, so commands
+//! should use them instead of reading the table directly. All changes go through `Store`, which
+//! keeps the deadline index and the size in sync with the table.
 
 use crate::commands::{Outcome, WRONG_TYPE};
 use crate::data::collection::{Collection, Kind};
@@ -12,7 +13,7 @@ use crate::data::table::Table;
 use crate::data::view::View;
 use std::borrow::Cow;
 
-/// The number of databases, as by default in Redis.
+/// The number of databases, which matches Redis' default.
 pub const DATABASES: u8 = 16;
 
 /// The keys of one database.
@@ -28,13 +29,13 @@ pub struct Database {
 /// A key as [`Database::items`] exports it.
 #[derive(Debug)]
 pub struct Item<'a> {
-    /// The name.
+    /// The key's name.
     pub key: &'a [u8],
     /// The value of a string. Empty for a collection.
     pub string: &'a [u8],
     /// The value, unless it is a string.
     pub collection: Option<Cow<'a, Collection>>,
-    /// Milliseconds since the Unix epoch; 0 for none.
+    /// The expiry time in milliseconds since the Unix epoch, or 0 for none.
     pub deadline_ms: u64,
 }
 
@@ -43,18 +44,18 @@ impl Database {
         Self { table, deadlines: Deadlines::default(), memory_bytes: 0, time_ms }
     }
 
-    /// A database without keys, with the hash function and the time of this one.
+    /// Returns an empty database with the same hash function and time as this one.
     pub(crate) fn emptied(&self) -> Self {
         Self::new(Table::new(self.table.hash_key()), self.time_ms)
     }
 
-    /// The number of keys, with those that have expired and are not removed yet, and the number of
-    /// those with a deadline.
+    /// Returns the number of keys and how many of them have a deadline. This includes expired keys
+    /// that have not been removed yet.
     pub fn counts(&self) -> (usize, usize) {
         (self.table.len(), self.deadlines.len())
     }
 
-    /// All keys that have not expired, in the order of their hashes.
+    /// Iterates over all unexpired keys in hash order.
     pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
         let entries = self.table.range(0, u64::MAX).map(|(_, entry)| entry);
         entries.filter(|entry| !self.is_past(entry.deadline_ms)).map(|entry| Item {
@@ -75,7 +76,7 @@ impl Database {
         self.entry(key)?.string()
     }
 
-    /// The value of a key; `None` if the key is absent. Fails if it is no string.
+    /// Returns a key's value, or `None` if the key is missing. Fails if it is not a string.
     #[inline]
     pub(crate) fn string(&self, key: &[u8]) -> Outcome<Option<&[u8]>> {
         self.entry(key).map(|entry| entry.string().ok_or(WRONG_TYPE.into())).transpose()

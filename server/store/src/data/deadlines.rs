@@ -1,17 +1,20 @@
-//! The deadlines of keys, earliest first.
+//! An index of key deadlines (expiry times), earliest first.
 //!
 //! # Why keys expire by replicated time
 //!
-//! A key must expire at the same slot on every replica, or the states diverge. Expiry therefore
-//! depends only on the log, and reads ignore the local clock. The leader stamps each batch with a
-//! time in milliseconds that never decreases (`docs/decisions/0028-time-follows-a-majority.md`).
-//! Before the commands of a batch run, every key whose deadline the stamp has reached expires. If a
-//! deadline passes without a command, the leader proposes an empty batch, a *tick*.
+//! A key must expire at the same slot on every replica, or their states would diverge. Expiry
+//! therefore depends only on the log, and reads ignore the local clock. The leader stamps each
+//! batch with a time in milliseconds that never decreases (see
+//! `docs/internals/decisions/0028-replicated-time.md`). Before a batch's commands run, every key
+//! whose deadline is at or before that timestamp expires. If a deadline passes while there are no
+//! commands, the leader proposes an empty batch, called a tick.
 //!
-//! The cost is that a key stays readable until the next batch or tick is applied, about one commit
-//! after its deadline. Each tick takes a slot, and nothing expires while there is no leader.
+//! The downside is that a key stays readable until the next batch or tick is applied, which is
+//! about one commit latency after its deadline. Each tick also uses a slot, and nothing expires
+//! while there is no leader.
 //!
-//! Each step of time removes a bounded number of expired keys from memory (`Store::advance`).
+//! Each advance of time removes a limited number of expired keys from memory (see
+//! `Store::advance`).
 
 use std::collections::BTreeMap;
 
@@ -56,7 +59,7 @@ impl Deadlines {
 }
 
 impl From<Vec<(u64, u64)>> for Deadlines {
-    /// The index of these deadlines with the hashes of their keys.
+    /// Builds the index from pairs of deadline and key hash.
     fn from(mut deadlines: Vec<(u64, u64)>) -> Self {
         deadlines.sort_unstable();
         let equal = deadlines.chunk_by(|one, next| one == next);

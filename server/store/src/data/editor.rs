@@ -1,7 +1,7 @@
 //! Write access to a collection in either encoding, and the rules for switching between them.
 //!
-//! A packed collection becomes a tree when it exceeds the thresholds in `packed.rs`. A tree is
-//! packed again once it is well below them, so a queue that hovers around a threshold is not
+//! A packed collection becomes a tree when it exceeds the thresholds in `packed.rs`. A tree is only
+//! packed again once it is well below them, so that a queue that hovers around a threshold is not
 //! converted on every push and pop. The encoding therefore depends on a key's history. It is part
 //! of the replicated state, and checkpoints and rollbacks preserve it.
 
@@ -13,15 +13,16 @@ use crate::data::view::View;
 use crate::limits::budget::{CHANGE_WORK, PACK_WORK, PACKED_BYTES_PER_WORK};
 use std::ops::Range;
 
-/// Each change copies a packed collection. After this many, a bulk command continues on a tree.
+/// Every change copies a packed collection, so after this many changes a bulk command switches to a
+/// tree.
 const COPIES_MAX: usize = 64;
 
 enum State<'a> {
     /// A packed or absent collection that has not changed yet.
     Unchanged(Packed<'a>),
-    /// A changed copy of it.
+    /// A modified copy of the packed collection.
     Packed(Vec<u8>),
-    /// A tree that was built from it.
+    /// A tree that was built from the packed collection.
     Unpacked(Collection),
     /// A tree in the table, which is changed in place.
     Stored(&'a mut Collection),
@@ -37,7 +38,7 @@ pub(crate) struct Edit {
     pub(crate) work: u64,
 }
 
-/// Applies one command's changes to a collection. Ranks are those of [`View`].
+/// Applies one command's changes to a collection. Ranks mean the same as in [`View`].
 pub(crate) struct Editor<'a> {
     state: State<'a>,
     copies: usize,
@@ -93,7 +94,8 @@ impl<'a> Editor<'a> {
         }
     }
 
-    /// The packed collection, unless a change that adds this many bytes should use the tree.
+    /// Returns the packed collection, or `None` if a change that adds `added_bytes` should use the
+    /// tree instead.
     #[inline]
     fn packed(&self, added_bytes: usize) -> Option<Packed<'_>> {
         let View::Packed(packed) = self.view() else { return None };
@@ -182,7 +184,7 @@ impl<'a> Editor<'a> {
             State::Unchanged(packed) => (Some(Value::Packed(packed.splice(0..0, None).into())), 0),
             State::Packed(bytes) => (Some(Value::Packed(bytes.into())), self.work),
             State::Unpacked(tree) => (Some(tree.into()), self.work + pack_work),
-            // After a large trim, an attempt to pack costs less than the trim did.
+            // After a large trim, trying to pack is cheaper than the trim itself was.
             State::Stored(tree) if tree.len() < old_len / 2 || packed::fits_with_margin(tree) => {
                 (packed::pack(tree).map(|bytes| Value::Packed(bytes.into())), pack_work)
             }

@@ -1,21 +1,23 @@
-//! The consumer groups of a stream, as records in one sorted tree.
+//! Stores a stream's consumer groups as records in a single sorted tree.
 //!
-//! Each group has a number, from 1. The order of a record is four times that number, plus its type.
-//! So every list is a range of the tree, and its length a difference of ranks.
+//! Groups are numbered starting at 1. A record's `order` is four times its group's number `n`, plus
+//! the record type. This makes every list a contiguous range in the tree, so its length is just the
+//! difference between two ranks.
 //!
 //! | order | name | value |
 //! | --- | --- | --- |
 //! | 0 | group | its number |
 //! | 4n | | last delivered ID; entries read |
 //! | 4n + 1 | consumer | when it was last seen |
-//! | 4n + 2 | ID of a pending entry | time of the delivery; number of deliveries; consumer |
+//! | 4n + 2 | ID of a pending entry | delivery time; delivery count; consumer |
 //! | 4n + 3 | length of the consumer's name; consumer; ID of a pending entry | |
 //!
-//! A pending entry has two records, which are added and removed together: one in the list of its
-//! group, and one in that of its consumer.
+//! Each pending entry has two records, one in its group's list and one in its consumer's list. They
+//! are always added and removed together.
 //!
-//! Numbers have eight bytes, big endian, so that IDs sort as their bytes do. A restore does not
-//! validate records. Missing bytes therefore read as 0, and a damaged record causes no panic.
+//! Numbers are stored as eight big-endian bytes, so that sorting by bytes also sorts by ID. Records
+//! are not validated on restore. Missing bytes read as 0, so that a corrupt record cannot cause a
+//! panic.
 
 use crate::data::collection::{Collection, StreamId, id_of};
 use crate::data::tree::Element;
@@ -34,7 +36,7 @@ pub(crate) struct Group {
     base: u64,
     /// The newest ID that it has delivered.
     pub(crate) last_id: StreamId,
-    /// The number of entries up to `last_id` that the stream has ever had, if that is known.
+    /// How many entries were ever added to the stream up to `last_id`, if known.
     pub(crate) read: Option<u64>,
 }
 
@@ -57,8 +59,9 @@ fn decode<const N: usize>(bytes: &[u8]) -> [u64; N] {
     std::array::from_fn(|index| words.get(index).map_or(0, |word| u64::from_be_bytes(*word)))
 }
 
-/// The name of the record of a pending entry: in the list of a consumer, or in that of the group.
-/// The length in front keeps the lists of two consumers apart if one name is a prefix of the other.
+/// Builds the record name for a pending entry in a consumer's list, or in the group's list if
+/// `consumer` is `None`. The length prefix keeps two consumers' lists apart when one name is a
+/// prefix of the other.
 fn pending_name(consumer: Option<&[u8]>, id: StreamId) -> Vec<u8> {
     let id = encode(id.into());
     let Some(consumer) = consumer else { return id };
@@ -100,7 +103,7 @@ impl Collection {
         Group { base, last_id: (time, sequence), read: Some(read).filter(|it| *it != u64::MAX) }
     }
 
-    /// The number of groups, and each one with its name, sorted.
+    /// Returns the number of groups, and an iterator over their names and states, sorted by name.
     pub(crate) fn all_groups(&self) -> (usize, impl Iterator<Item = (&[u8], Group)>) {
         let ranks = self.record_ranks(0, 0);
         let records = self.groups().range(ranks.clone(), false);
@@ -138,7 +141,8 @@ impl Collection {
         self.record(group.base + CONSUMER, name).is_some()
     }
 
-    /// The number of consumers, and each name with the time of its last read or claim, sorted.
+    /// Returns the number of consumers, and an iterator over their names and the time each last
+    /// read or claimed, sorted by name.
     pub(crate) fn consumers(&self, group: Group) -> (usize, impl Iterator<Item = (&[u8], u64)>) {
         let ranks = self.record_ranks(group.base + CONSUMER, group.base + CONSUMER);
         let records = self.groups().range(ranks.clone(), false);
@@ -180,7 +184,8 @@ impl Collection {
         self.pending_ranks(group, consumer, (0, 0)).len()
     }
 
-    /// The pending entries of a group or of one of its consumers, from an ID on.
+    /// Iterates over the pending entries of a group or of one of its consumers, starting at the
+    /// given ID.
     pub(crate) fn pending_from<'a>(
         &'a self,
         group: Group,
@@ -209,7 +214,7 @@ impl Collection {
         self.put_record(Element::new(group.base + OWNED, &pending_name(Some(consumer), id), b""));
     }
 
-    /// Returns whether the entry was pending.
+    /// Removes a pending entry, and returns whether it existed.
     pub(crate) fn remove_pending(&mut self, group: Group, id: StreamId) -> bool {
         let Some(record) = self.take_record(group.base + PENDING, &pending_name(None, id)) else {
             return false;
@@ -224,13 +229,14 @@ impl Collection {
         self.elements().get(0).map_or((0, 0), id_of)
     }
 
-    /// Whether `XDEL` may have removed an entry at or behind `id`, and behind the oldest entry.
+    /// Whether `XDEL` may have removed an entry that is at or after `id`, and after the oldest
+    /// entry.
     fn has_gap_from(&self, id: StreamId) -> bool {
         self.len() > 0 && self.deleted_id >= self.first_id().max(id)
     }
 
-    /// The number of entries up to `id` that the stream has ever had, where that follows from its
-    /// ends. The cases are those in which Redis 7.0 reports it.
+    /// How many entries were ever added to the stream up to `id`, if that can be derived from the
+    /// stream's first and last entries. We return a value in the same cases as Redis 7.0.
     pub(crate) fn position_of(&self, id: StreamId) -> Option<u64> {
         if self.added == 0 || id == self.last_id || (self.len() == 0 && id < self.last_id) {
             return Some(self.added);
@@ -240,7 +246,7 @@ impl Collection {
         is_known.then(|| trimmed + u64::from(id == self.first_id()))
     }
 
-    /// The group after it has delivered the entry `id`.
+    /// Returns the group's state after it has delivered the entry `id`.
     pub(crate) fn advanced(&self, group: Group, id: StreamId) -> Group {
         let counted = if self.has_gap_from(id) { None } else { group.read.map(|read| read + 1) };
         Group { last_id: id, read: counted.or_else(|| self.position_of(id)), ..group }

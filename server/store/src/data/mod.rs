@@ -1,4 +1,4 @@
-//! The data structures: databases, their hash table, and the encodings of collections.
+//! The store's data structures: databases, their hash table, and the collection encodings.
 
 pub(crate) mod collection;
 pub(crate) mod database;

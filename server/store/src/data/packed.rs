@@ -24,15 +24,17 @@ use crate::data::view::{Member, Text};
 use crate::number::parse_integer;
 use std::ops::Range;
 
-/// A list, or another collection of up to `SMALL_LEN` elements, fits if its items total this size.
+/// A list, or any other collection with up to `SMALL_LEN` elements, stays packed while its items
+/// total at most this size.
 const SMALL_BYTES: usize = 8 << 10;
 const SMALL_LEN: usize = 128;
-/// A hash or set also fits with up to this many elements, and a sorted set with up to `SMALL_LEN`,
-/// if no item is longer than `SHORT_ITEM_BYTES`.
+/// If no item is longer than `SHORT_ITEM_BYTES`, a hash or set also stays packed with up to this
+/// many elements, and a sorted set with up to `SMALL_LEN`.
 const SHORT_ITEMS_LEN: usize = 512;
 const SHORT_ITEM_BYTES: usize = 64;
 
-/// The most elements in any packed collection: a list of items without payloads.
+/// The most elements that any packed collection can have. The worst case is a list of items without
+/// payloads.
 pub(crate) const LEN_MAX: usize = SMALL_BYTES / size_of::<Header>();
 /// The longest string that a header can describe.
 pub(crate) const ITEM_BYTES_MAX: usize = INTEGER as usize - 1;

@@ -1,12 +1,13 @@
-//! One page of the table: the entries of a small range of hashes.
+//! A page of the hash table, which holds the entries for a small range of hashes.
 //!
-//! Small entries are stored in one allocation, so that a lookup reads the front of the page and one
-//! entry. Entries with long keys or values have allocations of their own, which a checkpoint and
-//! `RENAME` share instead of copying them.
+//! All small entries share one allocation, so a lookup only touches the start of the page and one
+//! entry. Entries with long keys or values get their own allocations, which checkpoints and
+//! `RENAME` can share instead of copying.
 //!
-//! The allocation starts with the number of entries, the length of their data and the room for
-//! slots. The slots follow, then the data. All numbers are little endian. A slot is the offset of
-//! an entry in the data and, in its lowest byte, eight bits of the key's hash.
+//! The shared allocation starts with a header that holds the entry count, the data length and the
+//! slot capacity. The slots come next, followed by the data. All numbers are little endian. Each
+//! slot holds an entry's offset into the data, with eight bits of the key's hash in its lowest
+//! byte.
 
 use crate::data::collection::{Collection, Kind};
 use crate::data::packed::{Packed, pack};
@@ -15,25 +16,27 @@ use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// Longest key and value, together, of an entry without allocations of its own.
+/// The maximum combined key and value size of a small entry. Larger entries get their own
+/// allocations.
 const SMALL_MAX: usize = 512;
-/// Longest data to which small entries are added. Offsets have 24 bits.
+/// We stop adding small entries once the data reaches this size, because offsets have only 24 bits.
 const DATA_MAX: usize = 1 << 23;
 
-/// Pages grow by this unit, so that the allocator can use the memory of one page for another.
+/// Pages grow in multiples of this size, so that the allocator can reuse one page's memory for
+/// another.
 const ALLOCATION_UNIT: usize = 256;
-/// What the reference counts and the allocator add.
+/// The overhead of the reference counts and the allocator.
 const ALLOCATION_OVERHEAD: usize = 24;
 
-/// Offsets in the front of the allocation.
+/// Field offsets in the page header.
 const COUNT: usize = 0;
 const DATA_BYTES: usize = 4;
-const ROOM: usize = 8;
+const CAPACITY: usize = 8;
 const SLOTS: usize = 12;
 const SLOT_BYTES: usize = 4;
 
-/// Offsets in an entry: the lengths of key and value, the deadline and the version. Key and value
-/// follow.
+/// Field offsets in an entry. It starts with the key length, value length, deadline and version,
+/// followed by the key and the value.
 const VALUE_LENGTH: usize = 2;
 const DEADLINE: usize = 4;
 const VERSION: usize = 12;
@@ -50,13 +53,13 @@ pub(crate) struct Entry<'a> {
     /// Whether `value` is a collection: see [`Packed`].
     pub(crate) is_packed: bool,
     pub(crate) collection: Option<&'a Arc<Collection>>,
-    /// Milliseconds since the Unix epoch; 0 for none.
+    /// The expiry time in milliseconds since the Unix epoch, or 0 for none.
     pub(crate) deadline_ms: u64,
     /// The store's modification count when this key was last modified. Never 0.
     pub(crate) version: u64,
 }
 
-/// An entry with allocations of its own.
+/// An entry that has its own allocations.
 #[derive(Clone, Debug)]
 struct LargeEntry {
     hash: u64,
@@ -76,7 +79,7 @@ impl LargeEntry {
 }
 
 impl<'a> Entry<'a> {
-    /// An entry as a page or a checkpoint stores it.
+    /// Builds an entry from the form in which a page or checkpoint stores it.
     pub(crate) fn stored(key: &'a [u8], value: &'a [u8], deadline_ms: u64, version: u64) -> Self {
         let is_packed = version & PACKED != 0;
         Self { key, value, is_packed, collection: None, deadline_ms, version: version & !PACKED }
@@ -122,7 +125,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// A value with an allocation of its own, which clones share.
+/// A value in its own allocation, which is shared between clones.
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     String(Bytes),
@@ -156,7 +159,8 @@ pub(crate) enum NewValue<'a> {
     Copied(&'a [u8]),
     /// A packed collection to copy.
     Packed(&'a [u8]),
-    /// A value of another key, one that was changed in place, or a part of a shared command.
+    /// An existing allocation: another key's value, a value that was modified in place, or a slice
+    /// of a shared command.
     Moved(Value),
 }
 
@@ -187,7 +191,7 @@ impl NewValue<'_> {
     }
 }
 
-/// Where a page has a key.
+/// Where in a page a key is stored.
 enum Place {
     /// Index of the slot.
     Small(usize),
@@ -195,7 +199,7 @@ enum Place {
     Large(usize),
 }
 
-/// The entries of a range of hashes. A clone shares them until one of the two is written to.
+/// The entries for a range of hashes. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Page {
     small: Arc<[u8]>,
@@ -203,27 +207,28 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// An empty page with room for `entries` small entries of `bytes` in total.
-    pub(crate) fn with_room(entries: usize, bytes: usize) -> Self {
+    /// Creates an empty page with capacity for `entries` small entries totalling `bytes`.
+    pub(crate) fn with_capacity(entries: usize, bytes: usize) -> Self {
         let length = SLOTS + entries * SLOT_BYTES + bytes + ALLOCATION_OVERHEAD;
         let length = length.next_multiple_of(ALLOCATION_UNIT) - ALLOCATION_OVERHEAD;
         let mut small: Arc<[u8]> = std::iter::repeat_n(0, length).collect();
-        put_number(Arc::make_mut(&mut small), ROOM, entries);
+        put_number(Arc::make_mut(&mut small), CAPACITY, entries);
         Self { small, large: None }
     }
 
-    /// A page with these entries and their hashes; `None` if a key occurs twice.
+    /// Builds a page from entries and their hashes. Returns `None` if a key occurs twice.
     ///
-    /// Only for the restore of a checkpoint: each entry must have its whole value as bytes.
+    /// This is only meant for restoring a checkpoint, because each entry must hold its whole value
+    /// as bytes.
     pub(crate) fn of(entries: &[(u64, Entry<'_>)]) -> Option<Self> {
         let lengths = entries.iter().map(|(_, entry)| entry.key.len() + entry.value.len());
         let small = lengths.filter(|length| *length <= SMALL_MAX);
         let (count, bytes) = small
             .fold((0, 0), |(count, sum), length| (count + 1, sum + ENTRY_HEADER_BYTES + length));
-        let mut page = Self::with_room(count, bytes);
+        let mut page = Self::with_capacity(count, bytes);
 
-        // The entries of a sound checkpoint are sorted by hash. Rising hashes prove that the keys
-        // are distinct, which saves a search for each.
+        // In a valid checkpoint, entries are sorted by hash. Strictly increasing hashes prove that
+        // the keys are distinct, which saves a lookup per key.
         let are_distinct = entries.is_sorted_by(|(one, _), (two, _)| one < two);
         for (hash, entry) in entries {
             if !are_distinct && page.find(*hash, entry.key).is_some() {
@@ -238,12 +243,13 @@ impl Page {
         self.number(COUNT) == 0 && self.large_entries().is_empty()
     }
 
-    /// The bytes at which each lookup begins.
+    /// The bytes that every lookup reads first.
     pub(crate) fn front(&self) -> &[u8] {
         &self.small
     }
 
-    /// The bytes from the first small entry whose hash may be `hash`, without reading them.
+    /// Returns the bytes starting at the first small entry that may have this hash, without
+    /// touching them.
     pub(crate) fn first_candidate(&self, hash: u64) -> &[u8] {
         let slot = self.slots().iter().find(|slot| slot[0] == hash as u8);
         slot.map_or(&[], |slot| &self.small[self.data_start() + offset(*slot)..])
@@ -261,7 +267,7 @@ impl Page {
         })
     }
 
-    /// The value of a key. Only a short one is copied.
+    /// Returns a key's value. Short values are copied and long ones are shared.
     pub(crate) fn value(&self, hash: u64, key: &[u8]) -> Option<Value> {
         Some(match self.find(hash, key)? {
             Place::Small(index) => self.small_entry(self.slots()[index]).copied().into_shared(),
@@ -299,8 +305,8 @@ impl Page {
         small.chain(self.large_entries().iter().map(LargeEntry::entry))
     }
 
-    /// Moves all entries into other pages. `hash` is the hash function, and `target` the index of
-    /// the page for a hash. Large values are not copied.
+    /// Moves all entries into other pages. `hash` is the hash function, and `target` maps a hash to
+    /// a page index. Large values are not copied.
     pub(crate) fn move_into(
         &self,
         pages: &mut [Page],
@@ -332,15 +338,15 @@ impl Page {
         deadline_ms: u64,
         hash_of: impl Fn(&[u8]) -> u64,
     ) -> Option<&[u8]> {
-        // A small candidate matches only eight bits of the hash, so its key is hashed again. A long
-        // one is a large entry, whose whole hash has matched already.
+        // For a small entry, only eight bits of the hash have matched so far, so we hash its key
+        // again. A large entry stores its full hash, which has already matched.
         let is_long = |entry: &Entry<'_>| entry.key.len() + entry.value.len() > SMALL_MAX;
         let mut candidates = self.candidates(hash).filter(|entry| entry.deadline_ms == deadline_ms);
         candidates.find(|entry| is_long(entry) || hash_of(entry.key) == hash).map(|entry| entry.key)
     }
 
-    /// Inserts a key, or replaces its value and metadata. Returns the old value if it has an
-    /// allocation of its own.
+    /// Inserts a key, or replaces its value and metadata. Returns the old value if it had its own
+    /// allocation.
     pub(crate) fn put(
         &mut self,
         hash: u64,
@@ -377,7 +383,7 @@ impl Page {
         replaced
     }
 
-    /// Whether an entry with this key and value belongs to the small ones.
+    /// Whether this key and value would be stored as a small entry.
     fn has_small(&self, key: &[u8], value: &NewValue<'_>) -> bool {
         value.collection().is_none()
             && key.len() + value.bytes().len() <= SMALL_MAX
@@ -404,7 +410,7 @@ impl Page {
         }
     }
 
-    /// Removes a key. Returns its value if `keep` is set, or if it has an allocation of its own.
+    /// Removes a key. Returns its value if `keep` is set or if the value has its own allocation.
     pub(crate) fn remove(&mut self, hash: u64, key: &[u8], keep: bool) -> Option<Value> {
         match self.find(hash, key)? {
             Place::Small(index) => {
@@ -437,7 +443,7 @@ impl Page {
     }
 
     fn data_start(&self) -> usize {
-        SLOTS + self.number(ROOM) * SLOT_BYTES
+        SLOTS + self.number(CAPACITY) * SLOT_BYTES
     }
 
     fn small_entry(&self, slot: [u8; SLOT_BYTES]) -> Entry<'_> {
@@ -468,8 +474,8 @@ impl Page {
         let version = entry.stored_version();
         let (count, used) = self.small_size();
         let length = ENTRY_HEADER_BYTES + key.len() + value.len();
-        let has_room = self.data_start() + used + length <= self.small.len();
-        if count == self.number(ROOM) || !has_room {
+        let has_space = self.data_start() + used + length <= self.small.len();
+        if count == self.number(CAPACITY) || !has_space {
             self.enlarge(length);
         }
 
@@ -488,10 +494,10 @@ impl Page {
         rest[key.len()..key.len() + value.len()].copy_from_slice(value);
     }
 
-    /// Makes room for one more entry of `length` bytes, and for an eighth more than there is.
+    /// Grows the page to fit one more entry of `length` bytes, plus an eighth of its current size.
     fn enlarge(&mut self, length: usize) {
         let (count, used) = self.small_size();
-        let mut larger = Self::with_room(count + count / 8 + 1, used + used / 8 + length);
+        let mut larger = Self::with_capacity(count + count / 8 + 1, used + used / 8 + length);
         let start = larger.data_start();
         // The new page is not shared.
         if let Some(small) = Arc::get_mut(&mut larger.small) {
@@ -573,7 +579,7 @@ mod tests {
             let mut expected = BTreeMap::new();
             let mut frozen = (page.clone(), expected.clone());
             for (version, (name, length, keeps)) in (1u64..).zip(steps) {
-                // Few tags: keys with equal ones are distinguished.
+                // Use only a few distinct tags, to check that keys with equal tags are told apart.
                 let (key, hash) = (vec![name; usize::from(name)], u64::from(name / 3));
                 if length % 5 == 0 {
                     let removed = page.remove(hash, &key, keeps);

@@ -1,14 +1,15 @@
-//! A hash table in the order of its hashes, which grows with the state in small steps.
+//! A hash table that is ordered by hash and resizes incrementally.
 //!
-//! The table consists of [`Page`]s, each with the entries of one range of hashes. An insertion
-//! splits at most one page, and a removal merges at most two (linear hashing, Litwin, VLDB 1980),
-//! so that no operation depends on the number of keys. A clone shares all pages; the first write to
-//! a shared page copies it, and the references to its neighbours.
+//! The table consists of [`Page`]s, each holding the entries for one range of hashes. An insert
+//! splits at most one page and a removal merges at most two (linear hashing, Litwin, VLDB 1980), so
+//! no operation's cost depends on the number of keys. Clones share all pages. The first write to a
+//! shared page copies that page, along with the references to its neighbours.
 //!
-//! The pages of a restored table differ from those of the original. No reply and no count of work
-//! may therefore depend on their boundaries.
+//! A table restored from a checkpoint has different page boundaries than the original. Replies and
+//! work counts must therefore never depend on page boundaries.
 //!
-//! Hashes are keyed: a client that does not know the key cannot choose keys that collide.
+//! The hash function is keyed, so a client that doesn't know the hash key cannot pick keys that
+//! collide.
 
 use crate::data::collection::Collection;
 use crate::data::page::{Entry, NewValue, Page, Value};
@@ -16,20 +17,20 @@ use siphasher::sip::SipHasher13;
 use std::hint::black_box;
 use std::sync::{Arc, LazyLock};
 
-/// Pages of a new table, as a power of two.
+/// The base-2 logarithm of a new table's page count.
 const DEPTH_MIN: u32 = 6;
-/// Pages whose references are shared, and copied, together.
+/// The number of pages whose references are shared and copied as a unit.
 const CHUNK: usize = 64;
-/// Average number of entries in a page above which the table grows, and below which it shrinks.
+/// The table grows above this average number of entries per page, and shrinks below the minimum.
 const LOAD_MAX: usize = 16;
 const LOAD_MIN: usize = 4;
 
-/// Most pages of a table before it has keys.
+/// The most pages that we preallocate for an empty table.
 const EMPTY_PAGES_MAX: u64 = 1 << 24;
-/// Most keys that [`Table::prefetch`] reads.
+/// The most keys that [`Table::prefetch`] handles at once.
 const PREFETCHED_MAX: usize = 64;
 
-/// What a released chunk has in place of its pages.
+/// Stands in for the pages of a released chunk.
 static EMPTY: LazyLock<Page> = LazyLock::new(Page::default);
 
 /// The key of the hash function.
@@ -44,18 +45,18 @@ pub(crate) struct Table {
     /// `pages` has 2^`depth` pages, one for each value of that many leading bits of a hash.
     depth: u32,
     pages: Pages,
-    /// The first `split` pages are replaced by these: two for each.
+    /// The first `split` pages have each been replaced by two pages in `halves`.
     split: usize,
     halves: Pages,
 }
 
 impl Table {
     pub(crate) fn new(key: HashKey) -> Self {
-        Self::with_room(key, 0)
+        Self::with_capacity(key, 0)
     }
 
-    /// An empty table with the pages for this number of keys.
-    pub(crate) fn with_room(key: HashKey, keys: u64) -> Self {
+    /// Creates an empty table with enough pages for `keys` keys.
+    pub(crate) fn with_capacity(key: HashKey, keys: u64) -> Self {
         let pages = (keys / LOAD_MAX as u64).clamp(1 << DEPTH_MIN, EMPTY_PAGES_MAX) as usize;
         let depth = pages.ilog2();
         let split = (pages - (1 << depth)) / CHUNK * CHUNK;
@@ -85,9 +86,9 @@ impl Table {
         leading(one, bits) == leading(two, bits)
     }
 
-    /// Adds the pages that a restore has decoded, each with one of its hashes and the number of its
-    /// entries. Each must lie within one page of this table. A page can arrive in several pieces,
-    /// which are merged. Returns `false` if a key occurs twice.
+    /// Adds the pages that a restore has decoded. Each comes with one of its hashes and its entry
+    /// count, and must fall within a single page of this table. If a page arrives in several
+    /// pieces, they are merged. Returns `false` if a key occurs twice.
     pub(crate) fn adopt(&mut self, pages: Vec<(u64, Page, usize)>) -> bool {
         let hasher = self.hasher;
         for (hash, page, len) in pages {
@@ -122,7 +123,7 @@ impl Table {
         self.page(hash).get(hash, key)
     }
 
-    /// The value of a key. Only a short one is copied.
+    /// Returns a key's value. Short values are copied and long ones are shared.
     pub(crate) fn value(&self, key: &[u8]) -> Option<Value> {
         let hash = self.hasher.hash(key);
         self.page(hash).value(hash, key)
@@ -137,8 +138,8 @@ impl Table {
         self.page_mut(hash).collection_mut(hash, key)
     }
 
-    /// Reads the entries of keys, so that they are in the processor's cache. Each step is done for
-    /// all keys before the next one, since the processor waits for independent reads at once.
+    /// Touches the entries for these keys to load them into the CPU cache. We do each step for all
+    /// keys before moving on to the next step, because the CPU can overlap independent reads.
     pub(crate) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let mut hashes = [0; PREFETCHED_MAX];
         let mut count = 0;
@@ -147,7 +148,8 @@ impl Table {
             count += 1;
         }
 
-        // Each search precedes all reads of its step: a mispredicted branch would cancel them.
+        // In each step, do all searches before any of the reads, because a mispredicted branch
+        // would cancel reads in flight.
         let parts = &mut [&[][..]; PREFETCHED_MAX][..count];
         for (part, hash) in parts.iter_mut().zip(hashes) {
             *part = self.page(hash).front();
@@ -174,8 +176,8 @@ impl Table {
         })
     }
 
-    /// Inserts a key, or replaces its value and metadata. `replaced` receives the old entry.
-    /// Returns the old value if it has an allocation of its own.
+    /// Inserts a key, or replaces its value and metadata. `replaced` is called with the old entry.
+    /// Returns the old value if it had its own allocation.
     pub(crate) fn put(
         &mut self,
         key: &[u8],
@@ -198,8 +200,8 @@ impl Table {
         value
     }
 
-    /// Removes a key. `removed` receives its entry. Returns the value if `keep` is set, or if it
-    /// has an allocation of its own.
+    /// Removes a key. `removed` is called with its entry. Returns the value if `keep` is set or if
+    /// the value has its own allocation.
     pub(crate) fn remove(
         &mut self,
         key: &[u8],
@@ -228,7 +230,7 @@ impl Table {
         chunks.flat_map(|chunk| chunk.iter()).flat_map(Page::entries)
     }
 
-    /// The entries of a range of hashes, in the order of hashes, and then of keys.
+    /// Iterates over the entries in a hash range, sorted by hash and then by key.
     pub(crate) fn range(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, Entry<'_>)> {
         std::iter::successors(Some(first), |hash| self.end_of_page(*hash))
             .take_while(move |hash| *hash <= last)
@@ -236,11 +238,11 @@ impl Table {
             .filter(move |(hash, _)| (first..=last).contains(hash))
     }
 
-    /// Takes a group of pages out of this table; `None` behind the last group. The groups are in
-    /// the order of their hashes. A checkpoint consumes its clone of the table in this way: once it
-    /// has dropped a page, the store can write to that page without a copy.
+    /// Takes a chunk of pages out of this table, or returns `None` past the last chunk. Chunks are
+    /// in hash order. A checkpoint consumes its clone of the table this way, because once it has
+    /// dropped a page, the store can write to that page without copying it.
     pub(crate) fn take_chunk(&mut self, index: usize) -> Option<Arc<Vec<Page>>> {
-        // The halves have the lowest hashes. The pages that they replace are empty, so no entry is
+        // The halves hold the lowest hashes. The pages that they replaced are empty, so no entry is
         // returned twice.
         let mut chunks = self.halves.chunks.iter_mut().chain(&mut self.pages.chunks);
         chunks.nth(index).map(std::mem::take)
@@ -273,7 +275,7 @@ impl Table {
         }
     }
 
-    /// The first hash behind the page of `hash`. `None` behind the last page.
+    /// The first hash after the page that contains `hash`, or `None` if that is the last page.
     fn end_of_page(&self, hash: u64) -> Option<u64> {
         let is_half = leading(hash, self.depth) < self.split;
         let bits = self.depth + u32::from(is_half);
@@ -285,7 +287,7 @@ impl Table {
     fn grow(&mut self) {
         let page = std::mem::take(self.pages.get_mut(self.split));
         let (entries, bytes) = page.small_size();
-        let half = || Page::with_room(entries / 2 + 2, bytes / 2 + bytes / 8);
+        let half = || Page::with_capacity(entries / 2 + 2, bytes / 2 + bytes / 8);
         let mut halves = [half(), half()];
         let bits = self.depth + 1;
         page.move_into(&mut halves, |key| self.hasher.hash(key), |hash| leading(hash, bits) & 1);
@@ -342,7 +344,8 @@ struct Pages {
 }
 
 impl Pages {
-    /// `count` pages, a multiple of [`CHUNK`], that are created by the first write.
+    /// Creates `count` pages, which must be a multiple of [`CHUNK`]. They are allocated lazily on
+    /// the first write.
     fn released(count: usize) -> Self {
         Self { chunks: vec![Arc::default(); count / CHUNK] }
     }
@@ -355,7 +358,7 @@ impl Pages {
         &mut self.chunk_mut(index / CHUNK)[index % CHUNK]
     }
 
-    /// A chunk to write to. Creates the pages of a released one.
+    /// Returns a chunk for writing, and allocates its pages if it was released.
     fn chunk_mut(&mut self, index: usize) -> &mut Vec<Page> {
         let chunk = Arc::make_mut(&mut self.chunks[index]);
         if chunk.is_empty() {

@@ -1,17 +1,18 @@
-//! A persistent B+ tree with access by rank: the structure of every collection.
+//! A persistent B+ tree with access by rank, which backs every collection that is not packed.
 //!
-//! A clone shares all nodes, and a change copies the path to its leaf. So a change costs O(log n),
-//! also while a checkpoint holds an older version. The shape of a tree depends on its history, and
-//! no method reveals it.
+//! Clones share all nodes, and a change copies only the path to its leaf. A change therefore costs
+//! O(log n) even while a checkpoint holds an older version. A tree's shape depends on its history,
+//! so no method exposes it.
 //!
-//! The maintained persistent collections do not serve here: the maps of `rpds` and `imbl` have no
-//! access by rank, which `ZRANK` and `ZRANGE` need.
+//! We can't use the maintained persistent collection crates, because the maps in `rpds` and `imbl`
+//! have no access by rank, which `ZRANK` and `ZRANGE` need.
 
 use Content::{Branch, Leaf};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Most children or elements of a node. Two neighbours merge when they fit into three quarters.
+/// The maximum number of children or elements per node. Two neighbours merge once they would fill
+/// at most three quarters of a node.
 const WIDTH: usize = 32;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
@@ -19,8 +20,8 @@ const LENGTH_BYTES: usize = size_of::<u32>();
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Element {
     pub(crate) order: u64,
-    /// The length of the name, the name, and the value. A field for that length would make the
-    /// leaves a third larger.
+    /// The name's length, the name and the value. Storing the length in a separate field would make
+    /// the leaves a third larger.
     data: Arc<[u8]>,
 }
 
@@ -35,7 +36,7 @@ impl Element {
         Self { order, data }
     }
 
-    /// The same name and value, without a copy.
+    /// Returns the same name and value with a different `order`, without copying them.
     pub(crate) fn with_order(&self, order: u64) -> Self {
         Self { order, ..self.clone() }
     }
@@ -58,7 +59,8 @@ impl Element {
         self.data.len() - LENGTH_BYTES
     }
 
-    /// Whether this element sorts before the given one. Reads the name only for equal orders.
+    /// Whether this element sorts before the given order and name. The name is only read if the
+    /// orders are equal.
     pub(crate) fn is_before(&self, order: u64, name: &[u8]) -> bool {
         self.order < order || (self.order == order && self.name() < name)
     }
@@ -70,8 +72,8 @@ pub(crate) struct Tree {
     root: Option<Node>,
 }
 
-/// A subtree. Its length and its first order are stored in the parent, so that a search can skip it
-/// without following its pointer, which in a large tree is a cache miss.
+/// A subtree. Its length and first order are stored inline in the parent, so that a search can skip
+/// it without following its pointer, which would be a cache miss in a large tree.
 #[derive(Clone, Debug)]
 struct Node {
     /// The number of elements.
@@ -207,7 +209,7 @@ impl Node {
         }
     }
 
-    /// Returns the second half of this node if it was full.
+    /// Inserts an element. If this node was full, splits it and returns the second half.
     fn insert(&mut self, mut rank: usize, element: Element) -> Option<Node> {
         if rank == 0 {
             self.order = element.order;
@@ -264,11 +266,12 @@ impl Node {
     }
 }
 
-/// The number of sorted items that precede `order`. `is_before` decides for those that have it.
+/// Counts the sorted items that come before `order`. `is_before` breaks ties between items with
+/// exactly that order.
 ///
-/// In a large tree the time goes into waiting for memory. A binary search would wait once for each
-/// of its steps, whereas the processor loads ahead of a scan. Names lie elsewhere, so those are
-/// searched in few steps.
+/// In a large tree, most of the time is spent waiting for memory. A binary search would stall at
+/// every step, whereas the CPU prefetches ahead of a linear scan, so we scan the orders. Names are
+/// stored in separate allocations, so for those we minimize the number of steps instead.
 #[inline]
 fn count_before<T>(
     items: &[T],
@@ -285,8 +288,8 @@ fn total_len(nodes: &[Node]) -> usize {
     nodes.iter().map(|node| node.len).sum()
 }
 
-/// The child with the element at `rank`, which becomes the rank in that child. A rank behind all
-/// elements belongs to the last child.
+/// Returns the child that holds the element at `rank`, and makes `rank` relative to that child. A
+/// rank past the end belongs to the last child.
 fn descend(children: &[Node], rank: &mut usize) -> usize {
     let mut index = 0;
     while index + 1 < children.len() && *rank >= children[index].len {
@@ -296,7 +299,7 @@ fn descend(children: &[Node], rank: &mut usize) -> usize {
     index
 }
 
-/// Inserts into a node. A full one is split first, and its second half is returned.
+/// Inserts into a node. If the node is full, splits it first and returns the second half.
 fn insert_or_split<T>(node: &mut Vec<T>, index: usize, new: T) -> Option<Vec<T>> {
     if node.len() < WIDTH {
         node.insert(index, new);

@@ -1,18 +1,19 @@
-//! The image of a store in a checkpoint.
+//! Serializes the store into a checkpoint image.
 //!
-//! [`Store::freeze`] shares the pages of the table, and the store copies a page before the next
-//! write to it. The image is written meanwhile. It has a header and frames of about 4 KiB with the
-//! entries in the order of the table, and depends only on the state.
+//! [`Store::freeze`] takes a copy-on-write snapshot of the table's pages, so the store can keep
+//! running while the image is written. The image depends only on the state. It starts with a
+//! header, followed by frames of about 4 KiB that hold the entries in table order.
 //!
-//! A packed collection is stored like a string, with a flag in its version.
+//! A packed collection is stored like a string, with a flag set in its version.
 //!
-//! Trees follow those entries, in pieces. A piece is an entry with the version 0. Its value has
-//! the real version, the kind, the counters of a stream, and some elements or records of consumer
-//! groups. The scripts, the limits of the disks and the subscriptions come first, as hashes whose
-//! real version is 0. Only the first piece of a collection has its key and its deadline: a long key
-//! in each would make the image larger than the memory by which the disks limit the data.
+//! Trees come after those entries and are split into pieces. A piece is an entry with version 0.
+//! Its value holds the real version, the kind, the stream counters, and some of the elements or
+//! consumer group records. The scripts, disk limits and subscriptions come first, stored as hashes
+//! whose real version is 0. Only a collection's first piece includes the key and the deadline. If
+//! every piece repeated a long key, the image could be larger than the memory size that the disk
+//! limits are based on.
 //!
-//! Each further database follows an empty frame, its number, and its number of keys.
+//! Each additional database is introduced by an empty frame, its number and its key count.
 
 use crate::data::collection::{Collection, Kind};
 use crate::data::page::{Entry, Page};
@@ -25,17 +26,18 @@ use bytes::{BufMut, BytesMut};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The first bytes of an image, with the version of the format.
+/// The first bytes of an image, which include the format version.
 pub(crate) const MAGIC: &[u8; 8] = b"QKVIMG07";
 /// The format of pre-release backups, which must keep restoring.
 pub(crate) const LEGACY_MAGIC: &[u8; 8] = b"QKVIMG06";
 
-/// Equal states give equal images in all programs with this number, and replicas compare them. So
-/// any change of the bytes needs another version in `MAGIC`, even one that an older program can
-/// read: the first upgraded replica would count as diverged otherwise.
+/// The image format's version number. All binaries with the same number produce identical images
+/// for equal states, and replicas compare their images. Any change to the bytes therefore needs a
+/// new version in `MAGIC`, even if older binaries could still read it. Otherwise the first upgraded
+/// replica would be reported as diverged.
 pub const IMAGE_FORMAT: u32 = u32::from_be_bytes([MAGIC[4], MAGIC[5], MAGIC[6], MAGIC[7]]);
 
-/// In place of the deadline, in a piece that continues the one before it.
+/// Stored in place of the deadline to mark a piece that continues the previous one.
 pub(crate) const CONTINUED: u64 = u64::MAX;
 /// A frame ends when its entries have this length.
 const FRAME_BYTES: usize = 4096;
@@ -57,11 +59,12 @@ pub struct FrozenStore {
 }
 
 impl FrozenStore {
-    /// The image in pieces. Each page is released after its piece, so that the store can write to
-    /// it again without a copy.
+    /// Returns a view that produces the image piece by piece. Each page is released once it has
+    /// been written, so that the store can modify it again without a copy.
     pub fn into_view(self) -> FrozenView {
-        // These hashes are no keys of clients. `adopt_collection` in `restore.rs` tells them apart
-        // by the length of their key: 0 for scripts, 1 for disks, and 3 for subscriptions.
+        // These hashes are internal state rather than client keys. `adopt_collection` in
+        // `restore.rs` tells them apart by key length: 0 for scripts, 1 for disks and 3 for
+        // subscriptions.
         let subscriptions = self.subscriptions.0.iter().map(|((replica, kind), names)| {
             ([&replica.to_be_bytes()[..], &[*kind as u8]].concat(), names)
         });
@@ -90,9 +93,9 @@ impl FrozenStore {
         self.tables[0].hash_key().iter().for_each(|word| put_varint(out, *word));
         put_varint(out, self.sequence);
 
-        let Settings { memory_max, ceilings, time_limit_ms } = self.settings;
+        let Settings { memory_max, hard_limits, time_limit_ms } = self.settings;
         put_varint(out, memory_max.map_or(0, |max| max.saturating_add(1)));
-        ceilings.into_iter().for_each(|ceiling| put_varint(out, ceiling));
+        hard_limits.into_iter().for_each(|hard_limit| put_varint(out, hard_limit));
         put_varint(out, time_limit_ms);
     }
 
@@ -115,16 +118,16 @@ pub struct FrozenView {
     database: usize,
     /// Index of the next group of pages; `None` before the header.
     next: Option<usize>,
-    /// Pages that were taken out of the table. Those that are written have no entries.
+    /// Pages that have been taken out of the table but not written yet.
     pages: std::vec::IntoIter<Page>,
     /// Entries of the next frame.
     frame: BytesMut,
-    /// The collections of the pages so far.
+    /// The collections found in the pages so far.
     collections: VecDeque<Unwritten>,
 }
 
-/// A collection whose elements are not written yet, from the rank `next` on. The records of
-/// consumer groups count behind the elements.
+/// A collection whose elements from rank `next` onwards still have to be written. Consumer group
+/// records are ranked after the elements.
 #[derive(Debug)]
 struct Unwritten {
     key: Box<[u8]>,
@@ -173,7 +176,7 @@ impl FrozenView {
     /// Writes the whole image. Each page is released as soon as it is written.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Returns any error from writing to `out`.
     pub fn write_to(mut self, out: &mut dyn std::io::Write) -> std::io::Result<()> {
         let mut piece = BytesMut::new();
         while self.next_piece(&mut piece) {
@@ -221,7 +224,8 @@ impl FrozenView {
                     *next = 0;
                     continue;
                 }
-                // The image is complete. The end is reported only by a call that appends nothing.
+                // The image is complete, but we only report the end from a call that appends
+                // nothing.
                 return is_last || out.len() + PIECE_BYTES > end;
             };
             for (_, entry) in self.store.tables[self.database].sorted(&page) {
@@ -241,7 +245,7 @@ impl FrozenView {
 }
 
 impl Store {
-    /// Takes a snapshot. Copies one reference for each 64 pages, about a thousand keys.
+    /// Takes a snapshot. This copies one reference per 64 pages, or about one per thousand keys.
     pub fn freeze(&self) -> FrozenStore {
         FrozenStore {
             tables: self.databases.iter().map(|database| database.table.clone()).collect(),

@@ -1,27 +1,31 @@
-//! The encoding of commands in the log: an optional database, a code of one byte, and fields.
+//! How commands are encoded in the log. Each has an optional database number, a one-byte code, and
+//! its fields.
 //!
-//! A Redis command is the code of its row in [`OPERATIONS`](crate::OPERATIONS), and its arguments
-//! as the client has sent them. The other codes belong to what has no such row: transactions,
-//! scripts, and the server's own commands.
+//! A Redis command is encoded as the code of its row in [`OPERATIONS`](crate::OPERATIONS), followed
+//! by its arguments exactly as the client sent them. The remaining codes are for things that have
+//! no row: transactions, scripts and the server's internal commands.
 //!
-//! Decoding borrows from the input and does not allocate; malformed input is a [`Malformed`] error,
-//! never a panic. Durations stay relative: `EX 10` becomes a deadline when the command is applied,
-//! from the replicated timestamp, so that every replica computes the same one.
+//! Decoding borrows from the input and doesn't allocate. Malformed input returns a [`Malformed`]
+//! error and never panics. Durations stay relative in the log. For example, `EX 10` only becomes a
+//! deadline when the command is applied, based on the replicated timestamp, so that every replica
+//! computes the same deadline.
 //!
 //! # Codes and versions
 //!
-//! During a rolling upgrade replicas of two versions apply the same log. If one executes a command
-//! that another rejects as malformed, their states diverge. Each code therefore has the protocol
-//! version that introduced it, and three rules keep the replicas equal:
+//! During a rolling upgrade, replicas with two different versions apply the same log. If one of
+//! them executes a command that another rejects as malformed, their states diverge. Each code
+//! therefore records the protocol version that introduced it, and three rules keep the replicas
+//! consistent:
 //!
-//! 1. The front end rejects a command that is newer than the active protocol version, so it enters
-//!    the log only behind the configuration that activated its version.
+//! 1. The front end rejects any command that is newer than the active protocol version. A command
+//!    can therefore only enter the log after the configuration that activated its version.
 //! 2. The leader activates a version once every member supports it (rule V2).
-//! 3. A replica applies nothing behind a configuration whose version it does not support (rule V3).
+//! 3. A replica applies nothing after a configuration whose version it does not support (rule V3).
 //!
-//! A new command gets a new code, and a protocol version that no release has; raise
-//! `PROTOCOL_NEWEST` of `quorate-consensus` to it. So does a command that accepts or does more than
-//! before. `fixtures/commands.txt` pins all codes and encodings.
+//! To add a command, give it a new code and a protocol version that has not been released yet, and
+//! raise `PROTOCOL_NEWEST` in `quorate-consensus` to that version. Do the same when you make an
+//! existing command accept or do more than before. `fixtures/commands.txt` pins all codes and
+//! encodings.
 
 use super::frame::{
     put_bytes, put_framed_at_least, put_varint, take_byte, take_bytes, take_varint,
@@ -35,7 +39,7 @@ use crate::limits::disks::DiskLimit;
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::PROTOCOL_FIRST;
 
-/// The codes that are no rows of the table. Never renumber or reuse one.
+/// The codes that have no row in the command table. Never renumber or reuse them.
 pub(crate) mod code {
     pub(super) const SELECT: u8 = 2;
     pub(crate) const TRANSACTION: u8 = 3;
@@ -54,16 +58,17 @@ pub(crate) mod code {
     pub(crate) const FIRST_ROW: u8 = 32;
 }
 
-/// The bytes are not a command of this version.
+/// The bytes are not a command that this version can decode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("malformed command")]
+#[error("malformed command. This indicates a bug, or replicas that run incompatible versions")]
 pub struct Malformed;
 
-/// The database of an encoded command, and the rest of the encoding. Database 0 takes no bytes.
+/// Splits an encoded command into its database number and the rest. Database 0 is implicit and
+/// takes no bytes.
 #[inline]
 pub(crate) fn split_database(command: &[u8]) -> (u8, &[u8]) {
     match *command {
-        // Without anything behind it, this is the command `SELECT`.
+        // If nothing follows the database number, this is the `SELECT` command itself.
         [code::SELECT, database @ ..DATABASES, _, ..] => (database, &command[2..]),
         _ => (0, command),
     }
@@ -82,39 +87,41 @@ pub enum Setting {
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the fields are named in the description of each variant")]
 pub enum Command<'a> {
-    /// A Redis command of the table. `args` follow its name. The `seed` selects random keys and
-    /// members, since the store is deterministic.
+    /// A Redis command from the table. `args` excludes the command name. The store is
+    /// deterministic, so `seed` supplies the randomness for picking keys and members.
     Call { operation: &'static Operation, seed: u64, args: Items<'a> },
     /// `SELECT` for the rest of a transaction or script. The number is below [`DATABASES`].
     Select { database: u8 },
 
-    /// `EXEC`. Each item of `watches` is a varint version, a database and a key. If a key has
-    /// another version when the command is applied, nothing runs and the reply is [`NilArray`].
+    /// `EXEC`. Each item in `watches` holds a varint version, a database and a key. If any key has
+    /// a different version when the command is applied, nothing runs and the reply is [`NilArray`].
     ///
     /// [`NilArray`]: crate::Token::NilArray
     Transaction { writes: bool, watches: Items<'a>, commands: Items<'a> },
-    /// `WATCH`, a read: the versions of the keys as an array of integers, 0 for an absent key.
+    /// The read behind `WATCH`. It returns the keys' versions as an array of integers, with 0 for a
+    /// missing key.
     Versions { keys: Items<'a> },
-    /// For `$` in a blocking `XREAD`, a read: the highest ID of each stream, as an array of texts.
+    /// The read that resolves `$` in a blocking `XREAD`. It returns each stream's highest ID as an
+    /// array of strings.
     LastIds { keys: Items<'a> },
 
-    /// `EVAL` and its relatives. The leader replaces it by [`Command::Effects`].
+    /// `EVAL` and its variants. The leader replaces this with [`Command::Effects`].
     Eval(Script<'a>),
-    /// The `writes` and the `reply` of a script. `digest` covers the replies that the writes had at
-    /// the leader, and `work` is the time that the script took there, in nanoseconds.
+    /// A script's `writes` and `reply`. `digest` covers the replies that the writes got on the
+    /// leader, and `work` is how long the script took there, in nanoseconds.
     Effects { digest: u64, work: u64, writes: Items<'a>, reply: &'a [u8] },
-    /// Remembers a script that has compiled. The reply is `sha`.
+    /// Caches a script that compiled successfully. The reply is `sha`.
     ScriptLoad { sha: &'a [u8], source: &'a [u8] },
 
-    /// Sets the parameters of a new store: the key of its hash function, and the limit of memory in
-    /// bytes (0 for none). The first one counts.
+    /// Sets a new store's hash function key and its memory limit in bytes (0 for none). Only the
+    /// first such command has any effect.
     Initialize { hash_key: [u64; 2], memory_max: u64 },
     /// `CONFIG SET`.
     Configure(Setting),
-    /// A replica's numbers of subscribers ([`crate::Subscriptions::push_count`]). With `is_reset`
-    /// they replace all its earlier ones.
+    /// Updates a replica's subscriber counts (see [`crate::Subscriptions::push_count`]). If
+    /// `is_reset` is set, they replace all of its earlier counts.
     Subscribed { replica: u16, is_reset: bool, counts: Items<'a> },
-    /// How much data the disk of a replica has room for. It replaces that replica's last report.
+    /// Reports how much data a replica's disk can hold, replacing that replica's previous report.
     DiskLimit(DiskLimit),
 }
 
@@ -142,19 +149,20 @@ pub fn for_each_command_name(command: &[u8], each: &mut dyn FnMut(&'static str))
 }
 
 impl<'a> Command<'a> {
-    /// The command of the table with this name in lower case, and the seed 0.
+    /// Builds a call to the table command with this lowercase name, using seed 0.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if there is no such command.
     pub fn call(name: &str, args: Items<'a>) -> Self {
         let operation = crate::OPERATIONS.iter().find(|operation| operation.name == name);
         Self::Call { operation: operation.expect("a name of the table"), seed: 0, args }
     }
 
-    /// A read without any cost, for callers that need only its place in the order of commands.
+    /// A read that does no work, for callers that only need a position in the command order.
     pub const NOTHING: Self = Self::Versions { keys: Items::Packed { count: 0, bytes: &[] } };
 
-    /// Whether the command requires the log: it can change the store, or has subscribers.
+    /// Whether the command must go through the log, because it can change the store or publishes a
+    /// message.
     #[inline]
     pub fn is_write(&self) -> bool {
         use Command::*;
@@ -168,14 +176,14 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Whether the command exists to add data, so that a full store rejects it.
+    /// Whether the command's purpose is to add data, so that a full store rejects it.
     #[inline]
     pub fn adds_data(&self) -> bool {
         matches!(self, Self::Call { operation, .. } if operation.adds_data)
     }
 
-    /// The protocol version that must be active before the command may enter the log. A
-    /// transaction counts without the commands inside: each has a version of its own.
+    /// The protocol version that must be active before the command may enter the log. For a
+    /// transaction, this ignores the commands inside it, which have their own versions.
     #[inline]
     pub fn introduced_in(&self) -> u16 {
         use Command::*;
@@ -200,8 +208,8 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// A lower bound for the length of the encoding. It is close for a command of the table, and 0
-    /// otherwise.
+    /// A lower bound on the encoded length. It is a close estimate for table commands, and 0 for
+    /// all others.
     #[inline]
     pub fn bytes_min(&self) -> usize {
         match self {
@@ -296,7 +304,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Decodes one command without a database that fills `input` exactly.
+    /// Decodes a command that has no database prefix. It must take up all of `input`.
     #[inline]
     pub fn decode(mut input: &'a [u8]) -> Result<Command<'a>, Malformed> {
         let command = take_command(&mut input).ok_or(Malformed)?;
@@ -310,7 +318,8 @@ impl<'a> Command<'a> {
         Ok((database, Self::decode(command)?))
     }
 
-    /// Decodes a command of a transaction. Nested ones are malformed, which bounds the depth.
+    /// Decodes a command inside a transaction. Nested transactions are rejected as malformed, which
+    /// bounds the recursion depth.
     pub(crate) fn decode_inner(command: &'a [u8]) -> Result<Self, Malformed> {
         match Self::decode(command)? {
             Self::Transaction { .. } | Self::Effects { .. } => Err(Malformed),
@@ -319,12 +328,12 @@ impl<'a> Command<'a> {
     }
 }
 
-/// The first argument of an encoded command of the table, which is mostly a key. For other commands
-/// the result means nothing.
+/// Returns the first argument of an encoded table command, which is usually a key. For other
+/// commands the result is meaningless.
 ///
-/// It is only a hint for prefetching, so a wrong result costs nothing but a miss of the cache.
+/// This is only a hint for prefetching, so a wrong result costs no more than a cache miss.
 pub(crate) fn first_argument(command: &[u8]) -> Option<&[u8]> {
-    // Behind the code, and a number of arguments that fits one byte.
+    // Skip the code and the argument count, assuming that the count fits in one byte.
     take_bytes(&mut split_database(command).1.get(2..)?)
 }
 

@@ -8,7 +8,7 @@ use bytes::{BufMut, BytesMut};
 
 /// The longest varint.
 const MAX_VARINT_BYTES: usize = 10;
-/// Room in a frame for the lengths and options of a command.
+/// Extra space in a frame for a command's lengths and options.
 pub(crate) const SLACK_BYTES: usize = 64;
 
 /// Appends a varint.
@@ -35,17 +35,17 @@ pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 
 /// Appends a frame whose content `write` appends.
 ///
-/// Contents below 128 bytes, the common case, are written in place. Longer ones are moved to make
-/// room for their length.
+/// Contents below 128 bytes, the common case, are written in place. Longer contents are shifted to
+/// make space for the longer length prefix.
 pub fn put_framed(out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
     put_framed_at_least(out, 0, write);
 }
 
-/// [`put_framed`] for a content of at least `bytes_min`. If it is only slightly longer, it is
-/// usually written in place, and `out` grows at most once.
+/// Like [`put_framed`], for content that is known to be at least `bytes_min` long. If it is only
+/// slightly longer, it is usually written in place and `out` grows at most once.
 ///
 /// # Panics
-/// If the content is shorter.
+/// Panics if the content is shorter than `bytes_min`.
 pub(crate) fn put_framed_at_least(
     out: &mut BytesMut,
     bytes_min: usize,

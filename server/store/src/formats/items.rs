@@ -1,7 +1,9 @@
-//! Borrowed lists of byte strings: the arguments of a request, and the lists in encoded commands.
+//! Borrowed lists of byte strings, used both for a request's arguments and for the lists in encoded
+//! commands.
 //!
-//! `Items` is either of the two. So the front end builds a `Command` over its read buffer, and the
-//! store decodes the same type over a log entry, and neither copies an argument for that.
+//! `Items` can be either kind. This lets the front end build a `Command` that borrows from its read
+//! buffer, and the store decode the same type borrowing from a log entry, without either of them
+//! copying an argument.
 
 use crate::formats::frame::{put_bytes, put_framed, put_varint, take_bytes, take_varint};
 use bytes::{BufMut, BytesMut};
@@ -11,7 +13,7 @@ use bytes::{BufMut, BytesMut};
 pub struct Span {
     /// Offset of the first byte.
     pub start: u32,
-    /// Offset behind the last byte.
+    /// Offset just past the last byte.
     pub end: u32,
 }
 
@@ -52,7 +54,7 @@ impl<'a> Args<'a> {
         (index < self.len()).then(|| self.at(index))
     }
 
-    /// The first `count` arguments, or all if there are less.
+    /// The first `count` arguments, or all of them if there are fewer.
     pub fn first(&self, count: usize) -> Args<'a> {
         Args { bytes: self.bytes, spans: self.spans.get(..count).unwrap_or(self.spans) }
     }
@@ -89,7 +91,8 @@ impl OwnedArgs {
         args.iter().collect()
     }
 
-    /// An empty list with room for about `bytes` of arguments that are as long as usual keys.
+    /// Creates an empty list with capacity for about `bytes` bytes of arguments, assuming typical
+    /// key lengths.
     pub fn with_capacity(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), spans: Vec::with_capacity(bytes / 32) }
     }
@@ -192,7 +195,7 @@ impl<'a> Items<'a> {
     }
 }
 
-/// A list that grows at its end, in the encoding of [`Items::Packed`].
+/// An append-only list in the encoding of [`Items::Packed`].
 #[derive(Clone, Debug, Default)]
 pub struct PackedItems {
     count: usize,

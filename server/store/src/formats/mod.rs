@@ -1,4 +1,4 @@
-//! The bytes that outlast a process: commands, replies, checkpoints and RDB files.
+//! The store's persistent formats: commands, replies, checkpoints and RDB files.
 
 pub(crate) mod checkpoint;
 pub(crate) mod command;

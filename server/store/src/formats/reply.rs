@@ -23,7 +23,7 @@ const PAIRS: u8 = 11;
 const PAIR: u8 = 12;
 const GROUPS: u8 = 13;
 const GROUP: u8 = 14;
-const CEILING: u8 = 15;
+const HARD_LIMIT: u8 = 15;
 const POSTPONED: u8 = 16;
 
 /// One token of a reply: a tag byte and its data.
@@ -43,7 +43,7 @@ pub enum Token<'a> {
     Error(&'a [u8]),
     /// An array header with the number of elements, which follow.
     Array(u64),
-    /// No array: for example, a watched key of a transaction was modified, or a blocking pop has
+    /// The null array, for example when a transaction's watched key was modified or a blocking pop
     /// found no element.
     NilArray,
     /// A floating-point number as text.
@@ -60,11 +60,11 @@ pub enum Token<'a> {
     Groups(u64),
     /// The header of a name and its value.
     Group,
-    /// An error like [`Token::Error`], of a command that has met a ceiling of time or memory. It
-    /// had no effect, and would fail again.
-    Ceiling(&'a [u8]),
-    /// The command was not executed, and neither were those behind it in its request. They must be
-    /// sent again. No client sees this.
+    /// Like [`Token::Error`], but for a command that exceeded a hard limit on time or memory. The
+    /// command had no effect, and retrying it would fail again.
+    HardLimit(&'a [u8]),
+    /// This command and the later ones in its request were not executed, and must be resubmitted.
+    /// Clients never see this token.
     Postponed,
 }
 
@@ -81,7 +81,7 @@ impl<'a> Token<'a> {
             }
             Token::Bulk(bytes) => put_tagged(out, BULK, bytes),
             Token::Error(text) => put_tagged(out, ERROR, text),
-            Token::Ceiling(text) => put_tagged(out, CEILING, text),
+            Token::HardLimit(text) => put_tagged(out, HARD_LIMIT, text),
             Token::Postponed => out.put_u8(POSTPONED),
             Token::Array(length) => put_header(out, ARRAY, length),
             Token::Double(text) => put_tagged(out, DOUBLE, text),
@@ -114,7 +114,7 @@ impl<'a> Token<'a> {
             PAIR => Token::Pair,
             GROUPS => Token::Groups(take_varint(input)?),
             GROUP => Token::Group,
-            CEILING => Token::Ceiling(take_bytes(input)?),
+            HARD_LIMIT => Token::HardLimit(take_bytes(input)?),
             POSTPONED => Token::Postponed,
             _ => return None,
         })

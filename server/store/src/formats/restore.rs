@@ -1,13 +1,13 @@
-//! Restoring a store from the image in a checkpoint.
+//! Restores a store from a checkpoint image. The format is described in `checkpoint.rs`.
 //!
-//! `checkpoint.rs` describes the format. The entries of an image are in the order of the table. So
-//! several threads can decode consecutive parts of it into whole pages, which the table adopts
-//! without inserting each key. A large collection can span parts, and is assembled afterwards.
+//! An image's entries are in table order. This lets several threads decode consecutive parts of it
+//! into complete pages, which the table then adopts without inserting each key. A large collection
+//! can span several parts, so it is assembled afterwards.
 //!
-//! An image has no checksums, since the checkpoint file has them. Decoding a damaged image returns
-//! an error or another valid state, and never panics.
+//! The image has no checksums of its own, because the checkpoint file already has them. Decoding a
+//! corrupt image returns either an error or some other valid state, but never panics.
 
-use self::CheckpointError::Damaged;
+use self::CheckpointError::Corrupt;
 use crate::data::collection::{Collection, Kind, hash};
 use crate::data::database::DATABASES;
 use crate::data::packed;
@@ -25,32 +25,35 @@ use std::io::Read;
 use std::sync::Arc;
 use std::thread;
 
-/// A part of the image for one thread ends when it has this length.
+/// The approximate size of the part that each thread decodes.
 const PART_BYTES: usize = 1 << 20;
-/// Most threads that decode.
+/// The maximum number of decoding threads.
 const THREADS_MAX: usize = 8;
-const TWICE: CheckpointError = Damaged("a key occurs twice");
+const TWICE: CheckpointError = Corrupt("a key occurs twice");
 /// The longest varint.
 const VARINT_BYTES_MAX: usize = 10;
 
-/// An image that cannot be restored.
+/// Why an image could not be restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckpointError {
-    /// Not an image, or one of another format version.
-    #[error("not an image of a key-value store of this version")]
+    /// The data is not an image, or has a different format version.
+    #[error(
+        "the checkpoint does not hold a key-value store in a format that this version can read. \
+         It was written by another Quorate version or another application"
+    )]
     WrongFormat,
     /// A truncated or inconsistent image.
-    #[error("the image of the key-value store is damaged: {0}")]
-    Damaged(&'static str),
+    #[error("the key-value data in the checkpoint is corrupt: {0}")]
+    Corrupt(&'static str),
     /// An I/O error.
-    #[error("the image of the key-value store cannot be read: {0}")]
+    #[error("cannot read the key-value data in the checkpoint: {0}")]
     Unreadable(String),
 }
 
 /// Decoded entries.
 #[derive(Debug, Default)]
 pub(crate) struct Part {
-    /// Pages with a hash of each and the number of its entries.
+    /// The pages, each with one of its hashes and its entry count.
     pub(crate) pages: Vec<(u64, Page, usize)>,
     /// The deadlines of keys, with their hashes.
     pub(crate) deadlines: Vec<(u64, u64)>,
@@ -58,17 +61,17 @@ pub(crate) struct Part {
     pieces: Vec<Piece>,
 }
 
-/// Some elements of a collection, with all else about its key.
+/// Some of a collection's elements, along with its key's metadata.
 #[derive(Debug)]
 struct Piece {
     key: Box<[u8]>,
     deadline_ms: u64,
-    /// 0 for the scripts, the limits of the disks and the subscriptions, which are no keys.
+    /// 0 for the scripts, disk limits and subscriptions, which are not keys.
     version: u64,
     collection: Collection,
     /// The elements of this piece, until `append_to` moves them into a collection.
     elements: Vec<Element>,
-    /// Whether they are records of consumer groups.
+    /// Whether `elements` holds consumer group records.
     is_groups: bool,
 }
 
@@ -106,14 +109,15 @@ impl Piece {
         if self.deadline_ms != CONTINUED {
             collections.push(self);
         }
-        let last = collections.last_mut().ok_or(Damaged("a collection lacks its first piece"))?;
+        let last =
+            collections.last_mut().ok_or(Corrupt("a collection's first piece is missing"))?;
         let collection = &mut last.collection;
         if is_groups && collection.kind == Kind::Stream {
             elements.into_iter().for_each(|record| collection.put_record(record));
             return Ok(());
         }
         let is_valid = elements.into_iter().all(|element| collection.restore(element));
-        if is_valid { Ok(()) } else { Err(Damaged("an element is invalid")) }
+        if is_valid { Ok(()) } else { Err(Corrupt("an element is invalid")) }
     }
 }
 
@@ -123,8 +127,8 @@ impl Store {
         Self::restore_from(limits, &mut image)
     }
 
-    /// Restores a store from a stream that ends with the image. Buffers one part of the image for
-    /// each thread that decodes.
+    /// Restores a store from a stream, which must end where the image does. Each decoding thread
+    /// buffers one part of the image.
     pub fn restore_from(limits: Limits, input: &mut dyn Read) -> Result<Store, CheckpointError> {
         Self::read_image(limits, input, Self::restore_database)
     }
@@ -165,12 +169,12 @@ impl Store {
             return Err(CheckpointError::WrongFormat);
         }
 
-        let mut number = || read_varint(input)?.ok_or(Damaged("the header ends early"));
+        let mut number = || read_varint(input)?.ok_or(Corrupt("the header is truncated"));
         let time_ms = number()?;
         let modifications = number()?;
         let len = number()?;
         if modifications > MODIFICATIONS_MAX {
-            return Err(Damaged("the number of modifications is out of range"));
+            return Err(Corrupt("the modification count is out of range"));
         }
 
         let mut store = Store::with_hash_key(limits, [number()?, number()?]);
@@ -180,11 +184,11 @@ impl Store {
 
         store.settings = Settings {
             memory_max: number()?.checked_sub(1),
-            ceilings: [number()?, if is_legacy { u64::MAX } else { number()? }],
+            hard_limits: [number()?, if is_legacy { u64::MAX } else { number()? }],
             time_limit_ms: number()?,
         };
         if !TIME_LIMIT_RANGE_MS.contains(&store.settings.time_limit_ms) {
-            return Err(Damaged("the time limit is out of range"));
+            return Err(Corrupt("the time limit is out of range"));
         }
         if is_legacy {
             // Skip the state of a scheduler that no longer exists.
@@ -195,10 +199,10 @@ impl Store {
 
         let mut len = len;
         while read_database(&mut store, input, len, is_legacy)? {
-            let mut number = || read_varint(input)?.ok_or(Damaged("a database ends early"));
+            let mut number = || read_varint(input)?.ok_or(Corrupt("a database is truncated"));
             let database = u8::try_from(number()?).unwrap_or(DATABASES);
             if !(store.selected + 1..DATABASES).contains(&database) {
-                return Err(Damaged("the number of a database is out of range"));
+                return Err(Corrupt("a database number is out of range"));
             }
             store.select(database);
             len = number()?;
@@ -214,11 +218,11 @@ impl Store {
         len: u64,
         is_legacy: bool,
     ) -> Result<bool, CheckpointError> {
-        self.selected_mut().table = Table::with_room(self.table.hash_key(), len);
+        self.selected_mut().table = Table::with_capacity(self.table.hash_key(), len);
         let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
         let mut deadlines = Vec::new();
         let mut collections = Vec::new();
-        // The buffers are used again: new memory is slow.
+        // Reuse the buffers, because touching fresh memory is slow.
         let mut parts = vec![Vec::new(); threads];
         let mut has_next = false;
         loop {
@@ -226,7 +230,7 @@ impl Store {
                 part.clear();
                 has_next = has_next || read_part(input, part)?;
                 if is_legacy {
-                    *part = upgrade_part(part).ok_or(Damaged("a legacy entry is invalid"))?;
+                    *part = upgrade_part(part).ok_or(Corrupt("a legacy entry is invalid"))?;
                 }
             }
             if parts[0].is_empty() {
@@ -243,7 +247,7 @@ impl Store {
         collections.into_iter().try_for_each(|piece| self.adopt_collection(piece, is_legacy))?;
 
         if self.table.len() as u64 != len {
-            return Err(Damaged("the number of keys differs from the header's"));
+            return Err(Corrupt("the number of keys does not match the header"));
         }
         Ok(has_next)
     }
@@ -271,23 +275,23 @@ impl Store {
         let mut part = Part::default();
         let mut entries: Vec<(u64, Entry<'_>)> = Vec::new();
         while !input.is_empty() {
-            let entry = take_entry(&mut input).ok_or(Damaged("a key ends early"))?;
+            let entry = take_entry(&mut input).ok_or(Corrupt("a key is truncated"))?;
             if entry.version > self.modifications {
-                return Err(Damaged("a key's version is out of range"));
+                return Err(Corrupt("a key's version is out of range"));
             }
             let is_continued = entry.version == 0 && entry.deadline_ms == CONTINUED;
             if i64::try_from(entry.deadline_ms).is_err() && !is_continued {
-                return Err(Damaged("a key's deadline is out of range"));
+                return Err(Corrupt("a key's expiry time is out of range"));
             }
 
             if entry.version == 0 {
                 let piece = Piece::decode(entry).filter(|it| it.version <= self.modifications);
-                part.pieces.push(piece.ok_or(Damaged("a piece of a collection is invalid"))?);
+                part.pieces.push(piece.ok_or(Corrupt("a piece of a collection is invalid"))?);
                 continue;
             }
 
             if entry.is_packed && !packed::is_valid(entry.value) {
-                return Err(Damaged("a packed collection is invalid"));
+                return Err(Corrupt("a packed collection is invalid"));
             }
 
             let hash = self.table.hash(entry.key);
@@ -307,15 +311,15 @@ impl Store {
         Ok(part)
     }
 
-    /// Stores a complete collection. One with the version 0 is part of the store's own state, and
-    /// the length of its key identifies which (`FrozenStore::into_view`).
+    /// Stores a complete collection. A collection with version 0 is internal state, and its key
+    /// length says which kind (see `FrozenStore::into_view`).
     fn adopt_collection(&mut self, piece: Piece, is_legacy: bool) -> Result<(), CheckpointError> {
         let Piece { key, deadline_ms, version, collection, .. } = piece;
         if version == 0 && collection.kind == Kind::Hash {
             match *key {
                 [high, low, kind] => {
                     let kind = SubscriptionKind::ALL.get(usize::from(kind));
-                    let kind = kind.ok_or(Damaged("a kind of subscriptions is unknown"))?;
+                    let kind = kind.ok_or(Corrupt("a subscription has an unknown kind"))?;
                     let owner = (u16::from_be_bytes([high, low]), *kind);
                     Arc::make_mut(&mut self.subscriptions.0).insert(owner, collection);
                 }
@@ -379,18 +383,19 @@ fn unpack_legacy(mut input: &[u8]) -> Option<Collection> {
     Some(collection)
 }
 
-/// Appends frames to `part`, until it has the length of a part or the database ends. Returns `true`
-/// at the empty frame that announces another database.
+/// Appends frames to `part` until it is full or the database ends. Returns `true` on reaching the
+/// empty frame that introduces another database.
 fn read_part(input: &mut dyn Read, part: &mut Vec<u8>) -> Result<bool, CheckpointError> {
     while part.len() < PART_BYTES {
         let Some(length) = read_varint(input)? else { break };
         if length == 0 {
             return Ok(true);
         }
-        // The buffer grows with the data: a damaged length must not allocate memory.
+        // Grow the buffer as data arrives, so that a corrupt length cannot trigger a huge
+        // allocation.
         let read = input.take(length).read_to_end(part).map_err(unreadable)?;
         if (read as u64) < length {
-            return Err(Damaged("a frame ends early"));
+            return Err(Corrupt("a frame is truncated"));
         }
     }
     Ok(false)
@@ -404,14 +409,14 @@ fn read_varint(input: &mut dyn Read) -> Result<Option<u64>, CheckpointError> {
         if read_up_to(input, &mut byte)? == 0 {
             return match bytes.is_empty() {
                 true => Ok(None),
-                false => Err(Damaged("a number ends early")),
+                false => Err(Corrupt("a number is truncated")),
             };
         }
 
         bytes.push(byte[0]);
         if byte[0] & 0x80 == 0 || bytes.len() == VARINT_BYTES_MAX {
             let number = take_varint(&mut &bytes[..]);
-            return number.map(Some).ok_or(Damaged("a number is out of range"));
+            return number.map(Some).ok_or(Corrupt("a number is out of range"));
         }
     }
 }

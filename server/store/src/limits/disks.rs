@@ -1,19 +1,22 @@
-//! How much data the disks of the replicas have room for.
+//! Limits the data set to what the replicas' disks can hold.
 //!
-//! Free space differs between replicas, so no command may depend on it. Each replica whose disk is
-//! nearly used up reports a limit through the log instead, and the store enforces the reported ones
-//! as it does `maxmemory`: at the same slot everywhere, whichever replica a command came through.
+//! Free disk space differs between replicas, so no command may depend on it directly. Instead, a
+//! replica whose disk is nearly full reports a limit through the log. The store enforces reported
+//! limits in the same way as `maxmemory`, so they take effect at the same slot everywhere, no
+//! matter which replica a command was sent to.
 //!
-//! The limit of a small disk lasts until it is withdrawn, also while its replica is down: that has
-//! to apply all that is written meanwhile, and could never checkpoint a larger state. A limit that
-//! is due to other files lapses unless it is renewed. It is a fault of one machine, and must not
-//! limit the others for good.
+//! There are two kinds of reports. If the disk is simply small, the limit stays until the replica
+//! withdraws it, even while that replica is down. The replica will have to apply everything that
+//! was written in the meantime, and could never checkpoint a larger state. If the disk is full
+//! because of other files, the limit expires unless it is renewed. That is a fault on one host, and
+//! must not restrict the others forever.
 //!
-//! # Why there is also a ceiling
+//! # Why there is also a hard limit
 //!
-//! A state whose checkpoint does not fit the disk stops the cluster for good: the log cannot be
-//! trimmed, and at last has no room for a deletion. So the limit has a ceiling a sixteenth above it
-//! (`room.rs`). The disks have room for that sixteenth.
+//! If a checkpoint no longer fits on disk, the cluster is stuck permanently. The log cannot be
+//! trimmed, and eventually has no space left even for a command that deletes data. The reported
+//! limit is therefore a soft limit, with a hard limit one sixteenth above it (see `headroom.rs`).
+//! Replicas leave enough disk space for that extra sixteenth.
 
 use crate::data::collection::{Collection, Kind};
 use crate::data::tree::Element;
@@ -21,43 +24,46 @@ use crate::formats::frame::{put_varint, take_varint};
 use crate::store::Store;
 use bytes::BytesMut;
 
-/// For how long a report about a shared disk counts, in replicated time.
+/// How long a report about a shared disk stays valid, in replicated time.
 pub const DISK_LIMIT_LIFETIME_MS: u64 = 15_000;
 
-/// The error for a command that adds data while a limit of the disks is reached.
-pub const DISK_LOW: &str = "OOM command not allowed when disk space is low: delete data, or free \
-    disk space. `quorate status` names the replica";
+/// The error for a command that adds data after a disk's soft limit has been reached.
+pub const DISK_LOW: &str = "OOM command not allowed when disk space is low. Delete data, or free disk space. `quorate \
+     status` shows which replica is affected";
 
-/// Cached scripts may take this fraction of a limit.
+/// Cached scripts may use at most a disk limit divided by this number.
 const SCRIPTS_PART: u64 = 16;
 
-/// A replica's report.
+/// A replica's report of how much data its disk can hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskLimit {
-    /// The replica.
+    /// The replica's ID.
     pub replica: u16,
-    /// The most [`crate::Store::stored_bytes`] for which its disk can hold log and checkpoints.
-    /// `u64::MAX` withdraws the report.
+    /// The largest [`crate::Store::stored_bytes`] for which the log and checkpoints still fit on
+    /// the disk. `u64::MAX` withdraws the report.
     pub bytes: u64,
-    /// The number of replicas that may be out of space before this limit applies. It is 0 for a
-    /// small disk. For a shared one, it is the number of voters that the quorum can spare.
+    /// How many replicas may be out of space before this limit applies. It is 0 for a small disk.
+    /// For a shared disk, it is the number of voters that the cluster can lose while keeping a
+    /// quorum.
     pub tolerated: u8,
-    /// Whether other files take most of the disk. Such a report lapses.
+    /// Whether most of the disk is used by other files. Such a report expires unless it is renewed.
     pub is_shared: bool,
 }
 
 impl DiskLimit {
-    /// The longest request, and the longest effects of a script, where a disk has room for this
-    /// much data. They pass through the log whatever they leave in the store, and a log that a
-    /// single command fills cannot be trimmed.
+    /// The maximum size of a request, or of a script's effects, on a disk that can hold
+    /// `data_bytes` of data. Commands take up log space regardless of what they leave in the store,
+    /// and a log that is filled by a single command cannot be trimmed.
     pub fn command_bytes_max(data_bytes: u64) -> u64 {
-        // A pipeline of deletions fits this, also where other files have left a limit of 0.
+        // This leaves space for a pipeline of deletions, even if other files have pushed the limit
+        // down to 0.
         const ALWAYS_PERMITTED_BYTES: u64 = 2 << 20;
         (data_bytes / 4).max(ALWAYS_PERMITTED_BYTES)
     }
 }
 
-/// The reports, as a hash by replica, so that savepoints and checkpoints treat them like scripts.
+/// The reports, stored as a hash keyed by replica, so that savepoints and checkpoints can handle
+/// them like the script cache.
 #[derive(Clone, Debug)]
 pub(crate) struct Disks(pub(crate) Collection);
 
@@ -67,7 +73,7 @@ impl Default for Disks {
     }
 }
 
-/// A report, and the time at which it lapses.
+/// Decodes a report and the time at which it expires.
 fn decode(element: &Element) -> Option<(DiskLimit, u64)> {
     let replica = u16::from_be_bytes(element.name().try_into().ok()?);
     let (tolerated, mut rest) = element.value().split_first()?;
@@ -78,19 +84,19 @@ fn decode(element: &Element) -> Option<(DiskLimit, u64)> {
 }
 
 impl Store {
-    /// The size of everything that a checkpoint contains and that clients can enlarge: the data,
-    /// the scripts, and the names of the subscriptions.
+    /// The size of everything in a checkpoint that clients can grow: the data, the scripts and the
+    /// subscription names.
     pub fn stored_bytes(&self) -> u64 {
         let names: usize = self.subscriptions.0.values().map(Collection::bytes).sum();
         (self.memory_bytes() + self.scripts.bytes() + names) as u64
     }
 
-    /// The limit of a replica's disk by which commands that add data fail, if there is one.
+    /// Returns the disk limit that currently causes commands that add data to fail, if any.
     pub fn reached_disk_limit(&self) -> Option<DiskLimit> {
         self.disks.reached(|| self.stored_bytes(), self.time_ms)
     }
 
-    /// The replica with the lowest limit that does not lapse.
+    /// Returns the replica with the lowest non-expiring limit.
     #[inline]
     pub fn smallest_disk(&self) -> Option<u16> {
         if self.disks.0.len() == 0 {
@@ -100,8 +106,8 @@ impl Store {
         lasting.min_by_key(|(limit, _)| limit.bytes).map(|(limit, _)| limit.replica)
     }
 
-    /// Whether scripts of this size take more than their part of a disk's limit.
-    pub(crate) fn do_scripts_crowd_disks(&self, bytes: usize) -> bool {
+    /// Whether a script cache of `bytes` bytes would exceed its share of a disk limit.
+    pub(crate) fn scripts_exceed_disk_share(&self, bytes: usize) -> bool {
         self.disks.reached(|| bytes as u64 * SCRIPTS_PART, self.time_ms).is_some()
     }
 }
@@ -117,14 +123,15 @@ impl Disks {
         }
     }
 
-    /// Keeps the remaining time of each report while time is set back from `now_ms`.
+    /// Shifts the reports' expiry times when replicated time is set back from `now_ms`, so that
+    /// each keeps its remaining lifetime.
     pub(crate) fn set_time_back(&mut self, now_ms: u64, by_ms: u64) {
         for (limit, until_ms) in std::mem::take(self).valid_at(now_ms) {
             self.put(limit, until_ms.saturating_sub(by_ms));
         }
     }
 
-    /// The lowest limit that rejects further data beyond `bytes`.
+    /// Returns the lowest limit that rejects new data when the store's size is `bytes`.
     #[inline]
     pub(crate) fn reached(&self, bytes: impl FnOnce() -> u64, now_ms: u64) -> Option<DiskLimit> {
         if self.0.len() == 0 {
@@ -136,7 +143,7 @@ impl Disks {
         reached().filter(|it| usize::from(it.tolerated) < count).min_by_key(|it| it.bytes)
     }
 
-    /// The least number of bytes at which further data is rejected.
+    /// The smallest store size at which new data is rejected.
     #[inline]
     pub(crate) fn lowest(&self, now_ms: u64) -> Option<u64> {
         if self.0.len() == 0 {

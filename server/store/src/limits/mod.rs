@@ -1,5 +1,5 @@
-//! What commands may cost in time and in space, and who is charged for it.
+//! Limits on how much time, memory and disk space commands may use.
 
 pub(crate) mod budget;
 pub(crate) mod disks;
-pub(crate) mod room;
+pub(crate) mod headroom;

@@ -1,4 +1,4 @@
-//! Collections in checkpoints and transactions.
+//! Tests for collections in checkpoints and transactions.
 
 use super::scripts::{Increment, script};
 use super::*;
@@ -198,7 +198,8 @@ fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
         assert!(undone == expected && restored == expected, "round {round}");
     }
 
-    // If this fails, the bytes have changed: raise the version in `MAGIC`, and note both here.
+    // If this fails, the image bytes have changed. Raise the version in `MAGIC`, and update both
+    // values here.
     let checksum = crc_fast::crc32_iscsi(&image(&follower.freeze()));
     assert_eq!((&IMAGE_FORMAT.to_be_bytes(), checksum), (b"MG07", 2_789_250_727));
 }

@@ -1,4 +1,4 @@
-//! The limits that the replicas report for their disks.
+//! Tests for the disk limits that replicas report.
 
 use super::*;
 
@@ -69,7 +69,7 @@ fn a_tolerated_limit_needs_a_second_one_that_is_reached_and_survives_a_checkpoin
     assert_eq!(restored.reached_disk_limit(), Some(limit(1, 0)));
 }
 
-/// A store with one small value, whose disks have room for `bytes`.
+/// Returns a store with one small value and a disk limit of `bytes`.
 fn limited_to(bytes: u64) -> Store {
     let mut store = Store::default();
     report(&mut store, 1, DiskLimit { replica: 1, bytes, tolerated: 0, is_shared: false });
@@ -78,7 +78,7 @@ fn limited_to(bytes: u64) -> Store {
 }
 
 #[test]
-fn no_command_takes_the_state_above_the_ceiling() {
+fn no_command_grows_the_state_beyond_the_hard_limit() {
     let long = "n".repeat(400_000);
     let mut names = PackedItems::default();
     Subscriptions::push_count(&mut names, long.as_bytes(), SubscriptionKind::Channel, 1);
@@ -94,17 +94,17 @@ fn no_command_takes_the_state_above_the_ceiling() {
         let mut store = limited_to(100_000);
         let before = (store.digest(), store.stored_bytes());
         let reply = run(&mut store, &command);
-        assert!(reply.ends_with(&crate::limits::room::NO_DISK_SPACE.to_string()), "{reply}");
+        assert!(reply.ends_with(&crate::limits::headroom::NO_DISK_SPACE.to_string()), "{reply}");
         assert_eq!((store.digest(), store.stored_bytes()), before);
 
-        // The command that reaches the limit may end in the margin.
+        // The command that reaches the soft limit may end up between the soft and the hard limit.
         assert_eq!(apply(&mut store, 1, "setrange key 105000 x"), "105001");
         assert!(!takes_data(&mut store, 1));
     }
 }
 
 #[test]
-fn a_state_above_the_ceiling_can_shrink() {
+fn a_state_above_the_hard_limit_can_shrink() {
     let mut store = limited_to(100_000);
     assert_eq!(apply(&mut store, 1, "set other value"), "OK");
     report(&mut store, 1, DiskLimit { replica: 1, bytes: 1, tolerated: 0, is_shared: false });
@@ -114,7 +114,7 @@ fn a_state_above_the_ceiling_can_shrink() {
 }
 
 #[test]
-fn scripts_are_forgotten_before_they_take_the_room_of_data() {
+fn scripts_are_evicted_before_they_crowd_out_data() {
     let mut store = limited_to(100_000);
     for number in 0..200_u8 {
         apply(&mut store, 1, &Command::ScriptLoad { sha: &[number], source: &[0; 1_000] });
@@ -138,6 +138,6 @@ fn consumers_drain_a_queue_whose_disk_limit_has_fallen_below_it() {
         assert_eq!(run(&mut store, &format!("xack jobs workers {id}")), "1");
         assert_eq!(run(&mut store, &format!("xdel jobs {id}")), "1");
     }
-    // The ceiling has followed the data down.
+    // The hard limit has followed the data down.
     assert!(run(&mut store, &format!("rename jobs {}", "n".repeat(400_000))).starts_with("-OOM"));
 }

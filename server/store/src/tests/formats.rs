@@ -1,9 +1,9 @@
-//! The bytes of commands in the log, and RDB files.
+//! Tests for the log encoding of commands, and for RDB files.
 
 use super::*;
 use crate::rdb::{self, Error};
 
-/// One command for each code that is no row of the table.
+/// One command for each code that has no row in the table.
 fn others(items: Items<'_>) -> [Command<'_>; 12] {
     let script = Script {
         sha: b"sha",
@@ -31,8 +31,9 @@ fn others(items: Items<'_>) -> [Command<'_>; 12] {
     ]
 }
 
-/// Later builds replay the log, and replicas of two builds apply it side by side. A line of the
-/// fixture never changes. A new command adds one, with a protocol version that no release has.
+/// Future builds must be able to replay the log, and two different builds apply it side by side
+/// during an upgrade. So never change a line in the fixture. A new command adds a line, with a
+/// protocol version that has not been released yet.
 #[test]
 fn each_command_has_the_code_version_and_encoding_of_the_fixture() {
     let words = OwnedArgs::from_iter(["a", "bc", "d", "e", "f", "g"]);
@@ -82,8 +83,8 @@ proptest! {
 }
 
 /// Imports these records, as a file of Redis 8.8 without a checksum.
-fn import(records: &[&[u8]], behind: &[u8], memory_max: u64) -> Result<rdb::Imported, Error> {
-    let file = [b"REDIS0014", &records.concat()[..], b"\xff\0\0\0\0\0\0\0\0", behind].concat();
+fn import(records: &[&[u8]], trailer: &[u8], memory_max: u64) -> Result<rdb::Imported, Error> {
+    let file = [b"REDIS0014", &records.concat()[..], b"\xff\0\0\0\0\0\0\0\0", trailer].concat();
     rdb::import(&file[..], (Limits::default(), memory_max), [1, 2])
 }
 
@@ -105,10 +106,10 @@ fn an_import_names_all_unsupported_records_and_keeps_the_others() {
     let imported = import(&records, b"", u64::MAX).expect("readable");
     assert_eq!((imported.store.len(), imported.skipped), (1, 5));
     let expected = [
-        "a library of functions",
-        "data of the module BAAAAAAAA",
-        "a type of the module BAAAAAAAA (key \"m\")",
-        "a hash whose fields expire (key \"h\")",
+        "a function library",
+        "data from the module BAAAAAAAA",
+        "a data type from the module BAAAAAAAA (key \"m\")",
+        "a hash with expiring fields (key \"h\")",
         "database 16 (key \"d\")",
     ];
     assert_eq!(imported.named, expected);
@@ -118,7 +119,7 @@ fn an_import_names_all_unsupported_records_and_keeps_the_others() {
 #[test]
 fn an_import_accepts_a_transfer_mark_notes_an_append_only_base_and_is_limited_in_memory() {
     assert!(import(&[STRING], &[b'a'; 40], u64::MAX).is_ok_and(|it| !it.is_append_only_base));
-    assert!(matches!(import(&[STRING], b"*1\r\n$4\r\nPING\r\n", u64::MAX), Err(Error::Damaged(_))));
+    assert!(matches!(import(&[STRING], b"*1\r\n$4\r\nPING\r\n", u64::MAX), Err(Error::Corrupt(_))));
     let base = import(&[b"\xfa\x08aof-base\xc0\x01", STRING], b"", u64::MAX);
     assert!(base.is_ok_and(|it| it.is_append_only_base));
 
@@ -140,10 +141,10 @@ fn a_stream_of_redis_8_is_imported_with_its_pending_entries() {
 
     named.sort();
     let expected = [
-        "a hash whose fields expire (key \"large\")",
-        "a hash whose fields expire (key \"small\")",
-        "a library of functions",
-        "a stream with entries that XNACK has released (key \"released\")",
+        "a function library",
+        "a hash with expiring fields (key \"large\")",
+        "a hash with expiring fields (key \"small\")",
+        "a stream with entries released by XNACK (key \"released\")",
     ];
     assert_eq!(named, expected);
 }
@@ -161,11 +162,11 @@ fn watches_and_flags_of_scripts_have_the_recorded_format() {
     quorate_support::assert_recorded("store-commands.hex", commands.map(|it| it.encoded()));
 }
 
-/// No command of the recorded directory fails, so its digests do not cover these.
+/// None of the commands in the recorded directory fail, so its digests don't cover these replies.
 #[test]
 fn rare_replies_have_the_recorded_format() {
     let tokens =
-        [Token::NilArray, Token::Error(b"error"), Token::Ceiling(b"ceiling"), Token::Postponed];
+        [Token::NilArray, Token::Error(b"error"), Token::HardLimit(b"ceiling"), Token::Postponed];
     let encodings = tokens.map(|token| {
         let mut out = BytesMut::new();
         token.encode(&mut out);
@@ -175,7 +176,7 @@ fn rare_replies_have_the_recorded_format() {
 }
 
 #[test]
-fn state_besides_keys_and_values_has_the_recorded_image() {
+fn state_other_than_keys_and_values_has_the_recorded_image() {
     let mut store = Store::default();
     for command in [
         "xadd stream 11-12 field value",
@@ -205,8 +206,9 @@ fn state_besides_keys_and_values_has_the_recorded_image() {
     quorate_support::assert_recorded("store-image.hex", [report.encoded().to_vec(), bytes]);
 }
 
-/// Replies enter the digests, so replicas whose errors differ by a word would report a divergence.
-/// Line N of the recording belongs to line N of `commands.txt`, with each argument spoiled in turn.
+/// Replies are included in the digests, so replicas whose error messages differ by a single word
+/// would report a divergence. Line N of the recording covers line N of `commands.txt`, with each
+/// argument replaced by invalid values in turn.
 #[test]
 fn commands_with_wrong_arguments_have_the_recorded_replies() {
     let commands = include_str!("../../../../tests/formats/0.1/commands.txt");

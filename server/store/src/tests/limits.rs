@@ -1,8 +1,8 @@
-//! Work, and the ceiling of memory.
+//! Tests for the hard limits on work and memory.
 
 use super::*;
 use crate::limits::budget::TOO_MUCH_WORK;
-use crate::limits::room::NO_MEMORY;
+use crate::limits::headroom::NO_MEMORY;
 use std::time::Duration;
 
 fn cost(store: &mut Store, command: &str) -> (String, Duration) {
@@ -39,7 +39,7 @@ fn a_command_that_fails_is_charged_for_what_it_has_done() {
 
 #[test]
 #[ignore = "slow"]
-fn a_runaway_command_meets_the_ceiling_of_work() {
+fn a_runaway_command_exceeds_the_hard_limit_on_work() {
     let mut store = Store::default();
     run(&mut store, &Command::Configure(Setting::TimeLimitMs(40)));
     let mut store = restored(&store);
@@ -99,7 +99,7 @@ fn full_store_rejects_data_and_accepts_everything_else() {
     assert_eq!((store.memory_max(), store.memory_bytes()), (Some(1_000), 66));
     assert_eq!(run(&mut store, "memory usage a"), "66");
 
-    // A few bytes can become a large value: each command checks the limit.
+    // A short command can create a large value, so every command must check the limit.
     let grow = "setrange b 5000 x";
     assert_eq!(run(&mut store, grow), "5001");
     for command in ["set c 1", grow, "mset a x", "incr a", "incrbyfloat a 1", "append a 1"] {
@@ -128,7 +128,7 @@ fn the_limit_of_memory_does_not_take_effect_between_the_writes_of_a_transaction(
 
 #[test]
 #[ignore = "slow"]
-fn no_write_takes_the_data_above_the_ceiling_of_memory() {
+fn no_write_grows_the_data_beyond_the_hard_memory_limit() {
     let mut store = with_list(10_000);
     run(&mut store, &format!("set long {}", "v".repeat(10_000)));
     run(&mut store, &format!("set x {}", "v".repeat(4_000)));
@@ -152,14 +152,14 @@ fn consumers_drain_a_full_store_and_cannot_overfill_it() {
     (0..ENTRIES).for_each(|_| drop(run(&mut store, "xadd x * f v")));
     run(&mut store, "xgroup create x g 0");
     run(&mut store, &Command::Configure(Setting::MemoryMax(1)));
-    let ceiling = store.memory_bytes() * 17 / 16 + (16 << 20);
+    let hard_limit = store.memory_bytes() * 17 / 16 + (16 << 20);
 
-    // All entries would take 40 MB as pending ones of this consumer.
+    // If all entries became pending for this consumer, they would use 40 MB.
     let read = format!("xreadgroup group g {} streams x >", "c".repeat(1_000));
     let mut acknowledged = 0;
     while acknowledged < ENTRIES {
         while !run(&mut store, &read).starts_with(['-', '*']) {
-            assert!(store.memory_bytes() <= ceiling);
+            assert!(store.memory_bytes() <= hard_limit);
         }
         let pending = run(&mut store, "xpending x g");
         let count: usize =
@@ -182,7 +182,7 @@ fn a_reader_of_a_stream_gets_a_shorter_reply_instead_of_an_error() {
 }
 
 #[test]
-fn the_ceiling_follows_the_data_down_to_a_limit_that_was_lowered() {
+fn the_hard_limit_follows_the_data_down_to_a_lowered_soft_limit() {
     let mut store = Store::default();
     let fill: Vec<_> = (0..5).map(|key| format!("setrange {key} 8000000 x")).collect();
     run(&mut store, &exec(&[], &fill));
@@ -201,7 +201,7 @@ fn replies_of_integers_count_towards_the_limit_of_a_transaction_of_reads() {
 }
 
 #[test]
-fn a_reply_may_take_the_room_that_the_data_leaves() {
+fn a_reply_may_use_the_unused_headroom() {
     let mut store = Store::default();
     run(&mut store, "setrange k 8000000 x");
     let [small, large] = [16, 512].map(|mebibytes: u64| {

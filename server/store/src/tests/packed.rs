@@ -1,9 +1,9 @@
-//! The compact encoding: size, equivalence with trees, conversions and images.
+//! Tests for the packed encoding: its size, its equivalence with trees, conversions, and images.
 
 use super::*;
 use crate::data::packed::{Packed, is_valid};
 use crate::data::page::{NewValue, Value};
-use crate::limits::room::NO_MEMORY;
+use crate::limits::headroom::NO_MEMORY;
 use quorate_consensus::prng::Prng;
 use std::ops::Range;
 use std::sync::Arc;
@@ -108,19 +108,20 @@ fn tree_just_below_the_threshold_survives_a_rollback_and_a_restore() {
 }
 
 #[test]
-fn largest_conversion_is_charged_and_respects_the_ceiling() {
+fn largest_conversion_is_charged_and_respects_the_hard_limit() {
     let mut store = Store::default();
     run(&mut store, &format!("rpush l{}", " -10000".repeat(4_096)));
     let cost = restored(&store).apply(1, &"rpush l x".encoded(), &mut BytesMut::new());
     assert!(cost.as_millis() >= 1);
 
-    // `apply` would recompute the ceiling.
-    let write = |store: &mut Store, room: usize, command: &str| {
-        store.settings.ceilings[Resource::Memory as usize] = (store.memory_bytes() + room) as u64;
+    // Bypass `apply`, which would recompute the hard limit.
+    let write = |store: &mut Store, headroom: usize, command: &str| {
+        store.settings.hard_limits[Resource::Memory as usize] =
+            (store.memory_bytes() + headroom) as u64;
         let encoded = command.encoded();
         let command = Command::decode(&encoded).unwrap();
         let mut budget = crate::limits::budget::Budget::new(1 << 20, store.limits, 1_000);
-        store.write_below_ceilings(&command, encoded.len(), &mut budget, &mut BytesMut::new())
+        store.write_within_hard_limits(&command, encoded.len(), &mut budget, &mut BytesMut::new())
     };
     assert_eq!(write(&mut store, 270_000, "rpush l x"), Err(NO_MEMORY));
     for command in ["rpop l", "lrem l 100 -10000", "lpop l 100", "ltrim l 0 9"] {

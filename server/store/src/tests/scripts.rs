@@ -1,11 +1,11 @@
-//! Scripts ahead of the commit.
+//! Tests for running scripts ahead of the commit.
 
 use super::*;
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Every script increments `n`, and takes as many milliseconds as it claims to have keys. One that
-/// is read-only meets a ceiling afterwards.
+/// A fake interpreter. Every script increments `n`, and takes as many milliseconds as its key
+/// count. A read-only script then exceeds a hard limit.
 pub(super) struct Increment;
 
 impl Interpreter for Increment {
@@ -36,17 +36,18 @@ pub(super) fn script(time_ms: u64) -> BytesMut {
     Command::Eval(Script { key_count: time_ms, ..CALL }).encoded()
 }
 
-fn resolve(store: &mut Store, batch: &[BytesMut], room: usize) -> Vec<Option<Bytes>> {
+fn resolve(store: &mut Store, batch: &[BytesMut], space: usize) -> Vec<Option<Bytes>> {
     let before = image(&store.freeze());
     let batch: Vec<&[u8]> = batch.iter().map(|command| &command[..]).collect();
-    let replaced = store.resolve(1, &batch, room, &mut Increment);
+    let replaced = store.resolve(1, &batch, space, &mut Increment);
     assert_eq!(image(&store.freeze()), before);
     replaced
 }
 
-/// Resolves and applies a batch as one log entry. Returns the replies until that ends.
-fn commit(store: &mut Store, batch: &[BytesMut], room: usize) -> Vec<String> {
-    let mut replaced = resolve(store, batch, room).into_iter();
+/// Resolves a batch and applies it as one log entry. Returns the replies up to where the entry
+/// ends.
+fn commit(store: &mut Store, batch: &[BytesMut], space: usize) -> Vec<String> {
+    let mut replaced = resolve(store, batch, space).into_iter();
     let mut replies = Vec::new();
     for command in batch {
         let mut reply = BytesMut::new();
@@ -62,7 +63,7 @@ fn commit(store: &mut Store, batch: &[BytesMut], room: usize) -> Vec<String> {
 
 // Rules S13, D1.
 #[test]
-fn the_reply_to_a_script_shows_whether_its_writes_met_the_state_of_the_leader() {
+fn a_scripts_reply_shows_whether_its_writes_saw_the_same_state_as_on_the_leader() {
     let replaced = resolve(&mut Store::default(), &["set n 5".encoded(), script(0)], 1_000);
     let [None, Some(effects)] = &replaced[..] else { panic!("{replaced:?}") };
 
@@ -72,12 +73,12 @@ fn the_reply_to_a_script_shows_whether_its_writes_met_the_state_of_the_leader() 
         run(&mut store, &BytesMut::from(&effects[..]))
     });
     assert_eq!(same, "6");
-    assert!(one.starts_with("-ERR the writes of the script were executed"), "{one:?}");
+    assert!(one.starts_with("-ERR the script's writes were applied"), "{one:?}");
     assert_ne!(one, other);
 }
 
 #[test]
-fn no_script_runs_behind_one_that_was_undone() {
+fn no_script_runs_after_one_that_was_undone() {
     let failing = Command::Eval(Script { is_read_only: true, ..CALL }).encoded();
     let plain = "incrby n 10".encoded();
     let batch = [script(0), plain.clone(), failing, plain.clone(), script(0), plain];
@@ -86,13 +87,13 @@ fn no_script_runs_behind_one_that_was_undone() {
 }
 
 #[test]
-fn a_script_without_room_or_time_ends_its_entry() {
+fn a_script_without_space_or_time_ends_its_entry() {
     let mut store = Store::default();
     let short = script(0);
     let effects = resolve(&mut store, std::slice::from_ref(&short), 1_000).remove(0);
-    let room = effects.expect("resolved").len() - short.len() + 2;
+    let space = effects.expect("resolved").len() - short.len() + 2;
     let batch = [short.clone(), short, "set k v".encoded()];
-    assert_eq!(commit(&mut store, &batch, room), ["1", "Postponed"]);
+    assert_eq!(commit(&mut store, &batch, space), ["1", "Postponed"]);
 
     let batch = [script(30), script(30), script(0), "set k v".encoded()];
     assert_eq!(commit(&mut store, &batch, 1_000), ["2", "3", "Postponed"]);
@@ -119,7 +120,8 @@ fn the_copies_that_a_run_ahead_needs_end_its_batch() {
     assert!(resolve(&mut store, &batch, 1_000).iter().all(Option::is_none));
 }
 
-/// Runs these commands, and replies with the time that it has gained by them, in milliseconds.
+/// A fake interpreter that runs these commands, and replies with the extra time that they earned in
+/// milliseconds.
 struct Gain(Vec<String>);
 
 impl Interpreter for Gain {

@@ -1,5 +1,5 @@
-//! Bit flips in every byte of a log, and damage to each of its files as a whole: each must be
-//! detected or harmless.
+//! Flips a bit in every byte of a log, and corrupts each of its files as a whole. Every such
+//! corruption must be either detected or harmless.
 
 use super::LogSubject;
 use super::run::{entry, options};
@@ -17,8 +17,8 @@ pub(super) const FRESH: Incarnation = Incarnation(0xfeed_beef_0bad_cafe);
 pub struct Flips {
     /// Bytes in which one bit was flipped.
     pub bytes: u64,
-    /// Flips reported as damage.
-    pub damage: u64,
+    /// Flips reported as corruption.
+    pub corruption: u64,
     /// Flips that were detected and repaired: in one copy of the superblock, or a segment's header.
     pub survived: u64,
     /// Flips in unused bytes: the complete log was recovered.
@@ -54,7 +54,7 @@ pub fn flip_every_byte(subject: &LogSubject, records: u64, jobs: usize) -> Resul
                     }
                     let mut sum = sum.lock().map_err(|_| "a thread panicked".to_owned())?;
                     sum.bytes += flips.bytes;
-                    sum.damage += flips.damage;
+                    sum.corruption += flips.corruption;
                     sum.survived += flips.survived;
                     sum.unused += flips.unused;
                     Ok::<_, String>(())
@@ -76,19 +76,19 @@ pub fn flip_every_byte(subject: &LogSubject, records: u64, jobs: usize) -> Resul
 ///
 /// # Errors
 /// The first case in which the log returned wrong data, or lost an entry without reporting it.
-pub fn damage_every_file(subject: &LogSubject, records: u64) -> Result<u64, String> {
+pub fn corrupt_every_file(subject: &LogSubject, records: u64) -> Result<u64, String> {
     let written = write_log(subject, records).map_err(|error| format!("{error}"))?;
     let mut cases = 0;
     for (stop, image) in [("crash", &written.crashed), ("clean stop", &written.closed)] {
         for name in image.names.keys() {
-            for (how, damaged) in variants(image, name, &written.earlier) {
+            for (how, corrupted) in variants(image, name, &written.earlier) {
                 cases += 1;
                 let wrong = |what| format!("{name} is {how} after a {stop}: {what}");
-                match open(subject, damaged) {
+                match open(subject, corrupted) {
                     Ok((log, recovered)) => {
                         check(&log, &recovered, &written.entries).map_err(wrong)?
                     }
-                    // Without its superblock a log does not open, which loses nothing silently.
+                    // A log refuses to open without its superblock, so nothing is lost silently.
                     Err(_) if name == "superblock" || how.contains("superblock") => {}
                     Err(error) => return Err(wrong(error)),
                 }
@@ -171,8 +171,8 @@ fn flip(
     let wrong = |what: String| format!("{name}, byte {offset}: {what}");
     let (log, recovered) = open(subject, image).map_err(wrong)?;
     check(&log, &recovered, entries).map_err(wrong)?;
-    match (recovered.damaged.is_empty(), name.starts_with("superblock")) {
-        (false, _) => flips.damage += 1,
+    match (recovered.corrupted.is_empty(), name.starts_with("superblock")) {
+        (false, _) => flips.corruption += 1,
         (true, true) => flips.survived += 1,
         (true, false) => flips.unused += 1,
     }
@@ -182,17 +182,17 @@ fn flip(
 fn open(subject: &LogSubject, image: Image) -> Result<(Log, Recovered), String> {
     let recorder = Recorder::<()>::new(subject.profile(), image, false);
     Log::open_stepped(medium(&recorder), &options(subject), FRESH, &SyncSteps::default())
-        .map_err(|error| format!("the log does not open: {error}"))
+        .map_err(|error| format!("cannot open the log: {error}"))
 }
 
 pub(super) fn check(log: &Log, recovered: &Recovered, entries: &[Entry]) -> Result<(), String> {
     let missing = check_entries(log, entries)?;
 
-    // Missing entries must be reported as damaged. If the damage is inexact, it may have hidden
-    // entries of higher slots too.
+    // Missing entries must be reported as corrupt. If the extent of the corruption is unknown, it
+    // may have hidden entries in higher slots too.
     let is_reported = |slot: &Slot| {
-        recovered.damaged.iter().any(|damage| match damage.slots {
-            Some((first, last)) => first <= *slot && (*slot <= last || !damage.exact),
+        recovered.corrupted.iter().any(|corruption| match corruption.slots {
+            Some((first, last)) => first <= *slot && (*slot <= last || !corruption.exact),
             None => true,
         })
     };
@@ -200,7 +200,9 @@ pub(super) fn check(log: &Log, recovered: &Recovered, entries: &[Entry]) -> Resu
         return Err(format!("slot {silent} is missing but not reported: {recovered:?}"));
     }
     if recovered.last_slot.0 < entries.len() as u64 && !recovered.end_lost {
-        return Err(format!("the end is lost but not reported: {recovered:?}"));
+        return Err(format!(
+            "the tail of the log is lost, but this is not reported: {recovered:?}"
+        ));
     }
     if recovered.promised.round != 1 {
         return Err("the promise is lost".to_owned());
@@ -243,7 +245,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn no_damaged_file_loses_an_entry_silently() {
-        assert!(damage_every_file(&LogSubject::FILE, 100).unwrap() > 1_000);
+    fn no_corrupt_file_loses_an_entry_silently() {
+        assert!(corrupt_every_file(&LogSubject::FILE, 100).unwrap() > 1_000);
     }
 }

@@ -1,4 +1,4 @@
-//! The durable log as a subject.
+//! Plugs the durable log into the crash explorer.
 
 mod flips;
 mod model;
@@ -7,7 +7,7 @@ mod pairs;
 mod run;
 mod sites;
 
-pub use flips::{Flips, damage_every_file, flip_every_byte};
+pub use flips::{Flips, corrupt_every_file, flip_every_byte};
 pub use model::{Mark, Model, Phase};
 pub use mutants::{HARMLESS, REDUNDANT, REORDERS, try_mutants};
 pub use pairs::corrupt_pairs;

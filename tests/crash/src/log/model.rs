@@ -1,4 +1,4 @@
-//! Expected state of the log.
+//! A model of the log, which says what a recovery is allowed to return.
 
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Entry, Slot};
@@ -184,9 +184,12 @@ impl Model {
 
     /// Checks the report of an offline inspection.
     pub(super) fn inspect(&self, report: &Report) -> Result<(), String> {
-        // Not even damage without consequences: a crash causes none.
-        if !report.damaged.is_empty() {
-            return Err(format!("the inspection reports a crash as damage: {:?}", report.damaged));
+        // A crash must never be reported as corruption, even harmless corruption.
+        if !report.corrupted.is_empty() {
+            return Err(format!(
+                "the inspection reports a crash as corruption: {:?}",
+                report.corrupted
+            ));
         }
         if report.durable < self.sealed {
             let durable = report.durable;
@@ -198,9 +201,9 @@ impl Model {
 
     /// Checks a recovered log.
     pub(super) fn check(&self, recovered: &Recovered, log: &Log) -> Result<Matched, String> {
-        if !recovered.damaged.is_empty() || recovered.end_lost {
-            let damaged = &recovered.damaged;
-            return Err(format!("the recovery reports a crash as damage: {damaged:?}"));
+        if !recovered.corrupted.is_empty() || recovered.end_lost {
+            let corrupted = &recovered.corrupted;
+            return Err(format!("the recovery reports a crash as corruption: {corrupted:?}"));
         }
         if recovered.intact_through != recovered.last_slot {
             return Err(format!(

@@ -1,4 +1,4 @@
-//! Mutants of the log.
+//! Deliberate bugs in the log's persistence, used to test the explorer itself.
 
 use super::LogSubject;
 use super::model::Mark;
@@ -26,8 +26,8 @@ pub const HARMLESS: [(&str, &str); 9] = [
     ("remove a spare, opening", "the next opening removes it again"),
 ];
 
-/// Sites that are redundant on media where opening an area makes the writes of a dead process
-/// durable. One of the two is needed.
+/// Sites that are redundant on backends where opening an area makes a dead process's writes
+/// durable. Either the site or the open is needed, but not both.
 pub const REDUNDANT: [&str; 5] = [
     "persist the recovered tail",
     "the recovered superblock",
@@ -92,7 +92,10 @@ pub fn try_mutants(
         }
         // With smaller units, both copies could be torn.
         if model.unit >= 512 && site == "superblock, running" {
-            return Some("only damage needs the promise and the newest segment in the superblock");
+            return Some(
+                "the promise and the newest segment in the superblock are needed only after \
+                 corruption",
+            );
         }
         HARMLESS.iter().find(|(harmless, _)| *harmless == site).map(|(_, why)| *why)
     };

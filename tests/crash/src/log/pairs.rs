@@ -1,4 +1,4 @@
-//! Corruption of two locations on one disk. A single fault never shows what recovery does when data
+//! Corrupts two locations on the same disk. A single fault cannot show what recovery does when data
 //! is lost together with the metadata that would reveal the loss.
 
 use super::LogSubject;
@@ -115,8 +115,8 @@ fn recover(
         match Log::open_stepped(medium(&recorder), &options(subject), FRESH, &SyncSteps::default())
         {
             Ok((log, recovered)) => check(&log, &recovered, entries)?,
-            Err(OpenError::SuperblockDamaged { .. }) if COPIES.into_iter().all(is_destroyed) => {}
-            Err(error) => return Err(format!("the log does not open: {error}")),
+            Err(OpenError::SuperblockCorrupt { .. }) if COPIES.into_iter().all(is_destroyed) => {}
+            Err(error) => return Err(format!("cannot open the log: {error}")),
         }
     }
     Ok(())

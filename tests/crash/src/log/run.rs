@@ -59,7 +59,7 @@ impl<'a> Run<'a> {
         let opened =
             Log::open_stepped(medium(self.recorder), &options(self.subject), FRESH, &self.steps);
 
-        let (log, recovered) = opened.map_err(|error| format!("the log does not open: {error}"))?;
+        let (log, recovered) = opened.map_err(|error| format!("cannot open the log: {error}"))?;
         if recovered.identity.incarnation != FRESH || recovered.identity.node != NODE {
             return Err("the log has a wrong identity".to_owned());
         }
@@ -223,7 +223,7 @@ pub struct Workload {
     pub bootstraps: u64,
     /// Clean restarts.
     pub clean_restarts: u64,
-    /// Process crashes with append_unflushed records.
+    /// Process crashes with unflushed records.
     pub process_crashes: u64,
 }
 

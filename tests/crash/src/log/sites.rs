@@ -1,4 +1,4 @@
-//! Sites of the log: its calls that make something durable.
+//! Maps each durable operation of the log to the call site that issued it.
 
 use super::Phase;
 use crate::disk::WATERMARKS;

@@ -1,6 +1,6 @@
-//! A log with forged headers and valid checksums.
+//! Fuzzes the log with forged headers that have valid checksums.
 
-use super::damaged::Directory;
+use super::corrupted::Directory;
 use super::format::{COPY_BYTES, HEADER_BYTES, RecordHeader, checksum, headers, number, u32_at};
 use super::{SEGMENT_BYTES, WrittenLog, open, read};
 use crate::Input;

@@ -1,5 +1,5 @@
-//! Independent implementation of the format in `docs/log-format.md`. It serves as an oracle and
-//! computes the checksums of forged headers.
+//! An independent implementation of the format in `docs/internals/log-format.md`. The fuzz targets
+//! use it as an oracle, and to compute checksums for forged headers.
 
 use super::{INCARNATION, SEGMENT_BYTES};
 use crate::medium::Image;

@@ -1,11 +1,11 @@
-//! Recovery of the durable log from damaged or forged files.
+//! Fuzzes recovery of the durable log from corrupt or forged files.
 
-mod damaged;
+mod corrupted;
 mod forged;
 mod format;
 
-pub use damaged::log_recovery;
-pub(crate) use damaged::seeds as recovery_seeds;
+pub use corrupted::log_recovery;
+pub(crate) use corrupted::seeds as recovery_seeds;
 pub use forged::log_forged;
 pub(crate) use forged::seeds as forged_seeds;
 
@@ -38,7 +38,7 @@ fn open(medium: &Arc<Disk>) -> Result<(Log, Recovered), OpenError> {
     Log::open_on(medium, &options, INCARNATION, Arc::new(|| {}))
 }
 
-/// The newest entry of a slot, or `None` for a gap. Fails if the entry is damaged.
+/// The newest entry of a slot, or `None` for a gap. Fails if the entry is corrupt.
 fn read(log: &Log, slot: Slot) -> Result<Option<Entry>, LogError> {
     let mut entries = Vec::new();
     log.read(slot, 0, &mut entries)?;
@@ -156,7 +156,7 @@ impl Writer {
         // Flush first: an unflushed entry may or may not survive, which the oracle does not model.
         self.log.flush().expect("the medium does not fail");
         self.medium = disk(self.written.profile, &self.medium.image());
-        let (log, _) = open(&self.medium).expect("an undamaged log opens");
+        let (log, _) = open(&self.medium).expect("an intact log opens");
         self.log = log;
     }
 

@@ -1,4 +1,5 @@
-//! Prints the steps of the cores in a script or a random walk, for `tests/proof/conform.py`.
+//! Prints the steps that the consensus cores take in a script or random walk, as input for
+//! `tests/proof/conform.py`.
 
 use quorate_consensus::trace::Trace;
 use quorate_tests::script::commands::Interpreter;
@@ -13,7 +14,7 @@ const USAGE: &str = "usage: steps script FILE | steps walk|storm SEED";
 fn main() -> Result<(), Box<dyn Error>> {
     let steps = Trace::new(Arc::new(|line| println!("{line}")));
     if !steps.is_on() {
-        return Err("this build records no steps: omit `--release`".into());
+        return Err("this build cannot record steps; build without `--release`".into());
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [kind, subject] = &arguments[..] else { return Err(USAGE.into()) };

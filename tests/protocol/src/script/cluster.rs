@@ -1,5 +1,5 @@
-//! A cluster of cores, disks and a network that processes one event at a time, and checks every
-//! invariant after each.
+//! A test cluster made of consensus cores, disks and a network. It processes one event at a time
+//! and checks every invariant after each event.
 
 use super::ledger::Ledger;
 use super::network::{Channel, Network};
@@ -256,8 +256,8 @@ impl Cluster {
         let now = self.now;
         let replica = self.replicas.get_mut(&node).filter(|replica| replica.runs())?;
         let core = &mut replica.epoch.as_mut()?.core;
-        // As in each turn of a replica. Not all events carry the time, and a quiescent core would
-        // otherwise wake with an old clock.
+        // A replica does this in every event loop iteration. Not all events carry the time, so a
+        // quiescent core would otherwise wake up with a stale clock.
         core.update_time(now);
         let answer = event(core, now);
         self.drain(node);
@@ -383,7 +383,9 @@ impl Cluster {
             let Some((_, from, to, channel)) = able.min() else { return };
             self.deliver(from, to, channel);
         }
-        self.ledger.violation(format!("no rest after {SETTLE_MAX} deliveries: a livelock"));
+        self.ledger.violation(format!(
+            "livelock: messages are still in flight after {SETTLE_MAX} deliveries"
+        ));
     }
 
     /// The current time.
@@ -416,7 +418,9 @@ impl Cluster {
                         core.poll_timeout()
                     });
                     if next.is_some_and(|next| next <= self.now) {
-                        self.ledger.violation(format!("{node:?} was due, and is due still"));
+                        self.ledger.violation(format!(
+                            "{node:?} ran its timers, but its deadline is still in the past"
+                        ));
                         return;
                     }
                 }

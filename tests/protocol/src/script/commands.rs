@@ -1,4 +1,4 @@
-//! The language of the scripts: one command per line, with words separated by spaces.
+//! The scripting language. Each line holds one command, whose words are separated by spaces.
 //!
 //! ```text
 //! cluster N [SETTING=VALUE]...     a new cluster of N voters; settings (see `Options`):
@@ -27,7 +27,7 @@
 //! crash 1, restart 1 [commit=S]    stops and starts a process
 //! pause 1, resume 1                pauses and continues a process
 //! wipe 1                           replaces the disk
-//! damage 1 s5 [on]                 damages one entry, or all from there on
+//! damage 1 s5 [on]                 corrupts one entry, or all from there on
 //! fail-log 1                       the log fails permanently
 //! trim 2 s5                        the log of 2 starts at s5; scripts have no checkpoints
 //!
@@ -141,7 +141,7 @@ impl Interpreter {
     }
 
     fn new_cluster(&mut self, arguments: &[&str]) -> Outcome {
-        let (count, settings) = arguments.split_first().ok_or("how many nodes?")?;
+        let (count, settings) = arguments.split_first().ok_or("expected the number of nodes")?;
         let mut options = Options::new(number(count)?);
         options.steps = self.steps.clone();
         for setting in settings {
@@ -161,7 +161,7 @@ impl Interpreter {
                 "rows" => options.rows_max = number(value)?,
                 "spares" => options.spares = number(value)?,
                 "record" => options.record_bytes = number(value)?,
-                _ => return Err(format!("no setting is named {name}")),
+                _ => return Err(format!("unknown setting {name}")),
             }
         }
         self.cluster = Cluster::new(&options);
@@ -236,10 +236,14 @@ impl Interpreter {
     }
 
     fn request(&mut self, command: &str, arguments: &[&str]) -> Outcome {
-        let (at, values) = arguments.split_first().ok_or("at which node?")?;
+        let (at, values) = arguments.split_first().ok_or("expected a node")?;
         let at = node(at)?;
         if command == "read" {
-            return self.cluster.read(at).map(|_| ()).ok_or_else(|| "it does not run".to_owned());
+            return self
+                .cluster
+                .read(at)
+                .map(|_| ())
+                .ok_or_else(|| "the node is not running".to_owned());
         }
         if command == "fill" {
             let count: u64 = number(values.first().ok_or("how many?")?)?;
@@ -262,7 +266,7 @@ impl Interpreter {
             match setting.split_once('=').ok_or("a setting is name=value")? {
                 ("learners", value) => change.learners = list(value)?,
                 ("readmit", value) => change.readmit = list(value)?,
-                (name, _) => return Err(format!("no setting is named {name}")),
+                (name, _) => return Err(format!("unknown setting {name}")),
             }
         }
         self.cluster.change(node(at)?, &change);
@@ -270,7 +274,7 @@ impl Interpreter {
     }
 
     fn leadership(&mut self, command: &str, arguments: &[&str]) -> Outcome {
-        let (at, rest) = arguments.split_first().ok_or("at which node?")?;
+        let (at, rest) = arguments.split_first().ok_or("expected a node")?;
         let at = node(at)?;
         let to = rest.first().map(|word| node(word)).transpose()?;
         let mut refused = None;
@@ -286,7 +290,7 @@ impl Interpreter {
     }
 
     fn local_work(&mut self, command: &str, arguments: &[&str]) -> Outcome {
-        let (at, rest) = arguments.split_first().ok_or("at which node?")?;
+        let (at, rest) = arguments.split_first().ok_or("expected a node")?;
         let at = node(at)?;
         let replica = self.cluster.replica_mut(at).ok_or("no such node")?;
         match command {
@@ -314,11 +318,11 @@ impl Interpreter {
             "wipe" if replica.epoch.is_none() => replica.wipe(),
             "damage" if replica.epoch.is_none() => {
                 let exact = rest.get(1) != Some(&"on");
-                replica.damage(slot(rest.first().ok_or("which slot?")?)?, exact);
+                replica.corruption(slot(rest.first().ok_or("which slot?")?)?, exact);
             }
             "wipe" | "damage" => return Err("crash it first".to_owned()),
             "trim" => {
-                let first = slot(rest.first().ok_or("from which slot on?")?)?;
+                let first = slot(rest.first().ok_or("expected the first slot")?)?;
                 self.cluster.event(at, |core, _| core.on_log_trimmed(first));
             }
             "fail-log" => self.cluster.fail_log(at),
@@ -399,9 +403,13 @@ impl Interpreter {
         let to = node(to)?;
         if command == "ghost" {
             let count = self.cluster.network_mut().raise_ghosts(from, to);
-            return if count > 0 { Ok(()) } else { Err("nothing was lost there".to_owned()) };
+            return if count > 0 {
+                Ok(())
+            } else {
+                Err("no messages were lost on this link".to_owned())
+            };
         }
-        let kind = kinds.first().ok_or("which kind of message?")?;
+        let kind = kinds.first().ok_or("expected a message kind")?;
         let channels = self.cluster.network_mut().channels_mut(from, to).ok_or("no such pair")?;
         let is_kind = |queued: &InFlight<Message>| show::kind(&queued.item) == *kind;
         let index = channels.control.iter().position(is_kind).ok_or("no such message in flight")?;
@@ -488,12 +496,14 @@ fn ballot(word: &str) -> Result<Ballot, String> {
     let (round, owner) = word
         .strip_prefix('b')
         .and_then(|word| word.split_once('.'))
-        .ok_or_else(|| format!("{word} is no ballot such as b2.1"))?;
+        .ok_or_else(|| format!("{word} is not a ballot; expected something like b2.1"))?;
     Ok(Ballot { round: number(round)?, node: node(owner)? })
 }
 
 fn duration(word: &str) -> Result<Nanos, String> {
-    let number_of_ms = word.strip_suffix("ms").ok_or_else(|| format!("{word} is not in ms"))?;
+    let number_of_ms = word
+        .strip_suffix("ms")
+        .ok_or_else(|| format!("{word} is not a duration; expected something like 50ms"))?;
     number(number_of_ms).map(Nanos::from_millis)
 }
 
@@ -507,14 +517,16 @@ fn value(text: &str) -> Value {
 /// `a@b1.1 b@b1.1`, for consecutive slots.
 fn entries(first: Slot, words: &[&str]) -> Result<Vec<Entry>, String> {
     let entry = |(at, word): (u64, &&str)| {
-        let (text, under) = word.split_once('@').ok_or("an entry is value@b1.1")?;
+        let (text, under) = word.split_once('@').ok_or("expected an entry such as value@b1.1")?;
         Ok(Entry { slot: Slot(at), ballot: ballot(under)?, value: value(text) })
     };
     (first.0..).zip(words).map(entry).collect()
 }
 
 fn record(words: &[&str]) -> Result<Accept, String> {
-    let [under, first, rest @ ..] = words else { return Err("ballot and slot?".to_owned()) };
+    let [under, first, rest @ ..] = words else {
+        return Err("expected a ballot and a slot".to_owned());
+    };
     let (values, commit_slot) = match rest {
         [values @ .., "commit", commit] => (values, slot(commit)?),
         values => (values, Slot::ZERO),
@@ -526,7 +538,10 @@ fn record(words: &[&str]) -> Result<Accept, String> {
 /// `PROMISED VOTE-BALLOT VOTE-SLOT COMMIT [leading]`
 fn manual_row(words: &[&str]) -> Result<Row, String> {
     let [promised, under, accepted, commit, flags @ ..] = words else {
-        return Err("promised, ballot and slot of the vote, commit?".to_owned());
+        return Err(
+            "expected the promised ballot, the vote's ballot and slot, and the commit slot"
+                .to_owned(),
+        );
     };
     Ok(Row {
         promised: ballot(promised)?,
@@ -589,6 +604,6 @@ fn manual_message(kind: &str, words: &[&str], incarnation: Incarnation) -> Resul
             let at = slot(at)?;
             Message::ReadIndexReply { id: number(id)?, slot: Some(at), newest: at }
         }
-        _ => return Err(format!("cannot make such a {kind}")),
+        _ => return Err(format!("cannot build a {kind} message from these arguments")),
     })
 }

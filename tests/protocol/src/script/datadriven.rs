@@ -1,5 +1,5 @@
-//! Script files like the "datadriven" tests of etcd-io/raft: blocks of commands, a line of four
-//! dashes, and the expected output up to an empty line.
+//! Parses script files, whose format follows etcd-io/raft's "datadriven" tests. Each block has some
+//! commands, a line of four dashes, and the expected output, which ends at an empty line.
 //!
 //! ```text
 //! # a comment

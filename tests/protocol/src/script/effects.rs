@@ -1,5 +1,4 @@
-//! Handles the effects of a core after each event, in the order that the rules of [`Paxos`]
-//! require.
+//! Carries out a core's effects after each event, in the order that [`Paxos`] requires.
 
 use super::cluster::Cluster;
 use super::replica::Pending;

@@ -1,9 +1,10 @@
-//! The invariants, checked after every event.
+//! Checks the protocol's invariants after every event.
 //!
-//! The ledger records everything that a replica makes durable, and computes from it which values
-//! are chosen: in slot order, a value that a quorum of the configuration that decides the slot
-//! accepted under one ballot. That configuration is the newest one below the slot in the log of the
-//! ballot (I11). The numbers in names are those of the invariants I1 to I13.
+//! The ledger records everything that the replicas make durable, and works out from that which
+//! values are chosen. Going in slot order, a value is chosen once a quorum of the slot's deciding
+//! configuration has accepted it under a single ballot. The deciding configuration is the newest
+//! one before the slot in that ballot's log (I11). The numbers in method names refer to invariants
+//! I1 to I13.
 
 use quorate_consensus::{
     Ballot, Configuration, Entry, Member, Message, NodeId, Repair, Row, Slot, Value, ValueKind,
@@ -21,7 +22,7 @@ pub struct Disk {
     pub commit_slot: Slot,
     /// Whether all promises and votes are intact.
     pub state_intact: bool,
-    /// The repair that restores the vote after damage of the log.
+    /// The repair that restores the replica's vote after its log was corrupted.
     pub repair: Option<Repair>,
 }
 
@@ -124,7 +125,7 @@ impl Ledger {
     }
 
     fn count(&mut self, slot: Slot, ballot: Ballot, value: &Value) {
-        // A value behind a slot that is not chosen is not chosen either.
+        // A value cannot be chosen while the slot before it is not.
         if slot > Slot(1) && !self.chosen.contains_key(&slot.previous()) {
             return;
         }
@@ -232,7 +233,7 @@ impl Ledger {
         for slot in before.0 + 1..=commit.0 {
             let chosen = self.chosen.contains_key(&Slot(slot));
             self.require(chosen, || {
-                format!("I5: {node:?} takes {:?} for chosen, which it is not", Slot(slot))
+                format!("I5: {node:?} considers {:?} chosen, but it is not", Slot(slot))
             });
         }
         self.commit_max = self.commit_max.max(commit);
@@ -256,7 +257,10 @@ impl Ledger {
         let same = *self.digests.entry(slot).or_insert(digest) == digest;
         let chosen = self.chosen.get(&slot).is_some_and(|(_, chosen)| chosen == value);
         self.require(same && chosen, || {
-            format!("I7: {node:?} applied {value:?} at {slot:?}, which others do not have there")
+            format!(
+                "I7: {node:?} applied {value:?} at {slot:?}, but other replicas have a different \
+                 value there"
+            )
         });
     }
 
@@ -264,7 +268,7 @@ impl Ledger {
     pub fn one_leader_per_ballot(&mut self, node: NodeId, ballot: Ballot) {
         let before = self.leaders.insert(ballot, node);
         self.require(before.is_none() && ballot.node == node, || {
-            format!("{node:?} leads under {ballot:?}, which {before:?} did before")
+            format!("{node:?} leads under {ballot:?}, but {before:?} already led under that ballot")
         });
     }
 
@@ -274,7 +278,9 @@ impl Ledger {
         match message {
             Message::Prepare { ballot, .. } => {
                 self.require(disk.promised >= *ballot, || {
-                    format!("I9: {node:?} prepares {ballot:?}, and its disk does not know")
+                    format!(
+                        "I9: {node:?} sent a Prepare for {ballot:?} before the ballot was durable"
+                    )
                 });
             }
             Message::Promise { ballot, runs, .. } => {
@@ -289,7 +295,7 @@ impl Ledger {
                     })
                 });
                 self.require(held && disk.promised >= *ballot, || {
-                    format!("I9: {node:?} sent {message:?}, which its disk does not hold")
+                    format!("I9: {node:?} sent {message:?} before it was durable")
                 });
             }
             _ => {}

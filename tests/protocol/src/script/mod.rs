@@ -1,9 +1,10 @@
-//! Protocol scenarios as text: real cores, with a manual network and manual disks. The expected
-//! output is the whole message trace, and every invariant is checked after every event.
+//! Runs protocol scenarios that are written as text. The consensus cores are real, while the script
+//! controls the network and the disks. A script's expected output is the full message trace, and
+//! every invariant is checked after every event.
 //!
-//! The scenarios are in `tests/protocol/scripts/*.script`, in the language of [`commands`]. With
-//! `UPDATE_SCRIPTS=1` the actual output replaces the expected one; review it before you commit it.
-//! [`walk`] applies random events to the same cluster.
+//! The scenarios are in `tests/protocol/scripts/*.script`, and [`commands`] describes their
+//! language. Set `UPDATE_SCRIPTS=1` to overwrite the expected output with the actual output, and
+//! review the diff before you commit it. [`walk`] drives the same cluster with random events.
 
 pub mod cluster;
 pub mod commands;

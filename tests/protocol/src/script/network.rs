@@ -1,9 +1,10 @@
-//! The network of a script, with manual delivery.
+//! The network for scripts. Nothing is delivered until the script says so.
 //!
-//! Each ordered pair of replicas has the channels of the transport contract: control messages in
-//! order, records in order, and rows, each of which overwrites the previous one (see `rows_max`).
-//! There is no order between channels: a row may arrive before records that were sent earlier. A
-//! link that breaks loses everything in flight, and returns in a new epoch.
+//! Each ordered pair of replicas has the channels that the transport contract describes. Control
+//! messages arrive in order, records arrive in order, and each row overwrites the previous one (see
+//! `rows_max`). Channels are not ordered relative to each other, so a row may arrive before records
+//! that were sent earlier. When a link breaks, it loses everything in flight and later reconnects
+//! in a new epoch.
 
 use quorate_consensus::{Accept, Message, NodeId, Row};
 use std::collections::{BTreeMap, VecDeque};
@@ -198,8 +199,8 @@ impl Network {
         channels.row_posted.replace(row)
     }
 
-    /// Delivers the messages that the last reset lost before all others, as a faulty network.
-    /// Returns their number.
+    /// Redelivers the messages that the last reset lost, ahead of all others, as a faulty network
+    /// might. Returns how many there were.
     pub fn raise_ghosts(&mut self, from: NodeId, to: NodeId) -> usize {
         let Some(channels) = self.channels.get_mut(&(from, to)) else { return 0 };
         let ghosts = std::mem::take(&mut channels.ghosts);

@@ -1,4 +1,5 @@
-//! One replica of a script: the core, a disk with manual durability, and a state machine.
+//! A replica in a script. It consists of the consensus core, a state machine, and a disk on which
+//! the script decides when writes become durable.
 
 use super::ledger::Disk;
 use quorate_consensus::{
@@ -119,9 +120,9 @@ impl Replica {
         self.settings.incarnation = Incarnation(self.settings.incarnation.0 + 1000);
     }
 
-    /// Damages the log of a stopped replica: only the entry of `slot` if `exact`, or else all
-    /// entries from there on, an unknown number.
-    pub fn damage(&mut self, slot: Slot, exact: bool) {
+    /// Corrupts a stopped replica's log. If `exact`, only the entry in `slot` is lost. Otherwise an
+    /// unknown number of entries from that slot on are lost.
+    pub fn corruption(&mut self, slot: Slot, exact: bool) {
         let disk = &mut self.disk;
         let Some((&last, _)) = disk.log.last_key_value() else { return };
         let whole = Repair { last: Some(last), commit_slot: Slot::ZERO, lost: Vec::new() };
@@ -157,7 +158,7 @@ impl Replica {
             configurations.note(*slot, known);
         }
         let configurations = configurations.as_of(commit_slot);
-        // A repair asks for the entries of a damaged log.
+        // A repair asks for the entries of a corrupt log.
         let mut accepted = Vec::new();
         if self.disk.repair.is_none() {
             accepted.extend(self.disk.entries_from(commit_slot.next()).cloned());

@@ -1,4 +1,4 @@
-//! The notation of traces: `n1 -> n2` is the control channel, and `n1 => n2` the data channel.
+//! Formats traces. `n1 -> n2` means the control channel, and `n1 => n2` the data channel.
 
 use super::cluster::Cluster;
 use super::replica::Replica;

@@ -1,10 +1,12 @@
-//! Storms: many short leaderships, each of which leaves its entries on random replicas.
+//! Election storms: many short-lived leaders, each of which leaves its entries on a random set of
+//! replicas.
 //!
-//! A random walk rarely gets beyond two unfinished leaderships. Here every leader is elected by a
-//! random group, repeats the same membership change, and ends in a crash of all replicas. So the
-//! logs become mixtures of many ballots, and each of them is read by a restart. Under the last
-//! leader, one follower loses the end of its log and repairs it. After every eighth storm the
-//! cluster must serve again.
+//! A random walk rarely produces more than two leaders in a row that fail before finishing their
+//! work. In a storm, each leader is elected by a random group, retries the same membership change,
+//! and is then cut short by a crash of all replicas. The logs end up as mixtures of many ballots,
+//! and every restart has to read such a mixture. Under the last leader, one follower loses the tail
+//! of its log and repairs it. After every eighth storm, we also check that the cluster becomes
+//! available again.
 
 use super::cluster::{Cluster, Options};
 use super::network::Channel;
@@ -24,7 +26,7 @@ struct Storm {
     proposals: u64,
 }
 
-/// Runs the storm of `seed`. The arguments are those of [`super::walk::walk`].
+/// Runs the storm for `seed`. Takes the same arguments as [`super::walk::walk`].
 #[must_use]
 pub fn storm(seed: u64, aloud: bool, steps: Trace) -> Walked {
     let options = Options { spares: 1, record_bytes: 1, steps, ..Options::new(VOTERS) };
@@ -42,10 +44,10 @@ pub fn storm(seed: u64, aloud: bool, steps: Trace) -> Walked {
         }
     }
     if let Some(leader) = storm.cluster.leaders().pop() {
-        storm.damage_a_follower(leader);
+        storm.corrupt_a_follower(leader);
     }
     let chosen = storm.cluster.ledger().chosen().len() as u64;
-    // A recovery takes longer than the storm, whose rare mixtures need many seeds.
+    // Recovery takes longer than the storm itself, and we need many seeds to hit the rare mixtures.
     let wrong = if seed.is_multiple_of(8) {
         recover(storm.cluster)
     } else {
@@ -111,10 +113,10 @@ impl Storm {
         }
     }
 
-    /// The follower loses entries for which it has voted, and which may not be chosen yet. The
-    /// leader answers its question (rule A10) before the records arrive again. In a walk the
-    /// records nearly always come first, which hides a repair that ends too early.
-    fn damage_a_follower(&mut self, leader: NodeId) {
+    /// The follower loses entries that it has voted for, and that may not be chosen yet. The leader
+    /// answers the follower's question (rule A10) before the records arrive again. In a random walk
+    /// the records nearly always arrive first, which would hide a repair that finishes too early.
+    fn corrupt_a_follower(&mut self, leader: NodeId) {
         let mut followers = self.cluster.nodes();
         followers.retain(|node| *node != leader);
         let follower = followers[self.random.below(followers.len() as u64) as usize];
@@ -123,7 +125,7 @@ impl Storm {
         let Some(replica) = self.cluster.replica_mut(follower) else { return };
         let also_lost = self.random.below(3) as usize;
         if let Some(&first_lost) = replica.disk.log.keys().nth_back(also_lost) {
-            replica.damage(first_lost, false);
+            replica.corruption(first_lost, false);
         }
         self.cluster.restart(follower, Slot(u64::MAX));
 

@@ -1,8 +1,8 @@
-//! Random walks: random events and faults in the cluster of the scripts, followed by a recovery.
+//! Random walks apply random events, faults and membership changes to the script cluster, and then
+//! check that it recovers.
 //!
-//! Each seed selects its faults and their frequency. After the walk all faults end. The cluster
-//! must then elect a leader, apply a new write on all members, and keep that leader. Membership
-//! changes are random, too.
+//! The seed decides which faults occur and how often. When the walk is over, all faults are healed.
+//! The cluster must then elect a leader, apply a new write on all members, and keep that leader.
 
 use super::cluster::{Cluster, Options};
 use super::replica::Replica;
@@ -18,7 +18,7 @@ const EVENTS: u32 = 600;
 /// promises extend the election timeout to 12.8 s, and two candidates may collide once.
 const HEAL_MAX: Nanos = Nanos::from_millis(30_000);
 
-/// Random choices that repeat by their seed.
+/// Random choices that are reproducible from a seed.
 #[derive(Clone, Debug)]
 struct Chance(Prng);
 
@@ -85,8 +85,9 @@ pub struct Walked {
     pub wrong: Vec<String>,
     /// Delivered control messages by kind.
     pub delivered: BTreeMap<&'static str, u64>,
-    /// Whether the intact disks are no majority of an unfinished change. `docs/guarantees.md`
-    /// promises no service then, and the simulator checks the remedy.
+    /// Whether an unfinished membership change is left without a majority of intact disks.
+    /// `docs/reference/guarantees.md` does not promise availability in that case, and the simulator
+    /// tests the remedy.
     pub stuck: bool,
     /// Number of chosen slots.
     pub chosen: u64,
@@ -106,8 +107,8 @@ struct Walk {
     changes: u64,
     /// Members whose disk is lost or failed.
     lost: Vec<Member>,
-    /// Members whose log is damaged and not repaired yet.
-    damaged: Vec<Member>,
+    /// Members whose log is corrupt and not repaired yet.
+    corrupted: Vec<Member>,
 }
 
 /// Runs the walk of `seed`. With `aloud` the trace is written to standard error. The cores record
@@ -125,7 +126,8 @@ pub fn walk(seed: u64, aloud: bool, steps: Trace) -> Walked {
             break;
         }
     }
-    // A change may contain a disk that was lost just before. Then only that disk could help.
+    // A change may include a disk that was lost just before, in which case only that disk could
+    // help.
     walk.forget_repaired();
     walked.stuck = !walk.may_lose(None);
     if walked.wrong.is_empty() && !walked.stuck {
@@ -170,8 +172,8 @@ impl Walk {
 
     fn in_cluster(cluster: Cluster, chance: Chance, weights: Vec<(Event, u64)>) -> Self {
         let lost = Vec::new();
-        let damaged = Vec::new();
-        Self { cluster, chance, weights, proposals: 0, changes: 0, lost, damaged }
+        let corrupted = Vec::new();
+        Self { cluster, chance, weights, proposals: 0, changes: 0, lost, corrupted }
     }
 
     fn any_node(&mut self) -> NodeId {
@@ -272,14 +274,14 @@ impl Walk {
     /// Repaired members may fail again.
     fn forget_repaired(&mut self) {
         let cluster = &self.cluster;
-        self.damaged.retain(|member| {
+        self.corrupted.retain(|member| {
             cluster.replica(member.node).is_some_and(|replica| replica.disk.repair.is_some())
         });
     }
 
-    /// The one limit on faults, that of `docs/guarantees.md`: whether the failed disks are still a
-    /// minority with that of `member`, in the last finalized configuration and in all later ones on
-    /// any disk.
+    /// Whether the failed disks would still be a minority if `member` lost its disk too. This must
+    /// hold in the last finalized configuration and in every later one on any disk. It is the only
+    /// limit on faults, and comes from `docs/reference/guarantees.md`.
     fn may_lose(&self, member: Option<Member>) -> bool {
         let settled = self.cluster.ledger().settled_at();
         let mut known = vec![self.cluster.ledger().configuration_at(settled.next())];
@@ -293,7 +295,7 @@ impl Walk {
                 known.extend(newer.map(|(_, known)| known.clone()));
             }
         }
-        let gone = |other| self.lost.contains(&other) || self.damaged.contains(&other);
+        let gone = |other| self.lost.contains(&other) || self.corrupted.contains(&other);
         let stays = |other: Member| Some(other) != member && !gone(other);
         known.iter().all(|known| known.is_quorum(stays))
     }
@@ -325,16 +327,16 @@ impl Walk {
             }
             _ if self.chance.below(3) > 0 || !self.may_lose(Some(member)) => {}
             _ if self.chance.below(2) == 0 => {
-                self.damaged.push(member);
+                self.corrupted.push(member);
                 self.cluster.crash(node);
                 let exact = self.chance.below(2) == 0;
                 if let Some(replica) = self.cluster.replica_mut(node) {
                     let slots: Vec<Slot> = replica.disk.log.keys().copied().collect();
-                    // Damage to the newest entries has the largest effect.
+                    // Corrupting the newest entries has the largest effect.
                     let count = [6, 6, usize::MAX][self.chance.below(3) as usize];
                     let newest = &slots[slots.len().saturating_sub(count)..];
                     if let Some(slot) = self.chance.one_of(newest) {
-                        replica.damage(slot, exact);
+                        replica.corruption(slot, exact);
                     }
                 }
                 self.cluster.restart(node, Slot(u64::MAX));
@@ -447,7 +449,10 @@ impl Walk {
                 break;
             }
             if self.cluster.now() >= end {
-                return Err(format!("no fresh write in {HEAL_MAX:?}:\n{}", self.states()));
+                return Err(format!(
+                    "no new write was committed within {HEAL_MAX:?}:\n{}",
+                    self.states()
+                ));
             }
             let leaders = self.cluster.leaders();
             if let ([leader], None) = (&leaders[..], fresh) {
@@ -461,7 +466,10 @@ impl Walk {
         let before = self.leading();
         self.cluster.run(Nanos::from_millis(2_000));
         if self.leading() != before || before.len() != 1 {
-            return Err(format!("the leader changed in peace:\n{}", self.states()));
+            return Err(format!(
+                "the leader changed although there were no faults:\n{}",
+                self.states()
+            ));
         }
         let waits = |replica: &Replica| {
             replica.epoch.as_ref().is_some_and(|epoch| !epoch.reads.is_empty())

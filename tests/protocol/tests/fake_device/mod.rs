@@ -1,7 +1,7 @@
 //! Three replicas connected by RDMA on the fake verbs device.
 
-use quorate_cards::fake::Fabric;
 use quorate_consensus::{Nanos, Slot};
+use quorate_nics::fake::Fabric;
 use quorate_replica::{Node, NodeOptions, StateMachine};
 use quorate_rig::{Driven, Start, Turns, loopback_addresses, members};
 use quorate_transport::Transport;
@@ -59,5 +59,5 @@ pub(crate) fn three<T: Transport + 'static, M: StateMachine + 'static>(
 fn has_rows_by_rdma(node: &Node) -> bool {
     let has_row = |peer| node.core().is_some_and(|core| core.row_is_current(peer));
     let peers = node.status().peers;
-    peers.len() == 2 && peers.iter().all(|peer| has_row(peer.node) && peer.link.carrier == "rdma")
+    peers.len() == 2 && peers.iter().all(|peer| has_row(peer.node) && peer.link.transport == "rdma")
 }

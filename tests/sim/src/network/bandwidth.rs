@@ -1,4 +1,5 @@
-//! When an operation arrives: after its latency, and after those before it have left the link.
+//! Computes when an operation arrives, from its latency and the time that earlier operations occupy
+//! the link.
 
 use super::{Net, NetEvent, Node, channel_of, id};
 use crate::shape::MS;

@@ -14,7 +14,7 @@ impl Net {
         LinkStatus {
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
-            carrier: "simulated",
+            transport: "simulated",
             ..LinkStatus::default()
         }
     }

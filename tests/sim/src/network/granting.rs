@@ -1,9 +1,13 @@
-//! Write access: lasting grants, grants for one epoch of a data channel, and fences.
+//! Models write access to memory regions: permanent grants, grants for one epoch of a data channel,
+//! and fences.
 //!
-//! Contract of a grant for one epoch (`Transport::grant_for_epoch`): it ends with the epoch, and
-//! all writes whose completion is or will be reported are visible by then. It admits no write of
-//! another epoch. It cannot be renewed in the epoch in which it was revoked. Writes that arrive
-//! before the grant wait.
+//! A grant for one epoch (`Transport::grant_for_epoch`) follows this contract:
+//!
+//! - It expires with the epoch. By then, every write whose completion has been or will be reported
+//!   is visible.
+//! - It never admits a write from another epoch.
+//! - Once revoked, it cannot be renewed in the same epoch.
+//! - Writes that arrive before the grant wait for it.
 
 use super::{Net, Write, id};
 use quorate_transport::region::WriteRefused;
@@ -182,15 +186,17 @@ impl Net {
         }
     }
 
-    /// Whether the card of `to` has acknowledged a write of `from`, and not placed all of it.
+    /// Whether `to`'s NIC has acknowledged a write from `from` but not yet placed all of it in
+    /// memory.
     pub(crate) fn has_unplaced_write(&mut self, from: usize, to: usize) -> bool {
         let landing = &self.channel(from, to, 1).directions[usize::from(from > to)].landing;
         landing.as_ref().is_some_and(|landing| landing.reported)
     }
 
-    /// Resets the card of `node`: what it has not placed is lost, and its data channels fail.
-    pub(crate) fn reset_card(&mut self, node: usize) {
-        self.endpoints[node].card_resets += 1;
+    /// Resets `node`'s NIC. Writes that it has not placed in memory are lost, and its data channels
+    /// fail.
+    pub(crate) fn reset_nic(&mut self, node: usize) {
+        self.endpoints[node].nic_resets += 1;
         for peer in (0..self.nodes()).filter(|peer| *peer != node) {
             let arriving = &mut self.channel(peer, node, 1).directions[usize::from(peer > node)];
             arriving.landing = None;
@@ -201,11 +207,12 @@ impl Net {
     }
 
     /// See `Transport::device_resets`.
-    pub(crate) fn card_resets(&self, node: usize) -> u64 {
-        self.endpoints[node].card_resets
+    pub(crate) fn nic_resets(&self, node: usize) -> u64 {
+        self.endpoints[node].nic_resets
     }
 
-    /// Whether `node` may have a ring whose end by a reset it has not processed yet.
+    /// Whether a reset may have closed one of `node`'s rings without `node` having processed that
+    /// yet.
     pub(crate) fn may_overlook_reset(&mut self, node: usize) -> bool {
         let is_down = |event: &Event| matches!(event, Event::LinkDown { .. });
         let endpoint = &self.endpoints[node];
@@ -215,7 +222,7 @@ impl Net {
             matches!(grant.state, State::Granted(epoch)
                 if epoch != self.channel(node, grant.from, 1).epoch)
         });
-        self.card_resets(node) > 0 && (has_event || has_ended_grant)
+        self.nic_resets(node) > 0 && (has_event || has_ended_grant)
     }
 
     /// Ends the grants of `node` to `peer` when the epoch of their data channel ends.

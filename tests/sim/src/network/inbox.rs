@@ -1,4 +1,4 @@
-//! The events that wait at an endpoint until its replica polls.
+//! Queues events at an endpoint until its replica polls for them.
 
 use super::{Net, NetEvent, Node};
 use quorate_transport::Event;
@@ -24,8 +24,8 @@ impl Net {
             return;
         }
 
-        // What stayed in the network arrives now. No later operation might move it, since a full
-        // queue accepts none.
+        // Deliver what was held back in the network now. We cannot rely on a later operation to
+        // trigger this, because a full queue accepts none.
         let to = node as Node;
         for from in (0..self.nodes() as Node).filter(|from| *from != to) {
             for channel in 0..2 {

@@ -1,4 +1,4 @@
-//! One-sided writes: they become visible in pieces, late, or after their channel has failed.
+//! Models how one-sided writes become visible: in pieces, late, or after their channel has failed.
 
 use super::{Landing, LateWrite, Net, NetEvent, Node, Operation, Write, Written, id, is_ring};
 use crate::coverage::Row;
@@ -216,7 +216,7 @@ impl Net {
         self.wakes.push(to);
     }
 
-    /// Counts rows that refer to a ballot older than that of their reader.
+    /// Counts rows that refer to an older ballot than their reader's.
     fn note_row(&mut self, to: usize, write: &Write) {
         let word = |at: usize| {
             let word = write.bytes.get(at..at + 8).and_then(|word| word.try_into().ok());

@@ -1,5 +1,5 @@
-//! Faults of single operations: bursts of losses, duplicate, damaged and rejected messages, and
-//! fenced writers.
+//! Faults that hit individual operations: bursts of loss, fenced writers, and duplicated, corrupted
+//! or rejected messages.
 
 use super::{Duplicate, Net, NetEvent, Operation, id};
 use crate::coverage::Row;
@@ -39,7 +39,7 @@ impl Net {
         lost.then_some(Row::F06)
     }
 
-    /// Damages or duplicates some messages.
+    /// Corrupts or duplicates some messages.
     pub(super) fn disturb(
         &mut self,
         from: usize,
@@ -57,17 +57,17 @@ impl Net {
             self.due
                 .push((arrival + self.random.exponential(mean), NetEvent::Duplicate(duplicate)));
         }
-        if self.random.chance(self.shape.damage_ppm) {
-            let (row, message) = self.damage(message);
+        if self.random.chance(self.shape.corruption_ppm) {
+            let (row, message) = self.corruption(message);
             self.coverage.inject(row);
             let index = from * self.nodes() + to;
-            self.damaged[index] = Some(row);
+            self.corrupted[index] = Some(row);
             return Operation::Message(message);
         }
         Operation::Message(message)
     }
 
-    fn damage(&mut self, message: Bytes) -> (Row, Bytes) {
+    fn corruption(&mut self, message: Bytes) -> (Row, Bytes) {
         let length = message.len() as u64;
         let mut bytes = BytesMut::from(&message[..]);
         match self.random.below(3) {
@@ -87,10 +87,10 @@ impl Net {
         }
     }
 
-    /// Counts a channel reset as the reaction to a damaged message.
+    /// Counts a channel reset as the reaction to a corrupted message.
     pub(crate) fn note_reset(&mut self, node: usize, peer: usize) {
         let index = peer * self.nodes() + node;
-        if let Some(row) = self.damaged[index].take() {
+        if let Some(row) = self.corrupted[index].take() {
             self.coverage.observe(row);
         }
     }

@@ -1,9 +1,9 @@
-//! Partitions, and how connections react to them.
+//! Models partitions and how connections react to them.
 //!
-//! In most runs a connection fails some time after a partition begins, and data that was held back
-//! arrives as soon as the partition ends. TCP differs. The kernel repeats unacknowledged data at
-//! doubling intervals, so that a connection stays silent after the partition: for up to as long as
-//! that lasted. The transport bounds this by closing silent connections.
+//! In most runs, a connection fails some time after a partition begins, and data that was held back
+//! arrives as soon as the partition heals. TCP behaves differently. The kernel retransmits with
+//! exponential backoff, so after a partition heals, a connection can stay silent for up to as long
+//! as the partition lasted. The transport bounds this delay by closing silent connections.
 
 use super::{Net, NetEvent, Node};
 use crate::coverage::Row;

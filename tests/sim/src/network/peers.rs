@@ -1,4 +1,4 @@
-//! Peer relations. Channels connect only if both replicas are peers of each other.
+//! Tracks each replica's peers. A channel connects only if both replicas list each other as peers.
 
 use super::{Net, Node};
 use quorate_transport::Event;
@@ -21,11 +21,11 @@ impl Net {
     }
 
     /// Reports `a` to `b` or `b` to `a`, if only one of them has the other as a peer.
-    pub(super) fn report_stranger(&mut self, a: usize, b: usize) {
-        for (stranger, node) in [(a, b), (b, a)] {
-            if self.has_peer(stranger, node) {
-                let peer = crate::budget::node_id(stranger);
-                self.notify(node, Event::Stranger { peer, address: Some(String::new()) });
+    pub(super) fn report_unknown_peer(&mut self, a: usize, b: usize) {
+        for (unknown, node) in [(a, b), (b, a)] {
+            if self.has_peer(unknown, node) {
+                let peer = crate::budget::node_id(unknown);
+                self.notify(node, Event::UnknownPeer { peer, address: Some(String::new()) });
             }
         }
     }
@@ -77,7 +77,7 @@ impl Net {
             | Event::Control { peer, .. }
             | Event::Written { peer, .. }
             | Event::Receiving { peer, .. }
-            | Event::Stranger { peer, .. }
+            | Event::UnknownPeer { peer, .. }
             | Event::Completed { peer, .. } => *peer != gone,
         });
     }

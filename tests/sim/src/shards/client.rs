@@ -1,10 +1,11 @@
-//! The client of a shard. It writes one key and reads it, at any host.
+//! A shard's client, which writes and reads a single key through any host.
 //!
-//! The ledger orders all writes, so linearizability needs no search: a request must take effect in
-//! a slot that is not older than any reply received before it was sent.
+//! The ledger already orders all writes, so checking linearizability needs no search. A request
+//! only has to take effect in a slot that is at least as new as every reply received before it was
+//! sent.
 
 use super::{HOSTS, World};
-use crate::machine::{Act, Command, Ledger, decode_answer};
+use crate::machine::{Action, Command, Ledger, decode_answer};
 use quorate_replica::{Consistency, Failure, Handle, Pending};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -40,7 +41,7 @@ struct Request {
 impl Client {
     fn write(&mut self, handle: &Handle, value: Vec<u8>, probes: Option<usize>) {
         self.writes += 1;
-        let command = Command { number: self.writes, key: KEY, act: Act::Set(value) };
+        let command = Command { number: self.writes, key: KEY, action: Action::Set(value) };
         let pending = handle.propose(&command.encode());
         let write = Some(self.writes);
         self.in_flight.push(Request { pending, write, slot_min: self.newest_slot, probes });
@@ -79,7 +80,9 @@ impl Client {
             None => {
                 let (slot, value) = decode_answer(reply).ok_or("a malformed answer")?;
                 if value != ledger.value_at(KEY, slot) {
-                    return Err(format!("linearizability: a read has another value at {slot}"));
+                    return Err(format!(
+                        "linearizability: a read returned the wrong value for slot {slot}"
+                    ));
                 }
                 slot
             }

@@ -1,4 +1,4 @@
-//! A host of the simulation: a disk for each shard, and its process while one runs.
+//! A simulated host, which has one disk per shard and, while it is running, a process.
 
 use super::{Event, HOSTS, World};
 use crate::checks::{self, Seen, Subject};
@@ -40,8 +40,8 @@ struct Process {
 }
 
 struct Opened {
-    /// The request to create the shard, which ends when it is dropped. The other hosts keep their
-    /// disks, so a repetition must change nothing.
+    /// The shard's init request, which is cancelled when dropped. The other hosts keep their disks,
+    /// so retrying it must not change anything.
     _init: quorate_replica::Pending<quorate_replica::Initialized>,
     handle: Handle,
     waker: Arc<dyn Wake>,
@@ -272,8 +272,8 @@ impl World {
         };
         let Some(opened) = process.opened.get_mut(&shard) else { return Ok(()) };
         if opened.handle.is_stopped() && !opened.is_closed {
-            // The scheduler contains a panic of a replica.
-            return Err("panic: the shard has ended without being closed".into());
+            // The scheduler catches a replica's panic, so this is how we see it.
+            return Err("panic: the shard stopped without being closed".into());
         }
 
         let Some(node) = process.scheduler.node(id(shard)) else { return Ok(()) };

@@ -1,18 +1,19 @@
-//! Runs of three hosts with many shards each: the product's scheduler and multiplexer between real
+//! Simulates three hosts with many shards each. The real scheduler and multiplexer sit between real
 //! replicas and the simulated network.
 //!
-//! In the safety phase hosts crash, pause and are partitioned, links break, shards are closed and
-//! opened again, one host loses its disks, and tasks last across turns.
-//! Each shard has its own invariants (`checks.rs`), and
-//! its own client (`client.rs`). Then all faults end: each replica of each shard must acknowledge a
-//! write, and the replicas of a shard must reach the same slot and become quiescent.
+//! In the safety phase, hosts crash, pause and get partitioned, links break, shards are closed and
+//! reopened, one host loses its disks, and tasks span several turns. Each shard has its own
+//! invariant checks (`checks.rs`) and its own client (`client.rs`). Then all faults are healed.
+//! Every replica of every shard must acknowledge a write, and each shard's replicas must reach the
+//! same slot and become quiescent.
 //!
-//! A shard runs only if the scheduler was told to run it, so a lost wake-up stalls the run.
+//! A shard runs only when the scheduler is told to run it, so a lost wake-up stalls the run.
 //!
-//! # Why not the world of the other runs
+//! # Why this has its own world
 //!
-//! That world has one log per process, and steps each replica itself. Damaged disks and membership
-//! changes are left to it: a shard is an ordinary replica.
+//! The main simulation has one log per process and steps each replica itself, which does not fit
+//! shards. We leave disk corruption and membership changes to the main simulation, since a shard is
+//! an ordinary replica in those respects.
 
 mod client;
 mod host;
@@ -36,8 +37,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const HOSTS: usize = 3;
-/// Time limit for each condition of the liveness phase. Less than the timer of a quiescent
-/// replica, which would hide a lost wake-up.
+/// Timeout for each condition of the liveness phase. It is shorter than a quiescent replica's
+/// timer, which would otherwise hide a lost wake-up.
 const LIVENESS_NANOS: u64 = 30_000 * MS;
 
 /// Draws the options of the replicas, the network and the disks.
@@ -58,9 +59,9 @@ pub(crate) fn draw_shape(seed: u64) -> Shape {
     shape.think_mean = shape.think_mean.max(5 * MS);
     shape.net.loss_ppm = shape.net.loss_ppm.min(1_000);
     // The multiplexer relies on contract TC1. Only replicas tolerate these violations of it, as
-    // `docs/guarantees.md` states.
+    // `docs/reference/guarantees.md` states.
     shape.net.duplicate_ppm = 0;
-    shape.net.damage_ppm = 0;
+    shape.net.corruption_ppm = 0;
     shape
 }
 
@@ -119,7 +120,8 @@ struct World {
     faults: u64,
     net: SharedNet,
     hosts: Vec<Host>,
-    /// The one host that may lose its logs. It is not replaced, so it stays the whole minority.
+    /// The only host that may lose its logs. It is never replaced, so no other host may join it in
+    /// the failed minority.
     fragile: usize,
     shards: Vec<Shard>,
     random: Random,
@@ -161,7 +163,7 @@ impl World {
         self.schedule_in(300 * MS, Event::Fault);
         self.run_until(self.shape.safety_nanos)?;
 
-        self.log(|| "no further fault begins".into());
+        self.log(|| "no more faults will be injected".into());
         self.net.lock().calm();
         self.buggify.stop();
         self.shape.slow_tasks_ppm = 0;
@@ -198,7 +200,7 @@ impl World {
             let event = next.remove();
             self.events += 1;
             if self.events > EVENTS_MAX {
-                return Err(format!("the run does not end: {EVENTS_MAX} events"));
+                return Err(format!("the run did not finish within {EVENTS_MAX} events"));
             }
 
             self.net.lock().now = self.now;
@@ -244,7 +246,7 @@ impl World {
         let is_bootstrapped = self.shards.iter().all(|shard| shard.checks.committed > 0);
         let may_lose = host == self.fragile && is_bootstrapped;
         match self.random.below(7) {
-            // A log in memory ends with its replica.
+            // An in-memory log is lost when its replica stops.
             0 | 4.. if is_volatile && !may_lose => {}
             0 => {
                 self.log(|| format!("host {host} crashes"));

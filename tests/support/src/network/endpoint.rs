@@ -1,4 +1,5 @@
-//! The end of one replica: its regions, and the writes that arrive there.
+//! One replica's endpoint in the in-memory network. It holds the replica's memory regions and
+//! applies incoming writes.
 
 use super::links::{Completed, MemoryNetwork, Operation, Parker, Write};
 use super::{Landing, QUEUE_BYTES_MAX};
@@ -19,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The number of writes that a broken fence admits.
 const BROKEN_FENCE_WRITES: u32 = 1000;
 
-/// The end of one replica in a [`MemoryNetwork`].
+/// One replica's endpoint in a [`MemoryNetwork`].
 #[derive(Debug)]
 pub struct MemoryTransport {
     network: MemoryNetwork,
@@ -117,7 +118,7 @@ impl MemoryTransport {
     }
 
     /// Flips bits of one byte of a region, like failing memory. Ignores offsets out of range.
-    pub fn damage(&mut self, region: RegionId, offset: usize, flip: u8) {
+    pub fn corruption(&mut self, region: RegionId, offset: usize, flip: u8) {
         if let Some(byte) = self.regions.bytes_mut(region).and_then(|bytes| bytes.get_mut(offset)) {
             *byte ^= flip;
         }

@@ -1,4 +1,4 @@
-//! The links between endpoints, and the faults that are set on them.
+//! The links between endpoints, and the faults that tests can inject on them.
 
 use super::{BACK_OFF_POLLS, Landing, Pair, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
 use crate::network::MemoryTransport;
@@ -162,7 +162,8 @@ impl MemoryNetwork {
         Self { shared: Arc::new(Mutex::new(state)) }
     }
 
-    /// The end of replica `local`, linked to those of `peers` that also have it as a peer.
+    /// Creates the endpoint of replica `local`. It is linked to each of `peers` that also lists
+    /// `local` as a peer.
     ///
     /// Dropping it simulates a crash. A new endpoint of the same replica is a restart, without
     /// regions.
@@ -474,9 +475,9 @@ impl State {
         quorate_transport::LinkStatus {
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
-            carrier: "memory",
-            control_carrier: "memory",
-            configured_carrier: "memory",
+            transport: "memory",
+            control_transport: "memory",
+            configured_transport: "memory",
             control_may_differ: false,
             queued_bytes: link
                 .channels

@@ -1,13 +1,14 @@
-//! A transport inside one process, with fault injection.
+//! An in-process transport with fault injection.
 //!
-//! [`MemoryNetwork::endpoint`] returns the end of one replica. Flushed operations are queued and
-//! take effect when the *receiver* polls, as over sockets. With one thread, a seed reproduces a
-//! run; with several threads, the network connects a cluster inside the process.
+//! [`MemoryNetwork::endpoint`] creates one replica's endpoint. Flushed operations are queued, and
+//! take effect when the receiver polls, as they would over sockets. On a single thread, a seed
+//! reproduces the run exactly. With several threads, the network can connect a normal cluster
+//! inside one process.
 //!
-//! Faults are set on the network: for a direction of a link ([`MemoryNetwork::stall`],
-//! [`MemoryNetwork::delay`]), a channel ([`MemoryNetwork::fail`]), a link ([`MemoryNetwork::cut`]),
-//! or the writes that arrive at a replica ([`Landing`]). Some of them violate the contract on
-//! purpose.
+//! You can inject faults into one direction of a link ([`MemoryNetwork::stall`],
+//! [`MemoryNetwork::delay`]), a channel ([`MemoryNetwork::fail`]), a whole link
+//! ([`MemoryNetwork::cut`]), or the writes that arrive at a replica ([`Landing`]). Some of these
+//! faults deliberately violate the transport contract.
 
 mod endpoint;
 mod links;
@@ -17,11 +18,11 @@ pub use links::MemoryNetwork;
 
 use quorate_consensus::NodeId;
 
-/// The largest number of queued bytes per direction of a channel. Then
+/// The largest number of queued bytes per direction of a channel. Beyond this, posting fails with
 /// [`quorate_transport::PostError::Full`].
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The largest number of queued operations per direction of a channel. Then
-/// [`quorate_transport::PostError::Full`].
+/// The largest number of queued operations per direction of a channel. Beyond this, posting fails
+/// with [`quorate_transport::PostError::Full`].
 pub const QUEUE_OPERATIONS_MAX: usize = 1 << 16;
 /// The number of polls, of either end, after which a failed channel is rebuilt, unless it is cut.
 pub const BACK_OFF_POLLS: u32 = 4;

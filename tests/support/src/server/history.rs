@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Timeout of an operation, so that a paused replica does not block the test. A client that meets
-/// it gives its next connection twice the time, or it would never get a reply on a starved machine.
+/// Timeout for an operation, so that a paused replica does not block the test. A client that times
+/// out doubles the timeout for its next connection, or it might never get a reply on an overloaded
+/// machine.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Number of keys of each of the three kinds in use at the same time.
 const KEYS_OF_A_KIND: u64 = 5;

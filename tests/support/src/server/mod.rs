@@ -1,5 +1,5 @@
-//! The server from outside, for tests and benchmarks: its [`Process`], a Redis [`client`], and
-//! clients that record a [`history`].
+//! Helpers for black-box tests and benchmarks of the server: its [`Process`], a Redis [`client`],
+//! and clients that record a [`history`].
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 pub mod client;
@@ -10,7 +10,7 @@ pub use process::Process;
 
 use std::time::{Duration, Instant};
 
-/// Time limit of every step. It is generous: the machine may be busy, or emulated.
+/// Timeout for every step. It is generous because the machine may be busy or emulated.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Polls `found` until it returns a value.

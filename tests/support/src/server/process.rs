@@ -1,4 +1,4 @@
-//! Child processes that end with their owner.
+//! Child processes that are killed when their owner is dropped.
 
 use std::fs::File;
 use std::io;
@@ -13,10 +13,10 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command`. Its standard input is a pipe, which closes when this program ends.
+    /// Starts `command`. Its standard input is a pipe, which closes when this process exits.
     ///
     /// # Errors
-    /// If the program cannot be started; the error names it.
+    /// If the binary cannot be started. The error includes its name.
     pub fn start(mut command: Command) -> io::Result<Self> {
         let child = command.stdin(Stdio::piped()).spawn().map_err(|error| {
             let program = command.get_program().display();
@@ -25,11 +25,12 @@ impl Process {
         Ok(Self { command, child })
     }
 
-    /// Starts a replica. `command` is the program `quorate`, perhaps behind a wrapper. The replica
-    /// appends its output to `log`, and stops with this program, even if that is killed.
+    /// Starts a replica. `command` runs the `quorate` binary, possibly through a wrapper. The
+    /// replica appends its output to `log`, and exits when this process does, even if this process
+    /// is killed.
     ///
     /// # Errors
-    /// If the log cannot be written, or the program cannot be started.
+    /// If the log cannot be written, or the binary cannot be started.
     pub fn serve(mut command: Command, config: &Path, log: &Path) -> io::Result<Self> {
         let log = File::options().create(true).append(true).open(log)?;
         command.args(["serve", "--stop-with-stdin", "--config"]).arg(config);
@@ -43,17 +44,17 @@ impl Process {
         self.child.id()
     }
 
-    /// The exit status, if the process has ended.
+    /// The exit status, if the process has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("it is a child of this process")
     }
 
-    /// Whether the process has ended.
+    /// Whether the process has exited.
     pub fn has_ended(&mut self) -> bool {
         self.exit_status().is_some()
     }
 
-    /// Waits until the process has ended by itself, or by a signal.
+    /// Waits until the process exits or is killed by a signal.
     pub fn wait(&mut self) -> ExitStatus {
         self.child.wait().expect("it is a child of this process")
     }
@@ -61,15 +62,15 @@ impl Process {
     /// Reads the standard output to its end.
     ///
     /// # Errors
-    /// If it is no pipe, or no text.
+    /// If standard output is not a pipe, or is not valid UTF-8.
     pub fn output(&mut self) -> io::Result<String> {
         let output = self.child.stdout.take();
         io::read_to_string(output.ok_or_else(|| io::Error::other("the output is not piped"))?)
     }
 
-    /// Kills the process, as `kill -9` does, and waits for its end.
+    /// Kills the process like `kill -9`, and waits for it to exit.
     pub fn kill(&mut self) {
-        // An error means that it has ended already.
+        // An error means that it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -77,7 +78,7 @@ impl Process {
     /// Kills the process, and starts the same command again.
     ///
     /// # Errors
-    /// If the program cannot be started.
+    /// If the binary cannot be started.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill();
         self.child = self.command.spawn()?;

@@ -1,7 +1,7 @@
-//! CPU time of consensus libraries, with three replicas on one thread and no I/O.
+//! Measures the CPU time of consensus libraries, with three replicas on one thread and no I/O.
 //!
 //! `cores LIBRARY IN_FLIGHT SECONDS` prints microseconds per command. `quorate-benches compare`
-//! interleaves such runs for its row 13.
+//! interleaves these runs to produce row 13.
 
 mod omnipaxos;
 mod raft_rs;
@@ -12,12 +12,12 @@ use quorate_comparisons::CorePump;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::{Duration, Instant};
 
-/// The server's allocator, for all libraries alike.
+/// All libraries use the same allocator as the server.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const COMMAND_BYTES: usize = 64;
-/// No side trims its log. New replicas start after this number of commands instead.
+/// No library trims its log here. Instead, we start fresh replicas after this many commands.
 const COMMANDS: u64 = 1 << 14;
 
 /// Three replicas with logs in memory. Messages are not serialized.

@@ -1,4 +1,4 @@
-//! omnipaxos with its `MemoryStorage`.
+//! Drives omnipaxos, using its `MemoryStorage`.
 
 use super::{Cores, payload};
 use anyhow::{Result, ensure};

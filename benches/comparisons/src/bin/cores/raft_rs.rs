@@ -1,4 +1,4 @@
-//! raft-rs with its `MemStorage` and batched appends.
+//! Drives raft-rs, using its `MemStorage` and batched appends.
 
 use super::{Cores, payload};
 use anyhow::{Result, ensure};

@@ -1,4 +1,5 @@
-//! Sends the same random requests to two empty services, and compares responses and events.
+//! Sends the same random requests to etcd and to the example, and compares their responses and
+//! watch events. Both must start out empty.
 
 use crate::requests::Requests;
 use quorate_etcd::proto::command::Kind;
@@ -14,7 +15,7 @@ struct Side {
     kv: kv_client::KvClient<Channel>,
     leases: lease_client::LeaseClient<Channel>,
     watch: Streaming<WatchResponse>,
-    /// The revision in the last response, and that of the last event.
+    /// The revisions of the last response and the last event.
     revision: i64,
     watched: i64,
 }
@@ -48,7 +49,8 @@ impl Side {
         })
     }
 
-    /// The response as text, without the IDs of cluster, member and term.
+    /// Sends a request and returns the response as text, leaving out the cluster ID, member ID and
+    /// term.
     async fn call(&mut self, request: Request) -> Result<String, Status> {
         macro_rules! shown {
             ($response:expr) => {{
@@ -73,13 +75,13 @@ impl Side {
         })
     }
 
-    /// The events up to the last response.
+    /// Collects the watch events up to the last response's revision.
     async fn events(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         while self.watched < self.revision {
             let next = tokio::time::timeout(Duration::from_secs(30), self.watch.next()).await;
             let Ok(Some(Ok(response))) = next else {
-                panic!("no event of {}: {next:?}", self.revision)
+                panic!("expected an event for revision {}, got {next:?}", self.revision)
             };
             events.extend(response.events);
             self.watched =

@@ -1,4 +1,5 @@
-//! The gRPC client of `tests/system/etcd/run`, for etcd and for the example alike. It prints JSON.
+//! The gRPC test client that `tests/system/etcd/run` points at both etcd and the example. It prints
+//! its results as JSON.
 
 mod compare;
 mod requests;
@@ -21,13 +22,13 @@ const KEYS: u32 = 10_000;
 static VALUE: [u8; 256] = [b'x'; 256];
 
 #[derive(Parser)]
-#[allow(clippy::large_enum_variant, reason = "there is one value")]
+#[allow(clippy::large_enum_variant, reason = "only one value is ever created")]
 enum Work {
     /// Compare the responses and events of two empty services.
     Compare { ours: Endpoint, etcd: Endpoint, count: u64, seed: u64 },
-    /// Count the puts of 64 clients, spread over the members.
+    /// Measure put throughput with 64 clients spread across the members.
     Load { seconds: u64, members: Vec<Endpoint> },
-    /// Start 500 puts per second, and find the longest time without a reply.
+    /// Send 500 puts per second and report the longest gap between replies.
     Pace { seconds: u64, member: Endpoint },
 }
 

@@ -1,4 +1,5 @@
-//! Random requests on few keys, so that they meet each other, and all kinds of errors.
+//! Generates random requests. They use only a few keys, so that they interact with each other and
+//! trigger all kinds of errors.
 
 use fastrand::Rng;
 use quorate::Bytes;
@@ -15,7 +16,7 @@ pub(crate) struct Requests<'a> {
 }
 
 impl Requests<'_> {
-    /// `value` once in so many times, else its default.
+    /// Returns `value` about once in `times` calls, and the type's default otherwise.
     fn rarely<T: Default>(&mut self, times: u8, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.random.u8(..times) == 0 { value(self) } else { T::default() }
     }
@@ -50,7 +51,7 @@ impl Requests<'_> {
             },
             limit: self.random.i64(0..6),
             revision: self.rarely(3, Self::recent_revision),
-            // Only by key: etcd does not define the order of equal versions or values.
+            // Only sort by key, because etcd doesn't define how it orders equal versions or values.
             sort_order: self.random.i32(0..3),
             keys_only: self.rarely(5, |_| true),
             count_only: self.rarely(5, |_| true),

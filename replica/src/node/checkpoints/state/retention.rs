@@ -1,5 +1,5 @@
-//! How much of the log and how many checkpoints to keep: for restarts, for peers that are catching
-//! up, and for the history, as far as the disk has room.
+//! Decides how much of the log and how many checkpoints to keep. Restarts, peers that are catching
+//! up and the history all need some, and we keep them as far as disk space allows.
 
 use super::{Checkpoints, Phase};
 use crate::checkpoint::{Job, READER_TIMEOUT};
@@ -23,9 +23,9 @@ impl Checkpoints {
             self.space.measure(now, log, self.newest_slot(), self.newest_bytes());
         }
 
-        // A checkpoint frees the log that was written since the previous one. That exceeds the
-        // threshold under load, hence the factor. Spares never raise the peak disk usage, since
-        // each of them was part of the log.
+        // A checkpoint frees the log that was written since the previous one. Under load that
+        // exceeds the threshold, hence the factor. Spare segments never raise the peak disk usage,
+        // since each of them used to be part of the log.
         let freed = self.policy.log_bytes.max(self.newest_bytes()).saturating_mul(2);
         // The history is trimmed in larger steps.
         let step = self.history.bytes().min(self.policy.history_bytes / history::STEPS);
@@ -161,9 +161,9 @@ impl Checkpoints {
         self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
     }
 
-    /// How much may be written while a peer fetches a checkpoint: four times its size, since the
-    /// peer has to read that next. The limit is half the log's maximum, which leaves room for what
-    /// the log already holds.
+    /// How much may be written while a peer fetches a checkpoint. We allow four times the
+    /// checkpoint's size, since the peer has to read those writes next. The result is capped at
+    /// half the log's maximum size, to leave space for what the log already holds.
     pub(crate) fn log_bytes_for_peers(&self, log: &Log) -> u64 {
         if self.policy.on_demand {
             return self.policy.usual_log_bytes() / 2;

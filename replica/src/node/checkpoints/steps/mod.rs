@@ -1,4 +1,4 @@
-//! The steps of a turn that carry out the decisions of `Checkpoints`.
+//! The event loop steps that carry out the decisions of `Checkpoints`.
 
 mod take;
 mod transfer;

@@ -1,4 +1,4 @@
-//! The step that takes checkpoints, and restores the state from them.
+//! The event loop step that takes checkpoints and restores the state from them.
 
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Contents, Done, Job, Preamble};
@@ -48,14 +48,14 @@ impl Running<'_> {
             cluster: self.record.cluster,
             applied,
             log_bytes: log.get().bytes_between(checkpoints.newest_slot().min(applied), applied),
-            corrupt_slot: scrub.damaged_slot(),
+            corrupt_slot: scrub.corrupt_slot(),
             precedes_recovery: self.record.recovered_from.is_some_and(|lost| applied <= lost.last),
         };
         checkpoints.schedule(env.now(), seen);
     }
 
-    /// A durable state machine may be beyond a gap in the log, and then needs no snapshot of a
-    /// peer. Its state closes the gap in the membership history, too (rule C11).
+    /// A durable state machine may already be past a gap in the log, in which case it does not need
+    /// a peer's snapshot. Its state then also fills the gap in the membership history (rule C11).
     fn restore_membership_history(&mut self) {
         let is_at_applied_slot = self.core.applied_slot() >= self.parts.checkpoints.stored_slot();
         if !self.core.is_membership_history_complete()
@@ -88,8 +88,9 @@ impl Running<'_> {
         }
     }
 
-    /// Writes a position above the commit slot as a marker that replaces the log, if the cluster
-    /// may otherwise never commit that slot (rule K14). Returns whether it does.
+    /// If the stored position is above the commit slot and the cluster might otherwise never commit
+    /// that slot, writes the position as a marker that replaces the log (rule K14). Returns whether
+    /// it did.
     fn consider_position(&mut self) -> bool {
         let Parts { application, checkpoints, env, links, .. } = self.parts;
         let Some((storage, state)) = checkpoints.storage_mut().zip(application.state()) else {
@@ -107,14 +108,19 @@ impl Running<'_> {
         links.serve_fences(self.core, now);
         if is_promised {
             let (slot, commit_slot) = (membership.slot, self.core.commit_slot());
-            tracing::info!(%slot, %commit_slot, "the state machine's position replaces the log");
+            tracing::info!(
+                %slot, %commit_slot,
+                "the state machine's storage is ahead of the commit slot; its position replaces \
+                 the log up to that slot"
+            );
             let preamble = state.preamble(slot, self.record, Contents::Marker);
             checkpoints.persist_position(membership, preamble, now);
         }
         is_promised
     }
 
-    /// A task has asked a durable state machine for a snapshot at the applied slot.
+    /// Handles the result of a task that asked a durable state machine for a snapshot at the
+    /// applied slot.
     pub(crate) fn on_snapshot(&mut self, snapshot: io::Result<Box<dyn Snapshot>>) {
         let preamble = self
             .preamble(Contents::Files)
@@ -138,7 +144,7 @@ impl Running<'_> {
         Some(state.preamble(self.core.applied_slot(), self.record, contents))
     }
 
-    /// A task has asked the state machine for a view of its state at the applied slot.
+    /// Handles the result of a task that asked the state machine for a view at the applied slot.
     pub(crate) fn on_view(&mut self, view: Result<Option<CheckpointView>, Fault>) {
         let Parts { checkpoints, divergence, env, .. } = self.parts;
         if divergence.agreement == Agreement::Rebuilding {
@@ -178,7 +184,7 @@ impl Running<'_> {
         }
     }
 
-    /// Processes the results of the worker. Returns whether there were any.
+    /// Processes the worker's results, and returns whether there were any.
     pub(crate) fn poll_checkpoints(&mut self) -> bool {
         self.submit_waiting_checkpoint();
         let mut busy = false;
@@ -191,8 +197,8 @@ impl Running<'_> {
                 }
                 Done::Written { id, next, result } => self.on_written(id, next, result),
                 Done::ScrubbedLog(result) => self.on_log_scrubbed(result),
-                Done::ScrubbedCheckpoint { next, is_damaged } => {
-                    self.on_checkpoint_scrubbed(next, is_damaged);
+                Done::ScrubbedCheckpoint { next, is_corrupt } => {
+                    self.on_checkpoint_scrubbed(next, is_corrupt);
                 }
                 Done::SnapshotOpened(opened) => {
                     self.parts.checkpoints.on_snapshot_opened(opened, self.parts.env.now());
@@ -209,7 +215,8 @@ impl Running<'_> {
         busy
     }
 
-    /// Sends the worker's reply to a peer. If that has no blocks, the peer needs a checkpoint.
+    /// Sends the worker's reply to a peer. If the reply has no blocks, we need to take a checkpoint
+    /// for that peer.
     fn send_blocks(&mut self, to: NodeId, mut message: Message) {
         let Message::SnapshotReply { slot, blocks, first, ballot, bytes, .. } = &mut message else {
             return;
@@ -246,7 +253,7 @@ impl Running<'_> {
         answer(&mut requests, &outcome);
     }
 
-    /// The state machine is back from the worker.
+    /// Takes the state machine back from the worker after a restore.
     fn on_restored(
         &mut self,
         machine: Box<dyn AnyStateMachine>,
@@ -266,10 +273,10 @@ impl Running<'_> {
         self.parts.application.change(|state| state.machine = machine);
         match result {
             Ok(Some(restored)) => self.adopt(restored),
-            // There is no valid checkpoint, and the state machine is unchanged. The log may reach
-            // back to the first slot, or a peer has a checkpoint.
+            // There is no valid checkpoint, and the state machine is unchanged. Either the log goes
+            // back to the first slot, or we will fetch a checkpoint from a peer.
             Ok(None) => self.parts.checkpoints.end_restore(None),
-            // The state may be half restored. The restore never ends, so that no task can see it.
+            // The state may be half restored. We never end the restore, so that no task can see it.
             Err(error) => {
                 // If the log failed first, that remains the problem to report.
                 if !self.parts.log.has_failed() {
@@ -291,7 +298,7 @@ impl Running<'_> {
         self.parts.application.change(|state| state.resume(restored));
         self.parts.env.shared.publish_limit(head.limit);
         self.parts.env.shared.publish_applied(slot);
-        // A backup names the members of another cluster.
+        // A backup lists another cluster's members.
         let configurations =
             self.parts.application.state().map(|it| it.configurations(self.record));
         self.core.on_checkpoint(
@@ -308,7 +315,7 @@ impl Running<'_> {
         self.parts.env.shared.notify(Notification::Restored(slot));
     }
 
-    /// The membership at the position of a durable state machine is durable.
+    /// Called once the membership at a durable state machine's position is durable.
     fn adopt_membership(&mut self, membership: MembershipSnapshot) {
         let MembershipSnapshot { slot, configurations } = membership;
         if slot > self.core.applied_slot() {

@@ -1,4 +1,5 @@
-//! The step that fetches the checkpoint of a peer, and serves those of this replica.
+//! The event loop step that fetches a checkpoint from a peer, and serves this replica's checkpoints
+//! to peers.
 
 use crate::checkpoint::Job;
 use crate::client::request::Notification;
@@ -17,7 +18,7 @@ impl Running<'_> {
     /// The checkpoint that this replica needs from a peer, if it needs one.
     fn snapshot_needed(&self) -> Option<Need> {
         let at_least = if self.parts.divergence.agreement == Agreement::Rebuilding {
-            // A task that still runs moves the applied slot.
+            // A running task could still move the applied slot.
             let is_ready = self.parts.application.is_idle() && !self.core.is_leader();
             is_ready.then(|| self.core.applied_slot())?
         } else if self.core.commit_slot() < self.parts.checkpoints.stored_slot() {
@@ -26,7 +27,7 @@ impl Running<'_> {
         } else {
             self.core.snapshot_needed()?
         };
-        // Rule K13: a restart installs files only if they are newer than position and markers.
+        // Rule K13: a restart only installs files that are newer than the position and the markers.
         let checkpoints = &self.parts.checkpoints;
         let at_least = match checkpoints.storage() {
             Some(storage) => at_least.max(storage.committed()).max(checkpoints.newest_slot()),
@@ -35,8 +36,9 @@ impl Running<'_> {
         Some(Need { at_least, cluster: self.record.cluster })
     }
 
-    /// Promises the ballot in a reply of `from`. Returns whether that promise is durable, so that
-    /// the blocks of the reply may be written (rule L7). If not, they are requested again.
+    /// Promises the ballot in a reply from `from`. Returns whether that promise is durable, which
+    /// it must be before we write the reply's blocks (rule L7). If it is not, we request them
+    /// again.
     pub(crate) fn promise_for_snapshot(&mut self, from: NodeId, ballot: Ballot) -> bool {
         let now = self.parts.env.now();
         if self.parts.checkpoints.fetch().source() != Some(from) {
@@ -50,7 +52,7 @@ impl Running<'_> {
         is_durable
     }
 
-    /// Starts or ends the transfer of a checkpoint to this replica, or turns to another source.
+    /// Starts or stops fetching a checkpoint, or switches to another source.
     pub(crate) fn fetch_snapshot(&mut self) {
         let need = self.snapshot_needed();
         let Parts { env, links, log, application, checkpoints, .. } = self.parts;
@@ -58,7 +60,7 @@ impl Running<'_> {
         if checkpoints.fetch().is_writing() || cannot_restore || log.has_failed() {
             return;
         }
-        // The log of a peer suffices now, or the peers are gone.
+        // A peer's log is now enough to catch up, or the peers are gone.
         let Some(need) = need else { return checkpoints.fetch_mut().end() };
 
         let timeout_min = Nanos(2 * nanos(env.options.election_timeout_max).0);
@@ -70,7 +72,10 @@ impl Running<'_> {
         };
         if !checkpoints.fetch().is_active() {
             let at_least = need.at_least;
-            tracing::info!(%source, %at_least, "no peer's log reaches back; fetching a checkpoint");
+            tracing::info!(
+                %source, %at_least,
+                "too far behind to catch up from a peer's log; fetching a checkpoint"
+            );
         }
         let on_disk = checkpoints.worker().summary().partial;
         links.post(
@@ -79,7 +84,7 @@ impl Running<'_> {
         );
     }
 
-    /// Requests further blocks, as many as the window has room for.
+    /// Requests as many further blocks as fit in the window.
     fn request_blocks(&mut self) {
         let Some(need) = self.snapshot_needed() else { return };
         let Parts { env, links, checkpoints, .. } = self.parts;
@@ -102,7 +107,7 @@ impl Running<'_> {
         let log_first = self.core.log_first();
         let at_least =
             at_least.max(self.parts.checkpoints.on_peer_request(log_first, self.parts.env.now()));
-        // If the worker is busy it drops the request, and the peer repeats it.
+        // If the worker is busy, it drops the request and the peer retries.
         self.parts.checkpoints.worker().submit(Job::Read {
             to: from,
             cluster,
@@ -159,7 +164,7 @@ impl Running<'_> {
         self.trim_log();
         self.parts.env.shared.notify(Notification::CheckpointReceived(slot));
 
-        // The log of a peer may have sufficed meanwhile.
+        // We may have caught up from a peer's log in the meantime.
         let is_behind = self.core.applied_slot() < slot;
         let is_replacement = self.parts.divergence.on_checkpoint_received();
         if (is_behind || is_replacement) && !self.parts.checkpoints.will_restore() {

@@ -1,24 +1,27 @@
-//! Log trimming: removes the entries that no restart, lagging peer or history needs.
+//! Trims the log by removing entries that are not needed for a restart, a lagging peer or the
+//! history.
 //!
 //! # Why a volatile log is trimmed without a checkpoint
 //!
-//! With the medium `memory`, periodic checkpoints would be three further copies of the state, and
-//! the log would grow without a limit while one is written. A volatile log is therefore trimmed
-//! behind the applied slot (rule K8), one segment at a time, so that each segment is reused at
-//! once. A checkpoint is taken only when a peer or a backup requests one. The previous one is
-//! removed first, unless it is still being read.
+//! With the `memory` backend, periodic checkpoints would keep three more copies of the state in
+//! memory, and the log would grow without bound while one is being written. We therefore trim a
+//! volatile log up to the applied slot (rule K8), one segment at a time, so that each segment is
+//! reused immediately. A checkpoint is only taken when a peer or a backup asks for one, and the
+//! previous checkpoint is removed first unless it is still being read.
 //!
-//! This is safe because a checkpoint serves only a restart or a lagging peer. No restart reads a
-//! volatile log. For a peer, the state contains all trimmed slots, which are chosen, and yields a
-//! checkpoint at any time. A replica does not offer a checkpoint that its log no longer reaches,
-//! but takes a new one.
+//! This is safe because checkpoints are only needed for restarts and for lagging peers. A restart
+//! never reads a volatile log. For a peer, we can produce a checkpoint at any time, because the
+//! state includes all trimmed slots and those slots are chosen. If the log no longer goes back to
+//! an existing checkpoint, the replica takes a new one instead of offering the old one.
 //!
-//! The log is kept for peers that are in contact, up to `keep` × `log_bytes` and the tail. While a
-//! peer fetches a checkpoint, the limit is the size of the state if that is more. State, checkpoint
-//! and log therefore stay within three times the state plus the configured log.
+//! We keep the log for peers that are in contact, up to `keep` × `log_bytes` plus the tail. While a
+//! peer is fetching a checkpoint, the limit is the state's size if that is larger. State,
+//! checkpoint and log together therefore stay within three times the state's size plus the
+//! configured log size.
 //!
-//! This has two costs. A replica whose state machine has panicked can give a peer only its log. And
-//! the leader slows its writes during a transfer, so that they fit that limit (`throttle.rs`).
+//! This has two costs. A replica whose state machine has panicked can only give a peer its log. And
+//! the leader throttles writes during a transfer, so that they fit within the limit (see
+//! `throttle.rs`).
 
 use crate::checkpoint::READER_TIMEOUT;
 use crate::node::parts::{Parts, Running};
@@ -39,15 +42,15 @@ impl Running<'_> {
         }
     }
 
-    /// The log has no space: removes the part that is kept for peers.
+    /// Removes the part of the log that is kept for peers, because the log is out of space.
     pub(crate) fn trim_for_space(&mut self) {
         if self.parts.checkpoints.release_readers() {
             self.trim_keeping_from(None);
         }
     }
 
-    /// Removes the part of the log that neither a checkpoint needs nor, within limits, a peer that
-    /// is fetching one.
+    /// Removes the part of the log that no checkpoint needs. Within limits, it keeps what a peer
+    /// that is fetching a checkpoint will need.
     pub(crate) fn trim_log(&mut self) {
         let needed =
             self.parts.checkpoints.slot_needed_by_readers(self.core, self.parts.links.peers());
@@ -59,8 +62,8 @@ impl Running<'_> {
         let Some(mut below) = checkpoints.trim_slot(log.get(), needed) else { return };
         let tail_bytes = checkpoints.log_tail_bytes();
         if let Some(first) = checkpoints.retain_history(log.get(), env.now()) {
-            // Peers do not see the history. A new member would replay gigabytes of it, where a
-            // small checkpoint will do.
+            // Hide the history from peers. Otherwise a new member would replay gigabytes of it when
+            // a small checkpoint would do.
             self.core.on_log_trimmed(log.get().first_slot_if_trimmed(below, tail_bytes));
             below = below.min(first);
         }

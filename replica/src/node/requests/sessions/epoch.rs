@@ -1,13 +1,16 @@
-//! Leaderships: commands that take effect under one leadership, or never (rule S11).
+//! Implements `Leadership`, whose commands either take effect under one leadership or not at all
+//! (rule S11).
 //!
 //! # Why a leadership is a session
 //!
-//! It is not enough that a former leader does not forward such a command. The command may be on its
-//! disk, and a later leader may adopt it, even after a leader in between has executed others
-//! (rule P3). So the replicated state must refuse it. The commands of a leadership belong to a
-//! session that the next barrier closes. No later leader proposes a command before its barrier is
-//! chosen (rule P6), so the log has a barrier before each of their commands. When the command that
-//! opens the session is applied, everything earlier is, too.
+//! It is not enough for a former leader to stop forwarding such a command. The command may already
+//! be on its disk, and a later leader may adopt it from there, even after an intermediate leader
+//! has executed other commands (rule P3). The replicated state itself therefore has to refuse it.
+//!
+//! We put a leadership's commands in a session that the next barrier closes. No later leader
+//! proposes a command until its own barrier is chosen (rule P6), so the log always has a barrier
+//! before any of their commands. And once the command that opens the session is applied, everything
+//! earlier has been applied too.
 
 use super::local::LocalSession;
 use crate::client::local_client::Callers;
@@ -16,7 +19,8 @@ use crate::client::request::EpochState;
 use quorate_consensus::{Ballot, Nanos, prng};
 use tokio::sync::watch;
 
-/// The leadership of this replica, while it leads and its application asks for a `Leadership`.
+/// This replica's current leadership. It only exists while the replica is the leader and the
+/// application has asked for a `Leadership`.
 pub(crate) struct Epochs {
     current: Option<Box<Epoch>>,
     /// Source of session IDs.
@@ -64,7 +68,7 @@ impl Epochs {
         self.current.as_ref().map(|epoch| &epoch.session)
     }
 
-    /// The same, whether or not this replica still leads.
+    /// The session, whether or not this replica is still the leader.
     pub(crate) fn session_mut(&mut self) -> Option<&mut LocalSession> {
         self.current.as_mut().map(|epoch| &mut epoch.session)
     }
@@ -75,8 +79,8 @@ impl Epochs {
         (leads == Some(*ballot)).then_some(session)
     }
 
-    /// The session `id` was opened. If it is that of the leadership, the application may use it
-    /// now.
+    /// Called when session `id` was opened. If it is the leadership's session, the application may
+    /// now use it.
     pub(crate) fn on_opened(&mut self, id: u64, leads: Option<Ballot>, now: Nanos) {
         if let Some(ballot) = leads
             && let Some(session) = self.leading(leads)

@@ -1,19 +1,20 @@
-//! When a request ends without a reply, and what its copies carry so that they end with it.
+//! Decides when a request fails without a reply, and which deadline its copies carry so that they
+//! expire along with it.
 
 use crate::client::outcome::Reason;
 use crate::client::request::Terms;
 use quorate_consensus::Nanos;
 
-/// How long a relayed request waits at a replica that cannot serve. The outage may be ending just
-/// now, and clients that retry at once should not spin.
+/// How long a relayed request waits on an unavailable replica. We wait briefly because the outage
+/// may be about to end, and so that clients that retry immediately don't spin.
 const OUTAGE_WAIT: Nanos = Nanos::from_millis(200);
 
-/// One instant by both clocks of a replica.
+/// One instant, as measured by both of a replica's clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     /// The monotonic clock.
     pub(crate) now: Nanos,
-    /// Replicated time, as a time stamp.
+    /// Replicated time, as a timestamp.
     pub(crate) stamp_ms: u64,
 }
 
@@ -25,26 +26,27 @@ impl Moment {
     }
 }
 
-/// The one rule by which a request that waits in any part of a replica ends.
+/// The single expiry rule for all requests, wherever in the replica they are waiting.
 #[derive(Clone, Debug)]
 pub(crate) struct Expiry {
     pub(crate) now: Nanos,
     /// What a request that has timed out was waiting for.
     pub(crate) reason: Reason,
-    /// Whether this replica cannot serve (rule S16).
+    /// Whether this replica is unavailable (rule S16).
     pub(crate) is_outage: bool,
 }
 
 impl Expiry {
-    /// Why a request ends now; `None` if it continues to wait.
+    /// Why a request should fail now, or `None` if it keeps waiting.
     pub(crate) fn of(&self, terms: &Terms, is_gone: impl FnOnce() -> bool) -> Option<Reason> {
         let is_in_vain = self.is_outage && self.now.since(terms.arrived_at) >= OUTAGE_WAIT;
         let ends = self.now >= terms.deadline() || terms.is_relayed && (is_in_vain || is_gone());
         ends.then(|| self.reason.clone())
     }
 
-    /// The same for a command of which a copy has left. An outage does not end it early: its caller
-    /// would learn of the unknown outcome while that copy is still valid.
+    /// Like [`Expiry::of`], for a command that has already been sent. An outage does not fail it
+    /// early, because its caller would then see an unknown outcome while the copy could still take
+    /// effect.
     pub(crate) fn of_sent(&self, terms: &Terms, is_gone: impl FnOnce() -> bool) -> Option<Reason> {
         let ends = self.now >= terms.deadline() || terms.is_relayed && is_gone();
         ends.then_some(Reason::TimedOut)

@@ -1,4 +1,4 @@
-//! Requests and times for the tests of the parts that a request passes.
+//! Requests and times for testing the components that handle requests.
 
 use super::{Expiry, Moment, Sessions};
 use crate::client::outcome::{Failure, Reason};
@@ -32,12 +32,12 @@ pub(crate) fn at(ms: u64) -> Moment {
     Moment { now: Nanos::from_millis(ms), stamp_ms: ms }
 }
 
-/// That of a replica without a leader.
+/// The expiry rule of a replica without a leader.
 pub(crate) fn expiry(ms: u64) -> Expiry {
     Expiry { now: Nanos::from_millis(ms), reason: Reason::NoLeader, is_outage: false }
 }
 
-/// The sessions of replica 1. Its own one is not open yet.
+/// Replica 1's sessions. Its local session is not open yet.
 pub(crate) fn sessions() -> Sessions {
     Sessions::new(
         9,

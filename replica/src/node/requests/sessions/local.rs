@@ -1,33 +1,34 @@
-//! The session of this replica's own clients.
+//! The session for this replica's own clients.
 //!
-//! It numbers their commands, sends them to the current leader, resends what was lost, and replies
-//! when this replica applies them.
+//! It assigns sequence numbers to their commands, sends them to the current leader, resends any
+//! that were lost, and replies when this replica applies them.
 //!
-//! # Why a doubt is settled by a probe
+//! # Why we probe before resending
 //!
-//! A command without a reply is usually waiting, not lost. To send it again would add work exactly
-//! when there is too much. The session therefore sends a *probe* behind its commands: a group of
-//! 40 bytes without any. If they were only slow, they are applied before it. If one was lost, the
-//! session table rejects the probe as a gap, and only then are they sent again.
+//! A command without a reply is usually just slow, not lost, and resending it would add load
+//! exactly when there is already too much. The session therefore sends a probe after its commands,
+//! which is an empty group of 40 bytes. If the commands were only slow, they are applied before the
+//! probe. If one was lost, the session table rejects the probe because of the gap, and only then do
+//! we resend.
 //!
-//! # Why a command ends with its caller
+//! # Why a command expires with its caller
 //!
-//! A command that has timed out leaves the session (rule S4). If it was never sent, it is rejected.
-//! Otherwise copies of it may be anywhere: in a socket, at a paused leader, in a log. Each of them
-//! carries a deadline (rule S15), and the next group of the session skips its number. Until
-//! something has come back again, only probes are sent, so that an outage leaves in doubt no more
-//! than what was on its way when the outage began.
+//! A command that times out is removed from the session (rule S4). If it was never sent, it is
+//! rejected. Otherwise, copies of it could be anywhere: in a socket, on a paused leader or in a
+//! log. Each copy carries a deadline (rule S15), and the session's next group skips its sequence
+//! number. Until something completes again we only send probes, so an outage only leaves those
+//! commands in doubt that were in flight when it began.
 //!
 //! # Why the replica that received a command replies
 //!
-//! A follower forwards commands to the leader and keeps them, and the protocol has no reply
-//! message. Every replica computes every reply anyway, so the leader needs no table of waiting
-//! clients. A change of the leader loses no replies: either the new leader commits the command, or
-//! the follower sends it again. Clients also read their own writes at their replica.
+//! A follower forwards commands to the leader but also keeps them, and the protocol has no reply
+//! message. Every replica computes every reply anyway, so the leader does not need to track waiting
+//! clients. A leader change loses no replies, because either the new leader commits the command or
+//! the follower resends it. It also means that clients can read their own writes on their replica.
 //!
-//! The reply of a follower takes one message delay longer than that of the leader, because the
-//! follower must first receive the commit slot. In the server, `client.on_follower = "redirect"`
-//! sends clients to the leader instead.
+//! A follower's reply takes one message delay longer than the leader's, because the follower must
+//! first learn the commit slot. In the server, `client.on_follower = "redirect"` sends clients to
+//! the leader instead.
 
 use super::expiry::{Expiry, Moment};
 use crate::arena;
@@ -47,36 +48,40 @@ use std::collections::VecDeque;
 
 /// Maximum size of the commands in flight.
 const BYTES_MAX: usize = 32 << 20;
-/// What a command counts for besides its length: a short one may take as long as a long one.
+/// A fixed cost added to each command's length, since a short command may take as long as a long
+/// one.
 const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// Time without progress before the first probe.
 const PROBE_AFTER: Nanos = Nanos::from_millis(250);
 /// A longer time between two checks means that the process was paused.
 const PROCESS_PAUSE_MIN: Nanos = Nanos::from_millis(2_000);
-/// After such a pause, a relay gets this long to notice that its client has gone.
+/// After such a pause, a relay gets this long to notice that its client has disconnected.
 const RESEND_DELAY: Nanos = Nanos::from_millis(200);
 /// More than a jumbo frame.
 const PROBE_BYTES_MAX: usize = 10 << 10;
-/// Single commands share a group, and with it the earliest deadline, if theirs are this close.
+/// Single commands share a group, and the earliest of their deadlines, if their deadlines are this
+/// close.
 const SHARED_DEADLINE: Nanos = Nanos::from_millis(16);
 
-/// A window for the commands of clients. What it admits has its reply within a fifth of the request
-/// timeout, so that an overloaded cluster does not work for callers that have given up.
+/// Creates a flow control window for client commands. It only admits as much as can be answered
+/// within a fifth of the request timeout, so that an overloaded cluster does not work for callers
+/// that have already given up.
 pub(crate) fn command_window(request_timeout: Nanos) -> FlowWindow {
     let bytes = 16 * COMMAND_OVERHEAD_BYTES..=BYTES_MAX;
     FlowWindow::new(64 * COMMAND_OVERHEAD_BYTES, bytes, Nanos(request_timeout.0 / 5))
 }
 
-/// What `count` commands of `length` bytes in total count for in such a window.
+/// How much of such a window `count` commands with a total of `length` bytes use.
 pub(crate) fn window_bytes(count: u32, length: usize) -> usize {
     length + count as usize * COMMAND_OVERHEAD_BYTES
 }
 
-/// Whether the commands that were sent are on their way.
+/// Whether we believe that the sent commands will arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Delivery {
     Trusted,
-    /// One may be lost. Further commands wait: behind a gap they would enter the log in vain.
+    /// A command may be lost. Further commands wait, because after a gap they would enter the log
+    /// only to be rejected.
     ProbeDue,
     ProbeSent,
 }
@@ -102,7 +107,7 @@ impl Submission {
         window_bytes(self.count, self.commands.len())
     }
 
-    /// Whether this may be in a group that begins with `first`, as its command `index`.
+    /// Whether this submission can be command number `index` in a group that starts with `first`.
     fn joins(&self, first: &Self, index: usize) -> bool {
         let deadlines = first.terms.deadline()..=first.terms.deadline() + SHARED_DEADLINE;
         self.count == 1
@@ -139,25 +144,25 @@ pub(crate) struct LocalSession {
     sent: usize,
     /// Limit of `sent`. It restarts low when commands were deferred, and grows with each reply.
     sent_max: usize,
-    /// Sequence number after the last command that was ever sent. The numbers from here on are
-    /// provisional: they change when a command before them is rejected.
+    /// The sequence number after the last command that was ever sent. Later numbers are
+    /// provisional, and change if a command before them is rejected.
     sent_below: u64,
     delivery: Delivery,
-    /// The earliest deadline of the probes that were sent behind the last commands; `u64::MAX` if
-    /// none was. A deadline shows when its probe was sent, so one with an earlier deadline precedes
-    /// those commands. An old probe passes if it has the same millisecond, or if time was set back
-    /// since. That only costs a resend.
+    /// The earliest deadline among the probes sent after the last commands, or `u64::MAX` if there
+    /// were none. A probe's deadline tells us when it was sent, so a probe with an earlier deadline
+    /// was sent before those commands. An old probe can be mistaken for a new one if it is from the
+    /// same millisecond, or if time has been set back since, but that only costs a resend.
     probes_from_ms: u64,
-    /// The deadline of the newest probe, by which it is recognized.
+    /// The newest probe's deadline, which also identifies it.
     newest_probe_ms: u64,
-    /// The deadline of the padded probe that may still be on its way. A short probe of the same
-    /// millisecond passes for it, which at worst ends an outage too early.
+    /// The deadline of the padded probe that may still be in flight. A short probe from the same
+    /// millisecond can be mistaken for it, which at worst ends an outage too early.
     padded_probe_ms: Option<u64>,
-    /// Whether commands wait for a probe to come back, even if none was sent before them.
+    /// Whether commands must wait for a probe to complete, even if no command was sent before them.
     is_doubted: bool,
-    /// The length of the commands that were sent and given up since the last answer.
+    /// The total size of the commands that were sent and abandoned since the last answer.
     lost_bytes: usize,
-    /// Since when the session has waited, without an answer (rule S16).
+    /// Since when the session has been waiting without an answer (rule S16).
     silent_since: Option<Nanos>,
     /// The time of the last answer.
     answered_at: Option<Nanos>,
@@ -228,7 +233,7 @@ impl LocalSession {
         self.open && self.bytes < self.window.limit()
     }
 
-    /// What the commands in flight count for in the window.
+    /// How much of the window the commands in flight use.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -242,8 +247,8 @@ impl LocalSession {
     #[inline]
     pub(crate) fn submit(&mut self, proposal: Proposal, terms: Terms, now: Nanos) {
         if self.submissions.is_empty() {
-            // A probe that is under way keeps its timer, or impatient callers would postpone the
-            // next one for ever.
+            // A probe in flight keeps its timer. Otherwise impatient callers could postpone the
+            // next probe forever.
             if self.delivery == Delivery::Trusted {
                 self.progressed_at = now;
             }
@@ -271,7 +276,7 @@ impl LocalSession {
         }
     }
 
-    /// Number of submissions, from the front, that may be on their way at once.
+    /// How many submissions, counted from the front, may be in flight at once.
     fn sendable(&self) -> usize {
         self.submissions.len().min(self.sent_max)
     }
@@ -291,8 +296,8 @@ impl LocalSession {
         self.submissions.get(self.sent).map(|submission| submission.terms.arrived_at)
     }
 
-    /// Appends the groups that are [due](LocalSession::is_due) to `out`, of about `bytes_max` at
-    /// most. [`LocalSession::on_sent`] must follow once they were sent.
+    /// Appends the groups that are [due](LocalSession::is_due) to `out`, up to about `bytes_max`
+    /// bytes. Call [`LocalSession::on_sent`] once they have been sent.
     #[inline]
     pub(crate) fn take_due(&self, out: &mut BytesMut, bytes_max: usize, at: Moment) -> Taken {
         if !self.open {
@@ -331,9 +336,9 @@ impl LocalSession {
         taken
     }
 
-    /// Appends a group that begins with submission `start`, and ends before `end` at the latest.
-    /// Single commands share a group. Several commands of one caller need a group of their own,
-    /// which marks them as one request.
+    /// Appends a group that starts with submission `start` and ends no later than `end`. Single
+    /// commands share a group. A submission with several commands needs its own group, which marks
+    /// them as one request.
     fn put_group(&self, start: usize, end: usize, out: &mut BytesMut, at: Moment) -> Taken {
         let first = &self.submissions[start];
         let candidates = self.submissions.range(start..end).enumerate();
@@ -351,8 +356,8 @@ impl LocalSession {
         Taken { submissions, commands: count }
     }
 
-    /// The next submission as a whole batch with the time stamp of `at`, if that needs no copy.
-    /// [`LocalSession::on_sent`] must follow once it was sent.
+    /// Returns the next submission as a complete batch with the timestamp in `at`, if that is
+    /// possible without a copy. Call [`LocalSession::on_sent`] once it has been sent.
     #[inline]
     pub(crate) fn take_in_place(&mut self, at: Moment) -> Option<(Bytes, Taken)> {
         let next = self.submissions.get(self.sent).filter(|next| next.commands.is_large())?;
@@ -390,17 +395,17 @@ impl LocalSession {
         }
     }
 
-    /// The deadline of a probe shows later whether it has come back in time, and when it was sent.
+    /// A probe's deadline later tells us when it was sent, and whether it completed in time.
     fn probe_deadline_ms(&self, at: Moment) -> u64 {
         at.deadline_ms(at.now + self.request_timeout)
     }
 
-    /// Whether the next probe is as long as the commands that did not come back. A short one would
-    /// pass a network with a wrong MTU, and prove nothing.
+    /// Whether to pad the next probe to the size of the commands that were lost. A short probe
+    /// would get through a network with a wrong MTU, and so prove nothing.
     ///
-    /// Only one padded probe is on its way at a time. Congestion causes probes in several ways, by
-    /// timeouts and by changes of the route, and if each had 10 KiB, they alone could keep a slow
-    /// link congested. The short ones behind it only find out whether it was lost.
+    /// Only one padded probe is in flight at a time. Congestion triggers probes in several ways,
+    /// through timeouts and route changes, and if each one were 10 KiB they alone could keep a slow
+    /// link congested. The short probes after it only check whether it was lost.
     fn pads_next_probe(&self) -> bool {
         self.lost_bytes > 0 && self.padded_probe_ms.is_none()
     }
@@ -418,7 +423,7 @@ impl LocalSession {
         out.extend_from_slice(&SessionCommand::Open { session, owner, idle_ms }.to_group());
     }
 
-    /// The groups that [`LocalSession::take_due`] has built for `at` were sent.
+    /// Records that the groups that [`LocalSession::take_due`] built for `at` were sent.
     pub(crate) fn on_sent(&mut self, taken: Taken, at: Moment) {
         if !self.open {
             self.open_sent = true;
@@ -429,7 +434,8 @@ impl LocalSession {
             if self.pads_next_probe() {
                 self.padded_probe_ms = Some(self.newest_probe_ms);
             }
-            // Replicated time can be set back, so the first probe may not have the earliest one.
+            // Replicated time can be set back, so the first probe may not have the earliest
+            // deadline.
             self.probes_from_ms = self.probes_from_ms.min(self.newest_probe_ms);
         } else {
             self.probes_from_ms = u64::MAX;
@@ -438,14 +444,15 @@ impl LocalSession {
         self.sent_below = self.sent_below.max(self.sent_end());
     }
 
-    /// The way to the leader has changed: commands that were sent may be lost.
+    /// Called when the route to the leader has changed, so commands that were already sent may be
+    /// lost.
     pub(crate) fn on_new_route(&mut self, now: Nanos) {
         self.probe_timeout = RetryTimeout::new(PROBE_AFTER);
         self.probe(now);
     }
 
-    /// Makes the session find out whether commands would come back, unless it waits for some
-    /// anyway.
+    /// Makes the session check whether commands would complete, unless it is already waiting for
+    /// some.
     pub(crate) fn expect_answer(&mut self, now: Nanos) {
         if self.silent_since.is_none() {
             self.silent_since = Some(now);
@@ -462,7 +469,7 @@ impl LocalSession {
         self.delivery = if is_needed { Delivery::ProbeDue } else { Delivery::Trusted };
     }
 
-    /// A command, or a probe that is long enough, has come back in time.
+    /// Called when a command, or a sufficiently long probe, has completed in time.
     #[inline]
     fn on_answer(&mut self, now: Nanos) {
         self.answered_at = Some(now);
@@ -475,37 +482,39 @@ impl LocalSession {
     #[inline]
     fn end_doubt(&mut self) {
         self.is_doubted = false;
-        // While commands that were sent lack their replies, a gap may still follow for them.
+        // As long as sent commands are still waiting for replies, a gap may yet be reported for
+        // them.
         if self.sent == 0 {
             self.delivery = Delivery::Trusted;
         }
     }
 
-    /// A probe has come back. A late one lets commands through, since their callers may be more
-    /// patient. But it does not end the silence: a replica that is far behind gets them all.
+    /// Called when a probe has been applied. A late probe lets commands through again, since their
+    /// callers may be more patient. It does not count as an answer, though, because even a replica
+    /// that is far behind eventually applies all of its probes.
     pub(crate) fn on_probe(&mut self, probe: &GroupHeader, at: Moment) {
         let is_in_time = at.stamp_ms <= probe.deadline_ms;
         let is_newest = probe.deadline_ms == self.newest_probe_ms;
         let is_long_enough =
             self.lost_bytes == 0 || self.padded_probe_ms == Some(probe.deadline_ms);
-        // What was sent before this probe has arrived or is lost. The newest probe has an earlier
-        // deadline than the padded one if replicated time was set back between them.
+        // Everything sent before this probe has either arrived or been lost. The newest probe can
+        // have an earlier deadline than the padded one if replicated time was set back in between.
         self.padded_probe_ms.take_if(|padded_ms| *padded_ms <= probe.deadline_ms || is_newest);
 
         if is_in_time && is_long_enough {
             self.on_answer(at.now);
         } else if is_in_time {
-            // Short groups pass again. Commands wait for a padded probe to show that long ones do,
-            // which takes only one more round trip on a way that is this quick.
+            // Short groups get through again. Commands wait for a padded probe to show that long
+            // ones do too, which only takes one more round trip on a path this fast.
             if self.pads_next_probe() {
                 self.probe(at.now);
             }
         } else if !self.submissions.is_empty() {
             self.end_doubt();
         } else if is_newest {
-            // The way to the leader works and is empty, so the next probe need not wait for the
-            // back-off. If each late probe had a successor, their number would only grow: the
-            // timer adds more, and they make each other late.
+            // The path to the leader works and is empty, so the next probe can skip the backoff. We
+            // must not do this for every late probe, or their number would only grow: the timer
+            // adds more, and they delay each other.
             self.probe(at.now);
         }
     }
@@ -522,9 +531,9 @@ impl LocalSession {
         }
     }
 
-    /// A group of this session was rejected, since an earlier one is missing. That may be old news:
-    /// only a probe that was sent after all commands comes behind them. A slow log holds several
-    /// probes for one loss, and the commands must be sent again only for the first.
+    /// Called when one of this session's groups was rejected because an earlier one is missing. The
+    /// report may be stale, unless it is for a probe that was sent after all commands. A slow log
+    /// can hold several probes for the same loss, and we must only resend for the first.
     pub(crate) fn on_gap(&mut self, group: &GroupHeader, now: Nanos) {
         let is_probe = group.count == 0
             && group.first_sequence == self.sent_end()
@@ -538,8 +547,9 @@ impl LocalSession {
         }
     }
 
-    /// Commands of this session were deferred, because the replies before them were long, or
-    /// because they came too late. If all were sent again, most would be deferred again.
+    /// Called when some of this session's commands were deferred, because the replies before them
+    /// were large or because they arrived too late. If we resent all of them, most would be
+    /// deferred again.
     pub(crate) fn on_deferred(&mut self, now: Nanos) {
         self.sent_max = 1;
         if self.delivery == Delivery::Trusted {
@@ -547,15 +557,16 @@ impl LocalSession {
         }
     }
 
-    /// The session table no longer has this session. Fails its commands, and opens a new one.
+    /// Called when the session table no longer has this session. Fails its commands and opens a new
+    /// session.
     pub(crate) fn on_closed(&mut self, callers: &mut Callers) {
-        tracing::warn!("the session of this replica was closed; opening another");
+        tracing::warn!("this replica's session was closed; opening a new one");
         self.abandon(&Reason::SessionClosed, callers);
         let next = Self::new(next_id(self.id), self.owner, self.request_timeout);
         *self = Self { idle_ms: self.idle_ms, answered_at: self.answered_at, ..next };
     }
 
-    /// Fails all commands, and waits for nothing any more.
+    /// Fails all commands, and stops waiting for anything.
     pub(crate) fn abandon(&mut self, reason: &Reason, callers: &mut Callers) {
         self.give_up(|_, _| Some(reason.clone()), callers);
         self.silent_since = None;
@@ -563,7 +574,8 @@ impl LocalSession {
     }
 
     /// Removes the submissions for which `verdict` returns a reason, and fails their callers (rule
-    /// S4). Its second argument states whether one has ever been sent. Returns whether any had.
+    /// S4). The second argument to `verdict` says whether the submission was ever sent. Returns
+    /// whether any removed submission was.
     fn give_up(
         &mut self,
         verdict: impl Fn(&Submission, bool) -> Option<Reason>,
@@ -596,8 +608,9 @@ impl LocalSession {
             if !was_sent {
                 callers.fail(caller, Failure::Rejected(reason));
             } else if terms.is_relayed && reason != Reason::TimedOut {
-                // A relay's client does not know the deadline, so it cannot wait for it. It must
-                // not get the error while a copy can still overtake its next write.
+                // A relay's client does not know the deadline, so it cannot wait for it. We must
+                // hold back the error for as long as a copy could still overtake the client's next
+                // write.
                 callers.fail_at(terms.deadline(), caller, Failure::Unknown(reason));
             } else {
                 callers.fail(caller, Failure::Unknown(reason));
@@ -606,8 +619,8 @@ impl LocalSession {
         has_doubt
     }
 
-    /// The `count` commands from sequence number `first` were applied, with these replies. Calls
-    /// `record` with the latency of each submission in microseconds.
+    /// Called when `count` commands, starting at sequence number `first`, were applied with these
+    /// replies. Calls `record` with each submission's latency in microseconds.
     pub(crate) fn on_applied(
         &mut self,
         first: u64,
@@ -625,7 +638,7 @@ impl LocalSession {
             let Some(submission) = self.submissions.pop_front() else { break };
             debug_assert!(submission.first >= sequence, "groups contain whole submissions");
 
-            // Replies to submissions that were answered or given up.
+            // Skip the replies to submissions that were already answered or abandoned.
             while sequence < submission.first && take_item(&mut rest).is_some() {
                 sequence += 1;
             }
@@ -654,7 +667,8 @@ impl LocalSession {
         self.progressed_at = now;
     }
 
-    /// The session table was restored from a checkpoint: replies to commands that it covers.
+    /// Called when the session table was restored from a checkpoint. Replies to the commands that
+    /// the checkpoint covers.
     pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos, callers: &mut Callers) {
         let Some(next) = table.next_sequence(self.id) else {
             if self.open {
@@ -677,15 +691,16 @@ impl LocalSession {
         self.probe(now);
     }
 
-    /// This time counts neither for the timeouts of the commands nor as silence (rule S17).
+    /// Excludes `time` from both the commands' timeouts and the time without an answer (rule S17).
     pub(crate) fn pause(&mut self, time: Nanos, now: Nanos) {
         self.submissions.iter_mut().for_each(|it| it.terms.pause(time));
         self.silent_since = self.silent_since.map(|since| now.min(since + time));
     }
 
-    /// Precedes each periodic check. If the process was paused since the last one, that time does
-    /// not count for relayed commands in flight (rule S17). Their clients may still be waiting, and
-    /// would take an unknown outcome for a failure, although the real one is moments away.
+    /// Called before each periodic check. If the process was paused since the last check, that time
+    /// does not count for relayed commands in flight (rule S17). Their clients may still be
+    /// waiting, and would treat an unknown outcome as a failure even though the real outcome is
+    /// moments away.
     pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
         let time = now.since(std::mem::replace(&mut self.checked_at, now));
         if time < PROCESS_PAUSE_MIN {
@@ -699,7 +714,7 @@ impl LocalSession {
         }
     }
 
-    /// Gives up the commands that have expired, and probes for those that seem lost.
+    /// Abandons the commands that have expired, and probes for those that seem lost.
     pub(crate) fn on_time(&mut self, expiry: &Expiry, callers: &mut Callers) {
         let now = expiry.now;
         if !self.open {

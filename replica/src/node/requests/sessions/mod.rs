@@ -1,13 +1,13 @@
 //! [`Sessions`] holds each command from its admission until its outcome.
 //!
-//! | session | commands of | numbered by | sent to |
+//! | session | commands from | numbered by | sent to |
 //! | --- | --- | --- | --- |
 //! | `local.rs` | `Handle`, `LocalClient` | this replica | any leader |
 //! | `epoch.rs` | `Leadership` | this replica | its own log, under one ballot |
 //! | `proxy.rs` | remote `Client`s | each client | any leader |
 //!
-//! It knows neither the core, nor the log, nor the transport. The turn states who leads, takes the
-//! groups that are due, and passes on what the replicated state has made of them.
+//! `Sessions` has no access to the core, the log or the transport. The event loop tells it who the
+//! leader is, takes the groups that are due, and reports back what happened when they were applied.
 
 mod epoch;
 mod expiry;
@@ -37,19 +37,19 @@ use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Ballot, Nanos, NodeId};
 use tokio::sync::watch;
 
-/// However small the window of the log is, this many bytes of commands may be in flight.
+/// This many bytes of commands may be in flight, however small the log's window is.
 const IN_FLIGHT_BYTES_MIN: usize = 4 << 20;
 
-/// The way of commands to the leader.
+/// The path that commands take to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Route {
     /// The known leader.
     pub(crate) leader: Option<Ballot>,
-    /// The replica that receives the commands: that leader, or a peer that passes them on (R14).
+    /// The replica that receives the commands: either the leader, or a peer that relays them (R14).
     pub(crate) target: Option<NodeId>,
 }
 
-/// The sessions through which the clients of this replica propose commands.
+/// The sessions through which this replica's clients propose commands.
 pub(crate) struct Sessions {
     pub(crate) local: LocalSession,
     pub(crate) epochs: Epochs,
@@ -58,14 +58,15 @@ pub(crate) struct Sessions {
     /// The local session admits no command while it has this many bytes in flight.
     bytes_max: usize,
     route: Route,
-    /// The last route that led anywhere. What is in flight has taken it.
+    /// The last route that had a target. The commands in flight were sent along it.
     used_route: Route,
     /// For the groups that are forwarded.
     buffer: BytesMut,
 }
 
 impl Sessions {
-    /// `id` is that of the first local session. The application learns of leaderships by `epoch`.
+    /// `id` is the first local session's ID. The application learns about leaderships through
+    /// `epoch`.
     pub(crate) fn new(
         id: u64,
         owner: u16,
@@ -77,8 +78,8 @@ impl Sessions {
             epochs: Epochs::new(id, request_timeout, epoch),
             proxy: SessionProxy::new(request_timeout),
             callers: Callers::default(),
-            // What two followers forward then fits the window of the leader's log. So that
-            // option also bounds the memory of the commands that wait there.
+            // With this limit, what two followers forward fits in the leader's log window. That
+            // option therefore also bounds the memory used by commands waiting on the leader.
             bytes_max: (window_bytes_max / 2).max(IN_FLIGHT_BYTES_MIN),
             route: Route::default(),
             used_route: Route::default(),
@@ -86,7 +87,7 @@ impl Sessions {
         }
     }
 
-    /// Whether the session of a command can take it now.
+    /// Whether the command's session has capacity for it now.
     #[inline]
     pub(crate) fn has_room(&self, body: &Body) -> bool {
         match body {
@@ -123,7 +124,7 @@ impl Sessions {
         self.local.is_due() || self.proxy.is_due() || self.epochs.is_due()
     }
 
-    /// Whether nothing is awaited.
+    /// Whether no session is waiting for anything.
     pub(crate) fn are_idle(&self) -> bool {
         self.local.is_idle()
             && self.callers.is_idle()
@@ -143,10 +144,11 @@ impl Sessions {
         self.route
     }
 
-    /// The leader has changed, or the replica that receives the commands.
+    /// Called when the leader, or the replica that receives our commands, has changed.
     ///
-    /// On a congested link a follower loses its leader and finds it again several times a second.
-    /// No command is lost by that, and to send something each time would congest the link further.
+    /// On a congested link, a follower can lose its leader and find it again several times a
+    /// second. That does not lose any commands, and sending something each time would only add to
+    /// the congestion.
     pub(crate) fn on_new_route(&mut self, route: Route, now: Nanos) {
         self.route = route;
         if route != Route::default() && route != self.used_route {
@@ -167,8 +169,8 @@ impl Sessions {
         self.proxy.resend();
     }
 
-    /// Passes the groups that are due to `send`, which returns whether they have left. The others
-    /// remain due. Those of a `Leadership` are never forwarded (rule S11).
+    /// Passes the groups that are due to `send`, which returns whether it sent them. Unsent groups
+    /// stay due. A `Leadership`'s groups are never forwarded (rule S11).
     pub(crate) fn forward(
         &mut self,
         bytes_max: usize,
@@ -187,7 +189,7 @@ impl Sessions {
         }
     }
 
-    /// This time does not count for the commands of this process (rule S17).
+    /// Excludes `time` from the timeouts of this process's commands (rule S17).
     pub(crate) fn pause(&mut self, time: Nanos, now: Nanos) {
         self.local.pause(time, now);
         if let Some(session) = self.epochs.session_mut() {
@@ -195,7 +197,7 @@ impl Sessions {
         }
     }
 
-    /// Gives up what has expired, and probes for commands that seem lost.
+    /// Abandons expired commands, and probes for commands that seem lost.
     pub(crate) fn on_time(&mut self, expiry: &Expiry) {
         self.callers.on_time(expiry.now);
         self.local.on_time(expiry, &mut self.callers);
@@ -210,7 +212,7 @@ impl Sessions {
         self.epochs.end(reason, &mut self.callers);
     }
 
-    /// Fails all commands: this replica will not apply them.
+    /// Fails all commands, because this replica will not apply them.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         self.local.abandon(reason, &mut self.callers);
         self.proxy.fail_all(reason);
@@ -221,12 +223,13 @@ impl Sessions {
     pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos) {
         self.local.on_restored(table, now, &mut self.callers);
         self.proxy.on_restored(table);
-        // The checkpoint may cover commands of the `Leadership`. The next check begins another
+        // The checkpoint may cover some of the `Leadership`'s commands. The next check starts a new
         // session.
         self.end_epoch(&Reason::Restoring);
     }
 
-    /// The session with this ID, if this replica numbers its commands, and the way to its callers.
+    /// Returns the session with this ID, if this replica numbers its commands, together with its
+    /// callers.
     #[inline]
     fn own(&mut self, id: u64) -> Option<(&mut LocalSession, &mut Callers)> {
         if self.local.id() == id {
@@ -236,8 +239,8 @@ impl Sessions {
         Some((session, &mut self.callers))
     }
 
-    /// Acts on what the replicated state has made of one group. `table` is the one after its slot,
-    /// and `leads` the ballot under which this replica leads.
+    /// Handles the outcome of applying one group. `table` is the session table after the group's
+    /// slot, and `leads` is this replica's ballot if it is the leader.
     #[inline]
     pub(crate) fn deliver(
         &mut self,

@@ -1,11 +1,11 @@
-//! What a task collects while it applies a value, for the sessions of this replica.
+//! The outcomes that a task collects for this replica's sessions while it applies a value.
 
 use crate::state::replicated_state::{AppliedCommands, Outcomes};
 use quorate_consensus::ReplyPayload;
 use quorate_consensus::batch::{GroupHeader, SessionCommand};
 use quorate_consensus::session::SessionTable;
 
-/// What clients learn of an applied value.
+/// What clients need to know about an applied value.
 pub(crate) enum Outcome {
     Applied {
         session: u64,
@@ -14,9 +14,11 @@ pub(crate) enum Outcome {
         duplicates: u32,
         replies: ReplyPayload,
     },
-    /// All commands of the group had been applied before, or it is a probe behind such commands.
+    /// All of the group's commands had already been applied, or it is a probe that follows such
+    /// commands.
     Duplicate(GroupHeader),
-    /// The session table contains the replies, or this one does, if the session may be closed.
+    /// The replies are in the session table. If the session may be about to close, a copy of the
+    /// table is attached.
     Recorded(u64, Option<Box<SessionTable>>),
     /// Commands from this sequence number on were deferred. The table is as for `Recorded`.
     Deferred(GroupHeader, u64, Option<Box<SessionTable>>),

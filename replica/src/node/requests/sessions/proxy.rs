@@ -1,9 +1,9 @@
-//! Forwards command groups of sessions that remote clients number themselves.
+//! Forwards command groups for remote clients, which manage their own sessions.
 //!
-//! A remote client assigns its own sequence numbers ([`quorate_consensus::session`]) and submits
-//! whole groups to any replica. The proxy sends them to the leader, and replies from the session
-//! table when this replica applies them. It keeps nothing that a client depends on: without a reply
-//! the client retries, here or at another replica, with the same sequence numbers.
+//! A remote client assigns its own sequence numbers (see [`quorate_consensus::session`]) and can
+//! submit complete groups to any replica. The proxy sends them to the leader, and replies from the
+//! session table when this replica applies them. Clients don't depend on any state in the proxy. If
+//! a client gets no reply, it retries with the same sequence numbers, here or on another replica.
 
 use super::expiry::Expiry;
 use super::local::{command_window, window_bytes};
@@ -30,7 +30,7 @@ struct PendingGroup {
     bytes: Bytes,
     reply: ReplySender<GroupOutcome>,
     terms: Terms,
-    /// Whether the group left this replica, so that it may take effect.
+    /// Whether the group has been sent, and may therefore take effect.
     sent: bool,
 }
 
@@ -40,21 +40,21 @@ struct Key {
     session: u64,
     /// First sequence number; 0 for commands that open or close the session.
     first: u64,
-    /// Number of the arrival here, which identifies the group.
+    /// A local arrival counter, which identifies the group.
     arrival: u64,
 }
 
 /// The pending groups of all remote sessions.
 #[derive(Debug)]
 pub(crate) struct SessionProxy {
-    /// By arrival.
+    /// Keyed by arrival number.
     pending: BTreeMap<u64, PendingGroup>,
     keys: BTreeMap<Key, ()>,
-    /// Arrivals that wait to be sent to the leader.
+    /// The arrival numbers of the groups that are waiting to be sent to the leader.
     due: VecDeque<u64>,
-    /// What `pending` counts for in the window.
+    /// How much of the window `pending` uses.
     bytes: usize,
-    /// The same for the groups that were applied since the window was last updated.
+    /// How much of the window was used by the groups that were applied since its last update.
     completed: usize,
     window: FlowWindow,
     arrivals: u64,
@@ -110,7 +110,7 @@ impl SessionProxy {
         }
     }
 
-    /// Updates the window by the groups that were applied since the last call.
+    /// Adjusts the window based on the groups that were applied since the last call.
     pub(crate) fn measure(&mut self, now: Nanos) {
         if self.completed > 0 {
             self.window.on_completed(std::mem::take(&mut self.completed), now);
@@ -177,16 +177,17 @@ impl SessionProxy {
         }
     }
 
-    /// Sends all pending groups again, in the order of arrival: the receiver may have lost them.
+    /// Resends all pending groups in arrival order, because the receiver may have lost them.
     pub(crate) fn resend(&mut self) {
         self.due = self.pending.keys().copied().collect();
     }
 
-    /// The session table was restored from a checkpoint, which may cover groups in flight.
+    /// Called when the session table was restored from a checkpoint, which may cover groups in
+    /// flight.
     ///
-    /// Their outcomes are in the table as long as the session is open, so they are taken now,
-    /// before it can expire. If the session is not open, the outcome is unknown: it may have been
-    /// closed after the group was applied.
+    /// Their outcomes stay in the table only while the session is open, so we collect them now,
+    /// before it can expire. If the session is not open, the outcome is unknown, because it may
+    /// have been closed after the group was applied.
     pub(crate) fn on_restored(&mut self, table: &SessionTable) {
         let mut sessions: Vec<u64> = self.keys.keys().map(|key| key.session).collect();
         sessions.dedup();
@@ -199,7 +200,8 @@ impl SessionProxy {
             let is_sent = self.pending.get(&key.arrival).is_some_and(|group| group.sent);
             match table.next_sequence(key.session) {
                 None if is_sent => self.complete(key, Err(Failure::Unknown(Reason::SessionClosed))),
-                // The rest was deferred. A later `NoSession` would deny the applied part.
+                // The rest was deferred. A later `NoSession` would wrongly suggest that nothing was
+                // applied.
                 Some(next) if key.first < next => self.complete_from(table, key, next),
                 _ => {}
             }
@@ -290,8 +292,8 @@ impl SessionProxy {
         }
     }
 
-    /// Fails the groups that have expired, also those that were sent: their client can find out the
-    /// outcome at another replica. Returns their number.
+    /// Fails the groups that have expired, and returns how many. This includes groups that were
+    /// sent, since their client can get the outcome from another replica.
     pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
         let verdict = |(arrival, group): (&u64, &PendingGroup)| {
             Some((*arrival, expiry.of(&group.terms, || group.reply.is_closed())?))
@@ -307,7 +309,7 @@ impl SessionProxy {
         expired.len() as u64
     }
 
-    /// Fails all groups: this replica will apply no further commands.
+    /// Fails all groups, because this replica will not apply any more commands.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         while let Some((&arrival, _)) = self.pending.first_key_value() {
             self.fail(arrival, reason);

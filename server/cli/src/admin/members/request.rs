@@ -1,16 +1,16 @@
-//! The text form of a membership change: the argument of `QUORATE MEMBERS`.
+//! The text encoding of a membership change, used as the argument of `QUORATE MEMBERS`.
 //!
-//! It is `learner AT`, `voter AT`, `replace OLD AT`, `move AT` or `remove NODE`, where `AT` is
-//! `NODE@PEER@CLIENT`. An empty address keeps the known one.
+//! A change is `learner AT`, `voter AT`, `replace OLD AT`, `move AT` or `remove NODE`, where `AT`
+//! is `NODE@PEER@CLIENT`. An empty address means that the current address is kept.
 
 use anyhow::{Result, anyhow, bail};
 use quorate::NodeId;
 use quorate::members::{Address, MemberChange};
 
-/// Reads a change.
+/// Parses a change.
 ///
 /// # Errors
-/// Which word is malformed, and how.
+/// If `text` is malformed. The message quotes the offending word.
 pub fn parse(text: &str) -> Result<MemberChange> {
     match text.split_whitespace().collect::<Vec<_>>()[..] {
         ["learner", at] => Ok(MemberChange::Learner(address(at)?)),
@@ -18,7 +18,9 @@ pub fn parse(text: &str) -> Result<MemberChange> {
         ["replace", old, at] => Ok(MemberChange::Replace { old: node(old)?, new: address(at)? }),
         ["move", at] => Ok(MemberChange::Move(address(at)?)),
         ["remove", old] => Ok(MemberChange::Remove(node(old)?)),
-        _ => Err(anyhow!("`{text}` is no change of a member: use `quorate member`")),
+        _ => Err(anyhow!(
+            "`{text}` is not a valid membership change: use `quorate member` to change members"
+        )),
     }
 }
 
@@ -37,7 +39,7 @@ fn address(text: &str) -> Result<Address> {
     Ok(Address { node: node(number)?, peer: peer.to_owned(), client: client.to_owned() })
 }
 
-/// Writes a change.
+/// Formats a change for [`parse`].
 #[must_use]
 pub fn format(change: &MemberChange) -> String {
     let at = |Address { node, peer, client }: &Address| format!("{node}@{peer}@{client}");

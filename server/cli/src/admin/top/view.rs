@@ -1,4 +1,4 @@
-//! The screen of `quorate top`.
+//! Renders the `quorate top` screen.
 
 use super::Sample;
 use crate::admin::{self, Poll, status};
@@ -6,7 +6,7 @@ use crate::problem::ServerStatus;
 use bytesize::ByteSize;
 use quorate::status::{Latencies, Quantiles, Status};
 
-/// The latest two samples. The difference of their counters gives the rates.
+/// The latest two samples. Rates are computed from the difference between their counters.
 #[derive(Debug, Default)]
 pub(super) struct View {
     latest: Option<Sample>,
@@ -18,8 +18,8 @@ impl View {
         self.previous = self.latest.replace(sample);
     }
 
-    /// As many lines as fit above the cursor. More would scroll the replicas out of sight, which
-    /// matter more than the latencies at the end.
+    /// Renders as many lines as fit in the terminal. Any more would scroll the replica table off
+    /// the top, and it matters more than the latencies at the bottom.
     pub(super) fn screen(&self, columns: usize, rows: usize) -> String {
         let mut screen = String::new();
         let mut used = 0;
@@ -89,7 +89,7 @@ impl View {
 
         let leader = admin::leader(polls).map(|(_, leader)| leader);
         let peer = leader.and_then(|leader| leader.peers.iter().find(|at| at.node == status.node));
-        let link = peer.map(|peer| if peer.link.data_up { peer.link.carrier } else { "down" });
+        let link = peer.map(|peer| if peer.link.data_up { peer.link.transport } else { "down" });
         format!(
             "{:>4} {:<21.21} {:<9} {:>10} {:>7} {:>9} {:>8} {:<4}",
             status.node.0,
@@ -166,7 +166,7 @@ pub(super) mod tests {
     use std::io;
     use std::time::{Duration, Instant};
 
-    /// A replica of three. Replica 1 leads, and replica 3 is down.
+    /// One replica in a cluster of three, where replica 1 leads and replica 3 is down.
     pub(crate) fn status(node: u16, slot: u64) -> Poll {
         let addresses =
             [1, 2, 3].map(|node| json!({ "node": node, "peer": "", "client": address(node) }));
@@ -177,8 +177,8 @@ pub(super) mod tests {
                 "vote": ["1.1", 0], "priority": 0, "supported_protocol": 1, "app_tag": 0,
                 "votes": true, "log_failed": false,
                 "link": {
-                    "control_up": is_up, "data_up": is_up, "carrier": "rdma", "queued_bytes": 0,
-                    "control_carrier": "rdma", "configured_carrier": "rdma",
+                    "control_up": is_up, "data_up": is_up, "transport": "rdma", "queued_bytes": 0,
+                    "control_transport": "rdma", "configured_transport": "rdma",
                     "reconnects": 0, "last_error": "",
                 },
             })
@@ -235,8 +235,8 @@ node address               role          commit     lag applied/s  reads/s link
    2 10.0.0.2:7000         follower        1199       1       995      100 rdma
    3 10.0.0.3:7000         down
 
-! 10.0.0.3:7000 is unreachable (connection refused). Restart it with its own data \
-directory; it catches up automatically
+! 10.0.0.3:7000 is unreachable (connection refused). Restart it with its existing data \
+directory, and it will catch up automatically
 
 node        keys      memory   maxmemory  clients
    1        1200     3.0 MiB     1.0 GiB        1

@@ -1,15 +1,15 @@
-//! The encodings inside the strings of an RDB file: listpack, ziplist, intset and LZF.
+//! The encodings that RDB files use inside strings: listpack, ziplist, intset and LZF.
 //!
-//! Redis stores a small collection as one such string. `decoder.rs` reads all of them. The encoder
-//! needs only the listpack, for streams. The input may come from a client (`RESTORE`), so each
-//! reader returns `None` if it is malformed.
+//! Redis stores a small collection as a single string in one of these encodings. `decoder.rs` reads
+//! all of them, while the encoder only needs listpacks, for streams. The input may come from a
+//! client through `RESTORE`, so every reader returns `None` on malformed input.
 
 use std::borrow::Cow;
 
 /// The last byte of a listpack and of a ziplist.
 const END: u8 = 255;
 
-/// An element. An integer is in decimal.
+/// An element. Integers are formatted in decimal.
 pub(super) type Text<'a> = Cow<'a, [u8]>;
 
 /// Takes an element off the front of a list.
@@ -34,7 +34,7 @@ fn take_integer(input: &mut &[u8], width: usize) -> Option<Text<'static>> {
     Some(decimal(i64::from_le_bytes(bytes) >> (64 - 8 * width)))
 }
 
-/// The elements of a list that begins with its length in bytes, without the header and the end.
+/// Strips the header and the end marker from a list that starts with its length in bytes.
 fn body(list: &[u8], header_bytes: usize) -> Option<&[u8]> {
     if u32::from_le_bytes(*list.first_chunk()?) as usize != list.len() {
         return None;
@@ -42,7 +42,7 @@ fn body(list: &[u8], header_bytes: usize) -> Option<&[u8]> {
     list.get(header_bytes..)?.strip_suffix(&[END])
 }
 
-/// The elements of a listpack, and how to take one.
+/// Returns a listpack's elements, and a function that takes the next one.
 pub(super) fn listpack(list: &[u8]) -> Option<(&[u8], TakeElement)> {
     Some((body(list, 6)?, take_from_listpack))
 }
@@ -65,8 +65,8 @@ pub(super) fn intset(set: &[u8]) -> Option<(&[u8], TakeElement)> {
     (elements.len() == width * count).then_some((elements, take_element))
 }
 
-/// The number of bytes behind an element of a listpack that repeat its length. The limits are those
-/// of Redis 7.0, which are one below the powers of two from the second on.
+/// The size of the back-length field that follows each listpack element. The thresholds match Redis
+/// 7.0, where all but the first are one less than a power of two.
 fn back_length_bytes(length: usize) -> usize {
     1 + [128, 16_383, 2_097_151, 268_435_455].iter().filter(|limit| length >= **limit).count()
 }
@@ -90,8 +90,9 @@ fn take_from_listpack<'a>(input: &mut &'a [u8]) -> Option<Text<'a>> {
         0xf4 => take_integer(input, 8)?,
         _ => return None,
     };
-    // Skip the repeated length. For a length exactly at one of the limits of `back_length_bytes`,
-    // Valkey 9 and Redis 8.8 write one byte less than Redis 7.0. Their form begins with 0x7f.
+    // Skip the back-length. If the length is exactly at one of the thresholds in
+    // `back_length_bytes`, Valkey 9 and Redis 8.8 write one byte less than Redis 7.0. Their form
+    // starts with 0x7f.
     let length = before - input.len();
     let width = back_length_bytes(length);
     let is_short = length > 128 && back_length_bytes(length - 1) < width && *input.first()? == 0x7f;
@@ -100,7 +101,7 @@ fn take_from_listpack<'a>(input: &mut &'a [u8]) -> Option<Text<'a>> {
 }
 
 fn take_from_ziplist<'a>(input: &mut &'a [u8]) -> Option<Text<'a>> {
-    // The length of the element before.
+    // The previous element's length.
     if take_byte(input)? == 254 {
         take(input, 4)?;
     }
@@ -146,7 +147,7 @@ impl Listpack {
         self.elements.extend_from_slice(data);
         self.count += 1;
 
-        // Seven bits in each byte. A set high bit continues to the left.
+        // Each byte holds seven bits. A set high bit means that the number continues to the left.
         let length = header.len() + data.len();
         let width = back_length_bytes(length);
         for index in 0..width {
@@ -157,7 +158,7 @@ impl Listpack {
 
     pub(super) fn finish(self) -> Vec<u8> {
         let length = (self.elements.len() as u32 + 7).to_le_bytes();
-        // The highest count stands for any higher one.
+        // The count saturates at its maximum value.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX).to_le_bytes();
         [&length[..], &count, &self.elements, &[END]].concat()
     }

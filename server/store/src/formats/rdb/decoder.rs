@@ -1,10 +1,10 @@
-//! Reads the values of an RDB file, and the payloads of `RESTORE`.
+//! Decodes the values in an RDB file or a `RESTORE` payload.
 //!
-//! A payload comes from a client, and every replica decodes it. So no length in the input is
-//! trusted: buffers grow with the bytes that really arrive, and work and room are counted while a
-//! value is built. A few compressed bytes cannot then exhaust the memory.
+//! A payload comes from a client and is decoded by every replica, so we don't trust any length in
+//! the input. Buffers only grow as bytes actually arrive, and we charge for work and headroom while
+//! a value is being built. This prevents a few compressed bytes from exhausting the memory.
 
-use super::Error::{self, Damaged};
+use super::Error::{self, Corrupt};
 use super::compact::{self, TakeElement, Text};
 use super::{VALKEY_VERSION, tag};
 use crate::data::collection::{Collection, Kind, StreamId, id_of, stream_entry};
@@ -20,8 +20,8 @@ type Result<T> = std::result::Result<T, Error>;
 /// Opens a listpack, a ziplist or an intset.
 type Open = fn(&[u8]) -> Option<(&[u8], TakeElement)>;
 
-const INVALID_LIST: Error = Damaged("a compact list is invalid");
-const INVALID_STREAM: Error = Damaged("a stream is inconsistent");
+const INVALID_LIST: Error = Corrupt("a listpack, ziplist or intset is invalid");
+const INVALID_STREAM: Error = Corrupt("a stream is inconsistent");
 /// Work for decompressing or copying a byte.
 const BYTE_WORK: u64 = 2;
 /// Work for taking an element of a compact list.
@@ -35,11 +35,11 @@ pub(super) struct Decoder<R> {
     pub(super) input: R,
     /// The RDB version of the input.
     pub(super) version: u16,
-    /// What decoding may still cost, in the unit of the budget.
+    /// The remaining work budget for decoding.
     pub(super) work: u64,
-    /// Bytes that the decoded values may still take.
-    pub(super) room: u64,
-    /// The longest string.
+    /// How many more bytes the decoded values may use.
+    pub(super) headroom: u64,
+    /// The maximum string length.
     pub(super) bytes_max: usize,
 }
 
@@ -67,14 +67,14 @@ impl<R: Read> Decoder<R> {
         if self.work == 0 { Err(Error::TooMuchWork) } else { Ok(()) }
     }
 
-    /// Takes room for data. A few bytes of a file can stand for many: compressed strings, and the
-    /// fields that the entries of a stream share.
+    /// Reserves headroom for decoded data. A few input bytes can expand into many, through
+    /// compressed strings or the field names that stream entries share.
     pub(super) fn reserve(&mut self, bytes: usize) -> Result<()> {
-        self.room = self.room.checked_sub(bytes as u64).ok_or(Error::TooLarge)?;
+        self.headroom = self.headroom.checked_sub(bytes as u64).ok_or(Error::TooLarge)?;
         Ok(())
     }
 
-    /// Changes a collection, and takes room for what that adds.
+    /// Modifies a collection, and reserves headroom for its growth.
     fn grow<T>(
         &mut self,
         it: &mut Collection,
@@ -98,7 +98,7 @@ impl<R: Read> Decoder<R> {
     fn bytes(&mut self, length: u64) -> Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(length.min(1 << 12) as usize);
         self.input.by_ref().take(length).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 == length { Ok(bytes) } else { Err(Damaged("it ends early")) }
+        if bytes.len() as u64 == length { Ok(bytes) } else { Err(Corrupt("it is truncated")) }
     }
 
     pub(super) fn length(&mut self) -> Result<u64> {
@@ -112,7 +112,7 @@ impl<R: Read> Decoder<R> {
             0x40..0x80 => Ok(u16::from_be_bytes([first & 0x3f, self.byte()?]).into()),
             0x80 => Ok(u32::from_be_bytes(self.array()?).into()),
             0x81 => Ok(u64::from_be_bytes(self.array()?)),
-            _ => Err(Damaged("a length is invalid")),
+            _ => Err(Corrupt("a length is invalid")),
         }
     }
 
@@ -120,7 +120,7 @@ impl<R: Read> Decoder<R> {
         (0..count).try_for_each(|_| self.length().map(drop))
     }
 
-    /// The length of a string, if it is within the limits.
+    /// Checks a string's length against the limits.
     fn admit(&mut self, length: u64) -> Result<u64> {
         if length > self.bytes_max as u64 {
             let limit = self.bytes_max;
@@ -138,7 +138,7 @@ impl<R: Read> Decoder<R> {
                 let [compressed, length] = [self.length()?, self.length()?];
                 let compressed = self.admit(compressed).and_then(|length| self.bytes(length))?;
                 let text = compact::decompress(&compressed, self.admit(length)? as usize);
-                return text.ok_or(Damaged("a compressed string is invalid"));
+                return text.ok_or(Corrupt("a compressed string is invalid"));
             }
             first => {
                 let length = self.length_from(first)?;
@@ -148,7 +148,7 @@ impl<R: Read> Decoder<R> {
         Ok(number.to_string().into())
     }
 
-    /// A value of this type; `None` for an empty collection, which Redis skips as well.
+    /// Reads a value of this type. Returns `None` for an empty collection, which Redis also skips.
     pub(super) fn value(&mut self, tag: u8) -> Result<Option<Value>> {
         let collection = match tag {
             tag::STRING => {
@@ -176,11 +176,11 @@ impl<R: Read> Decoder<R> {
         Ok(exists.then(|| collection.into()))
     }
 
-    /// Reads a value of a type that the store lacks, and returns what it is.
+    /// Skips a value of a type that the store doesn't support, and returns a description of it.
     fn skip_value(&mut self, tag: u8) -> Result<String> {
         let is_valkey = self.version >= VALKEY_VERSION;
         match tag {
-            tag::MODULE => return Ok(format!("a type of the module {}", self.module()?)),
+            tag::MODULE => return Ok(format!("a data type from the module {}", self.module()?)),
             tag::EXPIRING_HASH_EARLY if is_valkey => {
                 for _ in 0..self.length()? {
                     let _ = (self.string()?, self.string()?, self.time_ms()?);
@@ -199,14 +199,16 @@ impl<R: Read> Decoder<R> {
                     }
                 }
             }
-            tag::MODULE_OLD => return Err(Error::Unreadable("a type of an early module".into())),
-            _ => return Err(Error::Unreadable(format!("the type {tag}"))),
+            tag::MODULE_OLD => {
+                return Err(Error::Unreadable("a module data type in an obsolete encoding".into()));
+            }
+            _ => return Err(Error::Unreadable(format!("RDB value type {tag}"))),
         }
-        Ok("a hash whose fields expire".into())
+        Ok("a hash with expiring fields".into())
     }
 
-    /// Reads the data of a module, and returns the name that it has there. Each of its items states
-    /// its kind, so the module is not needed for that.
+    /// Skips a module's data and returns the name stored with it. Each item is tagged with its
+    /// type, so we don't need the module to do this.
     pub(super) fn module(&mut self) -> Result<String> {
         const LETTERS: &[u8; 64] =
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -220,12 +222,12 @@ impl<R: Read> Decoder<R> {
                 3 => drop(self.array::<4>()?),
                 4 => drop(self.array::<8>()?),
                 5 => drop(self.string()?),
-                _ => return Err(Damaged("the data of a module is invalid")),
+                _ => return Err(Corrupt("module data is invalid")),
             }
         }
     }
 
-    /// Adds an element. `value` is that of a field, and `score` that of a member of a sorted set.
+    /// Adds an element. `value` is used for hash fields, and `score` for sorted set members.
     fn add(&mut self, to: &mut Collection, name: &[u8], value: &[u8], score: f64) -> Result<()> {
         let changes = if to.kind == Kind::SortedSet { 2 } else { 1 };
         self.spend(changes * CHANGE_WORK + name.len() as u64)?;
@@ -237,10 +239,14 @@ impl<R: Read> Decoder<R> {
             Kind::SortedSet => !score.is_nan() && to.put_score(name, score),
             _ => to.put(name, value),
         })?;
-        if is_valid { Ok(()) } else { Err(Damaged("an element occurs twice, or has no score")) }
+        if is_valid {
+            Ok(())
+        } else {
+            Err(Corrupt("a collection has a duplicate element or an invalid score"))
+        }
     }
 
-    /// A collection as a count and its strings.
+    /// Reads a collection that is stored as a count followed by strings.
     fn plain(&mut self, kind: Kind, tag: u8) -> Result<Collection> {
         let mut collection = Collection::new(kind);
         for _ in 0..self.length()? {
@@ -260,7 +266,7 @@ impl<R: Read> Decoder<R> {
         Ok(collection)
     }
 
-    /// A collection as one compact list.
+    /// Reads a collection that is stored as one compact list.
     fn compact(&mut self, kind: Kind, open: Open) -> Result<Collection> {
         let mut collection = Collection::new(kind);
         self.extend(&mut collection, open).map(|()| collection)
@@ -281,7 +287,8 @@ impl<R: Read> Decoder<R> {
         Ok(())
     }
 
-    /// A list as several compact lists. Among listpacks, a long element is a node of its own.
+    /// Reads a list that is stored as several compact lists. In the listpack form, a long element
+    /// gets its own node.
     fn nodes(&mut self, tag: u8) -> Result<Collection> {
         let mut list = Collection::new(Kind::List);
         for _ in 0..self.length()? {
@@ -312,8 +319,8 @@ impl<R: Read> Decoder<R> {
 
     fn stream(&mut self, tag: u8) -> Result<Collection> {
         let mut stream = Collection::new(Kind::Stream);
-        // `Collection::restore` rejects an entry above the last ID, but the real last ID follows
-        // the entries in the input. It is checked against them below.
+        // `Collection::restore` rejects entries above the last ID, but in the input the real last
+        // ID comes after the entries. We check it against them below.
         stream.last_id = (u64::MAX, u64::MAX);
         for _ in 0..self.length()? {
             self.stream_node(&mut stream)?;
@@ -342,14 +349,14 @@ impl<R: Read> Decoder<R> {
         }
         match released {
             0 => Ok(stream),
-            _ => Err(Error::Unsupported("a stream with entries that XNACK has released".into())),
+            _ => Err(Error::Unsupported("a stream with entries released by XNACK".into())),
         }
     }
 
-    /// What a stream remembers to recognize a repeated `XADD … IDMP`. The store lacks that option,
-    /// so no command would use it.
+    /// Skips the state that a stream keeps to deduplicate `XADD … IDMP`. The store doesn't support
+    /// that option, so nothing would use it.
     fn skip_producers(&mut self) -> Result<()> {
-        // For how long, and how many.
+        // The deduplication duration and size.
         self.skip_lengths(2)?;
         for _ in 0..self.length()? {
             self.string()?;
@@ -361,7 +368,8 @@ impl<R: Read> Decoder<R> {
         self.skip_lengths(2)
     }
 
-    /// A base ID, and a listpack: counts and shared fields, then entries relative to these.
+    /// Reads a base ID and a listpack. The listpack holds the counts and shared fields, followed by
+    /// entries that are encoded relative to them.
     fn stream_node(&mut self, stream: &mut Collection) -> Result<()> {
         let base = u128::from_be_bytes(self.string()?.try_into().map_err(|_| INVALID_STREAM)?);
         let list = self.string()?;
@@ -405,8 +413,8 @@ impl<R: Read> Decoder<R> {
         Ok(())
     }
 
-    /// A group, its pending entries, and its consumers with the IDs of theirs. Returns the number
-    /// of pending entries without a consumer.
+    /// Reads a group, its pending entries, and its consumers with their pending IDs. Returns the
+    /// number of pending entries that have no consumer.
     fn group(&mut self, stream: &mut Collection, tag: u8) -> Result<u64> {
         let name = self.string()?;
         let last_id = self.id()?;
@@ -431,7 +439,7 @@ impl<R: Read> Decoder<R> {
             let seen_ms = self.time_ms()?;
             self.grow(stream, |it| it.put_consumer(group, consumer, seen_ms))?;
             if tag >= tag::STREAM_3 {
-                // The time of its last success, which Redis 7.0 does not have.
+                // The time of the consumer's last successful read, which Redis 7.0 doesn't have.
                 self.time_ms()?;
             }
             for _ in 0..self.length()? {

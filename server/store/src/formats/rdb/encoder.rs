@@ -1,7 +1,8 @@
-//! Writes values for `DUMP` and for the export of an RDB file.
+//! Encodes values for `DUMP` and for exporting an RDB file.
 //!
-//! It uses the simplest encodings that Redis 7.0 reads, without compression: Redis converts them to
-//! its compact ones while it loads. Only a stream has no plain encoding, and needs listpacks.
+//! We use the simplest encodings that Redis 7.0 can read, without compression, because Redis
+//! converts values to its compact encodings when it loads them. Streams are the exception. They
+//! have no plain encoding, so we write them as listpacks.
 
 use super::compact::Listpack;
 use super::tag;
@@ -9,7 +10,8 @@ use crate::data::collection::{Collection, Kind, StreamId, fields_of, id_of, scor
 use crate::data::groups::Group;
 use std::io::{Result, Write};
 
-/// Entries in one listpack of a stream. Ten of the largest ones stay below its limit of 1 GiB.
+/// The number of stream entries per listpack. Even ten maximum-size entries stay below the listpack
+/// limit of 1 GiB.
 const NODE_LEN: usize = 10;
 
 pub(super) struct Encoder<W>(pub(super) W);
@@ -37,7 +39,7 @@ impl<W: Write> Encoder<W> {
         self.length(sequence)
     }
 
-    /// The type, the key if there is one, and the collection or else the string.
+    /// Writes the type, the key if there is one, and then the collection or string.
     pub(super) fn record(
         &mut self,
         key: Option<&[u8]>,
@@ -76,13 +78,13 @@ impl<W: Write> Encoder<W> {
             let entries: Vec<_> = stream.elements().range(first..first + NODE_LEN, false).collect();
             let base = id_of(entries[0]);
             let mut node = Listpack::default();
-            // The header of a node: the numbers of entries, of deleted entries and of shared
-            // fields, and the 0 that ends those fields.
+            // The node header holds the counts of entries, deleted entries and shared fields, and
+            // then the 0 that terminates the shared fields.
             [entries.len() as u64, 0, 0, 0].into_iter().for_each(|it| node.push_integer(it));
             for entry in entries {
                 let (time, sequence) = id_of(entry);
                 let texts = fields_of(entry).count() as u64;
-                // The flags, the ID relative to that of the node, and the number of fields.
+                // The flags, the ID relative to the node's ID, and the field count.
                 for number in [0, time - base.0, sequence.wrapping_sub(base.1), texts / 2] {
                     node.push_integer(number);
                 }

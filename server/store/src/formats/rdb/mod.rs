@@ -1,9 +1,9 @@
-//! Redis' file format RDB, and the payloads of `DUMP` and `RESTORE`.
+//! Redis' RDB file format, and the payload format of `DUMP` and `RESTORE`.
 //!
-//! The files of Redis and of Valkey are judged by their records, and not by their version: a new
-//! version adds types, and leaves the old ones as they are. What is written has version 10, that of
-//! Redis 7.0. The format has no specification but the programs: the tests exchange files and
-//! payloads with them.
+//! We accept a Redis or Valkey file based on the records in it rather than its version number,
+//! because new versions only add types and leave the old ones unchanged. We write version 10, which
+//! is what Redis 7.0 uses. The format has no specification other than those servers' source code,
+//! so our tests exchange files and payloads with them.
 
 mod compact;
 mod decoder;
@@ -23,12 +23,12 @@ const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 
 /// The version that is written.
 const VERSION: u16 = 10;
-/// Versions from this one on are those of Valkey, whose newer types differ from Redis'.
+/// This version and later ones belong to Valkey, whose newer types differ from Redis'.
 const VALKEY_VERSION: u16 = 80;
-/// The length of the mark that ends a file which a server has sent without writing it to its disk,
-/// as in the output of `redis-cli --rdb -`. It consists of hexadecimal digits.
+/// The length of the hexadecimal marker at the end of a file that was sent with diskless
+/// replication, such as the output of `redis-cli --rdb -`.
 const TRANSFER_MARK_BYTES: usize = 40;
-/// Maximum number of skipped records that an import names in its result.
+/// The maximum number of skipped records that an import lists in its result.
 const NAMED_MAX: usize = 20;
 /// The length of the name and the version at the beginning of a file.
 pub const HEADER_BYTES: usize = 9;
@@ -55,8 +55,8 @@ mod tag {
     pub(super) const STREAM_2: u8 = 19;
     pub(super) const SET_LISTPACK: u8 = 20;
     pub(super) const STREAM_3: u8 = 21;
-    /// Hashes whose fields expire. Redis wrote the first two only before the release of 7.4, and
-    /// Valkey has another layout under the first number.
+    /// Hashes with expiring fields. Redis only wrote the first two types in pre-releases of 7.4,
+    /// and Valkey uses the first number for a different layout.
     pub(super) const EXPIRING_HASH_EARLY: u8 = 22;
     pub(super) const EXPIRING_LISTPACK_EARLY: u8 = 23;
     pub(super) const EXPIRING_HASH: u8 = 24;
@@ -78,26 +78,30 @@ mod tag {
     pub(super) const END: u8 = 255;
 }
 
-/// Why a file or a payload was not read.
+/// Why a file or payload could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The bytes violate the format.
-    #[error("the file is damaged ({0}): save it again, and check it with redis-check-rdb")]
-    Damaged(&'static str),
+    #[error("the RDB file is corrupt ({0}). Save it again, and check it with redis-check-rdb")]
+    Corrupt(&'static str),
     /// The checksum at the end is wrong.
-    #[error("the file is damaged (its checksum is wrong): save or copy it again")]
+    #[error("the RDB file is corrupt (checksum mismatch). Save or copy it again")]
     Checksum,
-    /// The store has no equivalent of this record. It was read to its end.
+    /// The store doesn't support this record, but we were able to skip it.
     #[error("{0} is not supported")]
     Unsupported(String),
-    /// The same, and its end is unknown, so that nothing behind it can be read.
-    #[error("{0} is not supported, and hides the rest of the file: remove it, and save again")]
+    /// The store doesn't support this record and we cannot tell where it ends, so nothing after it
+    /// can be read.
+    #[error(
+        "{0} is not supported and cannot be skipped, so the rest of the file is unreadable. \
+         Delete it on the source server, then save the file again"
+    )]
     Unreadable(String),
-    /// The value exceeds the work of one command.
-    #[error("the value is too large for one command")]
+    /// Decoding the value would exceed one command's work limit.
+    #[error("the value is too large to decode within command-time-limit")]
     TooMuchWork,
-    /// The data exceeds the memory that it may take.
-    #[error("the data exceeds the limit of memory")]
+    /// The data exceeds the memory limit.
+    #[error("the data set does not fit within the memory limit")]
     TooLarge,
     /// An I/O error.
     #[error(transparent)]
@@ -107,7 +111,7 @@ pub enum Error {
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => Self::Damaged("it ends early"),
+            io::ErrorKind::UnexpectedEof => Self::Corrupt("it is truncated"),
             _ => Self::Io(error),
         }
     }
@@ -139,33 +143,33 @@ impl<W: Write> Write for Checked<W> {
     }
 }
 
-/// The version of a file that begins with these bytes; `None` if it is no RDB file.
+/// Returns the version of a file that starts with these bytes, or `None` if it is not an RDB file.
 pub fn version(header: &[u8]) -> Option<u16> {
     let header = header.get(..HEADER_BYTES)?;
     let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"))?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// What an RDB file contained.
+/// The result of importing an RDB file.
 #[derive(Debug)]
 pub struct Imported {
-    /// A store at time 0 with all records that it has an equivalent of.
+    /// A store at time 0 that holds all supported records.
     pub store: Store,
-    /// The number of the other records.
+    /// The number of unsupported records that were skipped.
     pub skipped: usize,
-    /// What the first of those are, with their keys.
+    /// Descriptions of the first few skipped records, including their keys.
     pub named: Vec<String>,
-    /// Whether the file is the base of an append-only directory. The writes since its last rewrite
-    /// are in other files.
+    /// Whether the file is the base file of an append-only directory. If so, the writes since the
+    /// last rewrite are in other files.
     pub is_append_only_base: bool,
 }
 
-/// Reads a file into a new store, whose keys are ordered by `hash_key`. The memory beyond that of
-/// the store is one encoded string. `input` should be buffered.
+/// Imports a file into a new store that uses `hash_key` for its hash function. Apart from the store
+/// itself, this only needs memory for one encoded string. `input` should be buffered.
 ///
 /// # Errors
-/// If the file is damaged, if a record cannot even be skipped, or with [`Error::TooLarge`] if the
-/// data takes more than `memory_max` bytes.
+/// Fails if the file is corrupt or contains a record that cannot even be skipped. Returns
+/// [`Error::TooLarge`] if the data uses more than `memory_max` bytes.
 pub fn import(
     input: impl Read,
     (limits, memory_max): (Limits, u64),
@@ -173,9 +177,10 @@ pub fn import(
 ) -> Result<Imported, Error> {
     let input = Checked { inner: input, digest: Digest::new(CRC) };
     let bytes_max = string_bytes_max(limits);
-    let mut decoder = Decoder { input, version: 0, work: u64::MAX, room: memory_max, bytes_max };
-    decoder.version =
-        version(&decoder.array::<HEADER_BYTES>()?).ok_or(Error::Damaged("no header"))?;
+    let mut decoder =
+        Decoder { input, version: 0, work: u64::MAX, headroom: memory_max, bytes_max };
+    decoder.version = version(&decoder.array::<HEADER_BYTES>()?)
+        .ok_or(Error::Corrupt("the header is missing"))?;
 
     let store = Store::with_hash_key(limits, hash_key);
     let mut imported =
@@ -193,7 +198,9 @@ pub fn import(
     let is_mark = rest.len() == TRANSFER_MARK_BYTES && rest.iter().all(u8::is_ascii_hexdigit);
     match rest.is_empty() || is_mark {
         true => Ok(imported),
-        false => Err(Error::Damaged("data follows its end, as in an append-only file")),
+        false => {
+            Err(Error::Corrupt("there is data after the end marker, as in an append-only file"))
+        }
     }
 }
 
@@ -230,12 +237,15 @@ impl Imported {
                 tag::SLOT_INFO => decoder.skip_lengths(3)?,
                 tag::FUNCTION => {
                     decoder.string()?;
-                    self.skip("a library of functions".into());
+                    self.skip("a function library".into());
                 }
-                tag::MODULE_DATA => self.skip(format!("data of the module {}", decoder.module()?)),
+                tag::MODULE_DATA => {
+                    self.skip(format!("data from the module {}", decoder.module()?))
+                }
                 tag => {
-                    // The decoder counts a value while it grows, and the store what remains of it.
-                    decoder.room = memory_max.saturating_sub(self.store.memory_bytes() as u64);
+                    // The decoder accounts for a value while it is being built. Between values,
+                    // resynchronize with what the store actually kept.
+                    decoder.headroom = memory_max.saturating_sub(self.store.memory_bytes() as u64);
                     self.read_key(decoder, tag, database, deadline_ms.take())?;
                 }
             }
@@ -266,7 +276,7 @@ impl Imported {
             Ok(Some(value)) => {
                 self.store.select(database as u8);
                 if self.store.contains(&key) {
-                    return Err(Error::Damaged("a key occurs twice"));
+                    return Err(Error::Corrupt("a key occurs twice"));
                 }
                 // The store reads 0 as "no deadline".
                 let deadline_ms = deadline_ms.map_or(0, |deadline| deadline.max(1) as u64);
@@ -281,7 +291,7 @@ impl Imported {
 /// buffered.
 ///
 /// # Errors
-/// Those of `output`.
+/// Returns any error from writing to `output`.
 pub fn export(store: &Store, output: impl Write) -> io::Result<()> {
     let mut encoder = Encoder(Checked { inner: output, digest: Digest::new(CRC) });
     write!(encoder.0, "REDIS{VERSION:04}")?;
@@ -302,7 +312,7 @@ pub fn export(store: &Store, output: impl Write) -> io::Result<()> {
     inner.flush()
 }
 
-/// The payload of `DUMP` for a collection, or else for the string.
+/// Builds the `DUMP` payload for `collection`, or for `string` if there is no collection.
 pub(crate) fn dump(string: &[u8], collection: Option<&Collection>) -> Vec<u8> {
     let mut payload = Vec::new();
     Encoder(&mut payload).record(None, string, collection).expect("writing to memory");
@@ -311,7 +321,7 @@ pub(crate) fn dump(string: &[u8], collection: Option<&Collection>) -> Vec<u8> {
     payload
 }
 
-/// The value in a payload of `DUMP`. Its work and its room are taken from `budget`.
+/// Decodes a `DUMP` payload, charging its work and headroom to `budget`.
 pub(crate) fn load(payload: &[u8], limits: Limits, budget: &mut Budget) -> Result<Value, Error> {
     let (checked, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
     let (input, version) = checked.split_last_chunk().ok_or(Error::Checksum)?;
@@ -323,17 +333,17 @@ pub(crate) fn load(payload: &[u8], limits: Limits, budget: &mut Budget) -> Resul
         input,
         version: u16::from_le_bytes(*version),
         work: budget.work,
-        room: budget.room.bytes,
+        headroom: budget.headroom.bytes,
         bytes_max: string_bytes_max(limits),
     };
     let value = decoder.byte().and_then(|tag| decoder.value(tag));
     budget.work = decoder.work;
-    budget.room.bytes = decoder.room;
-    value?.ok_or(Error::Damaged("a collection is empty"))
+    budget.headroom.bytes = decoder.headroom;
+    value?.ok_or(Error::Corrupt("a collection is empty"))
 }
 
-/// The longest string in a file or a payload. A longer one could be read only while the store has
-/// much room.
+/// The maximum string length in a file or payload. Clients could only read a longer string while
+/// the store has plenty of headroom.
 fn string_bytes_max(limits: Limits) -> usize {
     limits.max_reply_bytes.min(64 << 20)
 }

@@ -1,4 +1,4 @@
-//! The local session, without a log and a transport.
+//! Tests of the local session, without a log or a transport.
 
 use super::*;
 use crate::node::requests::sessions::fixtures::{self, Outcome, at, expiry, items};
@@ -178,7 +178,7 @@ fn callers_that_give_up_quickly_do_not_postpone_the_next_probe() {
 
 // Rule S16.
 #[test]
-fn a_probe_is_as_long_as_the_command_that_did_not_come_back() {
+fn a_probe_is_as_long_as_the_lost_command() {
     let mut session = open_session();
     submit(&mut session, &[&"a".repeat(4_000)], 50);
     send(&mut session, 0);
@@ -206,7 +206,8 @@ fn one_padded_probe_is_on_its_way_however_often_the_route_changes() {
         probe
     });
 
-    // The first of them shows the loss. None is an answer, since long groups may still not pass.
+    // The first of them reveals the loss. None counts as an answer, since long groups may still not
+    // get through.
     session.on_probe(&short[0], at(60));
     let [_padding, padded] = send(&mut session, 60)[..] else { panic!("a padded probe") };
     for probe in &short[1..] {
@@ -220,7 +221,7 @@ fn one_padded_probe_is_on_its_way_however_often_the_route_changes() {
 
 // Rule S3.
 #[test]
-fn probes_that_all_come_back_late_do_not_multiply() {
+fn late_probes_do_not_multiply() {
     const DELAY_MS: u64 = 10_000;
     let mut session = open_session();
     session.expect_answer(Nanos(0));

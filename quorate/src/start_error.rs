@@ -1,0 +1,87 @@
+//! [`StartError`], which explains why a replica failed to start.
+
+use crate::options::{Durability, MediumKind};
+use quorate_pmem_log::OpenError;
+use quorate_replica::{NodeError, OptionError, RestoreError};
+use std::io;
+use std::path::PathBuf;
+
+/// The error returned when a replica fails to start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The options are invalid or inconsistent.
+    #[error(transparent)]
+    Options(#[from] OptionError),
+    /// The storage backend is less durable than
+    /// [`Builder::min_durability`](crate::Builder::min_durability) requires.
+    #[error(
+        "the `{medium}` storage backend is not durable enough: its durability is '{provided}', but \
+         '{required}' is required. Choose another backend, or lower `min_durability`"
+    )]
+    Durability {
+        /// The configured storage backend.
+        medium: MediumKind,
+        /// The durability that this backend provides.
+        provided: Durability,
+        /// The required durability.
+        required: Durability,
+    },
+    /// The log could not be opened.
+    #[error("cannot open the log: {0}")]
+    Log(#[from] OpenError),
+    /// A backup could not be restored.
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    /// The transport could not start. The error's kind tells you why, for example
+    /// [`io::ErrorKind::AddrInUse`] if the port is taken, and it wraps the underlying cause.
+    #[error(transparent)]
+    Transport(io::Error),
+    /// The client port could not be opened.
+    #[error(
+        "cannot listen for clients at {address}: {source}. Check that the port is free and that \
+         the address belongs to this host"
+    )]
+    ClientPort {
+        /// The address that was passed to [`Builder::clients`](crate::Builder::clients).
+        address: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A file other than the log could not be used, such as a shard's member list or the shared
+    /// memory file.
+    #[error("{}: {source}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The log does not match the options, or its state cannot be restored.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    /// The operating system could not create a thread.
+    #[error(
+        "cannot start the replica's thread: {0}. Check the limits on threads and memory for this \
+         process"
+    )]
+    Thread(#[from] io::Error),
+}
+
+impl StartError {
+    #[doc(hidden)]
+    pub fn option(option: &'static str, message: impl Into<String>) -> Self {
+        Self::Options(OptionError::new(option, message))
+    }
+
+    #[cfg(feature = "tcp")]
+    pub(crate) fn of_bind(error: quorate_transport_tcp::BindError) -> Self {
+        use quorate_transport_tcp::BindError;
+        let kind = match &error {
+            BindError::InUse { .. } => io::ErrorKind::AddrInUse,
+            BindError::Listen { source, .. } | BindError::Poll(source) => source.kind(),
+            BindError::Options(_) => io::ErrorKind::InvalidInput,
+        };
+        Self::Transport(io::Error::new(kind, error))
+    }
+}
