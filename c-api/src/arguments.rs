@@ -19,7 +19,10 @@ pub(crate) fn output<'a, T: Default>(
 fn check_array<T>(start: *const T, count: usize, name: &str) -> Result<()> {
     required((!start.is_null()).then_some(()), name)?;
     if count > isize::MAX as usize / size_of::<T>() {
-        return Err(Error::invalid(format!("the size of `{name}` is negative or far too large")));
+        return Err(Error::invalid(format!(
+            "the size of `{name}` is negative or far too large: check the length that you passed \
+             with it"
+        )));
     }
     Ok(())
 }

@@ -230,7 +230,10 @@ pub enum LogError {
         what: &'static str,
     },
     /// The value is larger than any replica accepts.
-    #[error("a value of {bytes} bytes is too large for the log (the limit is {bytes_max} bytes)")]
+    #[error(
+        "a value of {bytes} bytes is too large for the log (the limit is {bytes_max} bytes); \
+         split it into smaller values"
+    )]
     TooLarge {
         /// The size of the value.
         bytes: usize,
@@ -246,7 +249,7 @@ pub enum LogError {
     /// The bootstrap record does not fit into the superblock.
     #[error(
         "the list of initial members (the bootstrap record) is too large to store: it has {bytes} \
-         bytes, and the limit is {bytes_max}"
+         bytes, and the limit is {bytes_max}; start with fewer members or shorter addresses"
     )]
     BootstrapRecordTooLarge {
         /// The size of the record.
@@ -256,7 +259,7 @@ pub enum LogError {
     },
     /// [`crate::Log::try_read`] or [`crate::Log::append`] would have to wait for the disk. Nothing
     /// has failed, so retry later.
-    #[error("the operation would have to wait for the disk; retry later")]
+    #[error("the log cannot do this without waiting for the disk; retry later")]
     WouldBlock,
     /// A read failed.
     #[error("cannot read the log: {what}")]

@@ -432,7 +432,9 @@ impl Log {
         }
 
         if self.buggify.has(Point::StagedFull) {
-            return Err(self.fail(&Failure::Full("injected: no space".into())));
+            return Err(
+                self.fail(&Failure::Full("no space left (a fault injected for testing)".into()))
+            );
         }
 
         let used = self.offset > self.geometry.first_offset();

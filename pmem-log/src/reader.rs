@@ -143,7 +143,10 @@ impl Reader<'_> {
         let Some(run) = self.source.index.find(slot) else { return Ok(None) };
         match run.place {
             Place::Written { position, .. } => Ok(Some(Walk { position, last: run.last })),
-            Place::Corrupt => Err(LogError::Corrupt { slot, what: "its latest record was lost" }),
+            Place::Corrupt => Err(LogError::Corrupt {
+                slot,
+                what: "the most recent record for this slot was lost",
+            }),
         }
     }
 
@@ -164,7 +167,7 @@ impl Reader<'_> {
             }
             let bytes = self.payload(at + HEADER_BYTES as u64, header.payload_bytes as usize)?;
             if checksum::of(&bytes) != header.value_checksum {
-                return Err(corrupted("the value does not match its checksum"));
+                return Err(corrupted("the record's value does not match its checksum"));
             }
             let value = Value { kind, checksum: header.value_checksum, bytes: bytes.into() };
             let walk = Walk { position, last: from.last };
@@ -187,7 +190,7 @@ impl Reader<'_> {
                 return Ok((at, header));
             }
         }
-        Err(LogError::Corrupt { slot, what: "the header does not match its checksum" })
+        Err(LogError::Corrupt { slot, what: "the record's header does not match its checksum" })
     }
 
     fn payload(&mut self, position: u64, length: usize) -> Result<Bytes, LogError> {

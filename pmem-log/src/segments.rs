@@ -208,7 +208,9 @@ impl SegmentAllocator {
         }
 
         // The spare stays in the list until it is renamed, so that a retry after an error finds it.
-        let spare = spares.ready.last().ok_or_else(|| io::Error::other("no spare segment"))?;
+        let spare = spares.ready.last().ok_or_else(|| {
+            io::Error::other("no preallocated segment file is ready for the log to continue in")
+        })?;
         self.install(spare, number, previous_end)?;
         let area = Arc::clone(&spare.area);
         spares.ready.pop();

@@ -110,7 +110,7 @@ impl Step {
         match (self.deadline_ms, machine.deadline_ms()?) {
             (Some(at), None) => Err(format!(
                 "a deadline never fires: `next_deadline_ms` returned {at} ms on one replica, but \
-                 `None` on another"
+                 `None` on another. It must depend only on the replicated state"
             )),
             _ => Ok(()),
         }

@@ -337,7 +337,7 @@ fn bugs_in_commands_and_queries_are_found() {
 #[test]
 fn bugs_in_snapshots_are_found() {
     assert_found(&[
-        (Bug::SnapshotFileChanges, "its files change"),
+        (Bug::SnapshotFileChanges, "snapshot's files change"),
         (Bug::SnapshotIsFrozenLate, "the state and the position of its commit"),
         (Bug::SnapshotLacksThePosition, "`position` returned `None`"),
         (Bug::SnapshotFailsAfterACrash, "4 snapshots in a row fail"),

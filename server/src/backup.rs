@@ -322,7 +322,9 @@ fn check_links(path: &Path, depth: u32) -> Result<()> {
                 part.display()
             );
         }
-        let depth = depth.checked_sub(1).context("too many levels of symbolic links")?;
+        let depth = depth.checked_sub(1).context(
+            "the backup path has too many levels of symbolic links: check it for a loop",
+        )?;
         check_links(&part.with_file_name(target), depth)?;
     }
     Ok(())

@@ -403,7 +403,8 @@ impl RdmaTransport {
         tracing::warn!(
             peer = peer.id.0,
             reason,
-            "control channel uses TCP, because no RDMA stream could be set up"
+            "control messages to this peer use TCP, because no RDMA connection could be set up \
+             for them"
         );
         peer.last_error = format!("messages use TCP instead of RDMA: {reason}");
     }

@@ -151,7 +151,7 @@ impl Regions {
         }
         let refuse = |reason: String| RegionError::Refused(region, length, reason);
         if length > REGION_BYTES_MAX {
-            return Err(refuse(format!("a region can be at most {REGION_BYTES_MAX} bytes")));
+            return Err(refuse(format!("a memory region can be at most {REGION_BYTES_MAX} bytes")));
         }
 
         let memory = SharedMemory::new(length).map_err(|error| refuse(error.to_string()))?;

@@ -158,7 +158,7 @@ impl RdmaTransport {
 
         transport.watch_device().map_err(BindError::Poll)?;
         if let Some(Err(error)) = transport.adapter().map(Adapter::listen) {
-            tracing::warn!(%error, "RDMA is configured but unavailable, so data channels use TCP for now");
+            tracing::warn!(%error, "RDMA is configured but unavailable, so replication uses TCP for now");
         }
         Ok(transport)
     }
@@ -282,7 +282,7 @@ impl RdmaTransport {
 
     /// Releases everything on the device, and closes it.
     fn close_device(&mut self, reason: &str, now: Instant) {
-        tracing::warn!(reason, "lost the RDMA device, so data channels use TCP until it is back");
+        tracing::warn!(reason, "lost the RDMA device, so replication uses TCP until it is back");
         self.fail_links(reason, |_| true);
         for peer in &mut self.peers {
             peer.registering = None;
@@ -313,7 +313,8 @@ impl RdmaTransport {
             return;
         }
         if let Err(error) = self.watch_device() {
-            tracing::warn!(%error, "cannot watch the reopened RDMA device for events");
+            tracing::warn!(%error, "cannot watch the reopened RDMA device for events, so it was closed again and \
+                 replication stays on TCP for now");
             self.hardware.close(&self.reaper, now);
             return;
         }

@@ -20,7 +20,9 @@ pub fn listen_addresses(address: &str) -> io::Result<Vec<SocketAddr>> {
     let resolved: Vec<SocketAddr> = address.to_socket_addrs()?.map(usable).collect();
     let addresses = if means_loopback(address) { resolved } else { reachable(resolved) };
     if addresses.is_empty() {
-        return Err(io::Error::other("the host name does not resolve to any IP address"));
+        return Err(io::Error::other(
+            "the host name does not resolve to any IP address; check its spelling and DNS",
+        ));
     }
     Ok(addresses)
 }

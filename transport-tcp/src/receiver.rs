@@ -30,14 +30,24 @@ pub(crate) enum ReceiveError {
     Header(#[from] HeaderError),
     #[error(transparent)]
     Refused(#[from] WriteRefused),
-    #[error("protocol violation: frame type {0:?} does not belong on this channel")]
+    #[error(
+        "protocol violation: a frame of type {0:?} does not belong on this connection, which \
+         indicates a faulty peer"
+    )]
     WrongChannel(Kind),
-    #[error("protocol violation: the frame length is {length} bytes, but the limit is {limit}")]
+    #[error(
+        "protocol violation: the frame length is {length} bytes, but the limit is {limit}. The \
+         peer is faulty or runs an incompatible release"
+    )]
     TooLong { length: usize, limit: usize },
-    #[error("protocol violation: expected frame {expected}, but received frame {got}")]
+    #[error(
+        "protocol violation: expected frame {expected}, but received frame {got}, which indicates \
+         a faulty peer or proxy"
+    )]
     Sequence { got: u64, expected: u64 },
     #[error(
-        "protocol violation: received an acknowledgement of write {ack}, but only {sent} were sent"
+        "protocol violation: received an acknowledgement of write {ack}, but only {sent} were \
+         sent, which indicates a faulty peer"
     )]
     InvalidAck { ack: u64, sent: u64 },
     #[error("closed by the peer: {0}")]

@@ -58,9 +58,10 @@ impl Resolver {
                 self.lookups.insert(channel, lookup);
                 Err(io::ErrorKind::WouldBlock.into())
             }
-            Err(TryRecvError::Disconnected) => {
-                Err(io::Error::other("the DNS lookup thread exited without an answer"))
-            }
+            Err(TryRecvError::Disconnected) => Err(io::Error::other(
+                "the DNS lookup thread exited without an answer; this is a bug, please report \
+                     it",
+            )),
         }
     }
 
@@ -86,7 +87,9 @@ fn look_up(name: &str) -> Answer {
     let failed = |error| io::Error::other(format!("cannot resolve the host name: {error}"));
     let addresses: Vec<_> = name.to_socket_addrs().map_err(failed)?.take(ADDRESSES_MAX).collect();
     if addresses.is_empty() {
-        return Err(io::Error::other("the host name does not resolve to any IP address"));
+        return Err(io::Error::other(
+            "the host name does not resolve to any IP address; check its spelling and DNS",
+        ));
     }
     Ok(addresses)
 }

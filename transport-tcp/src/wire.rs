@@ -188,7 +188,10 @@ pub(crate) enum HeaderError {
          network or belongs to another connection"
     )]
     Checksum,
-    #[error("protocol violation: unknown frame type {0}")]
+    #[error(
+        "protocol violation: unknown frame type {0}. The peer is faulty or runs an incompatible \
+         release"
+    )]
     Kind(u8),
 }
 

@@ -194,10 +194,10 @@ pub enum PostError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RegionError {
     /// The region is already registered.
-    #[error("memory region {0:?} is already registered")]
+    #[error("memory region {0:?} is already registered with the transport; unregister it first")]
     Exists(RegionId),
     /// The region is not registered.
-    #[error("memory region {0:?} is not registered")]
+    #[error("memory region {0:?} is not registered with the transport; register it first")]
     Missing(RegionId),
     /// The memory is not available.
     #[error("cannot allocate {1} bytes for memory region {0:?}: {2}")]
@@ -205,8 +205,8 @@ pub enum RegionError {
     /// This transport, or the one that the channel currently runs over, only supports grants that
     /// outlast the channel.
     #[error(
-        "cannot grant replica {1} access to region {0:?} for one connection only, because the \
-         transport in use only supports lasting grants"
+        "cannot grant replica {1} access to memory region {0:?} for one connection only, because \
+         the transport in use only supports access that survives a reconnect"
     )]
     Lasting(RegionId, NodeId),
     /// A grant for one epoch was revoked, and cannot be renewed in the same epoch.

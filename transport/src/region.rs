@@ -101,10 +101,16 @@ struct Region {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WriteRefused {
     /// The region does not exist.
-    #[error("the peer wrote to region {0:?}, which does not exist on this replica")]
+    #[error(
+        "rejected the peer's write to memory region {0:?}, because that region does not exist on \
+         this replica"
+    )]
     Missing(RegionId),
     /// The peer has no grant for the region.
-    #[error("the peer wrote to region {0:?} without having write access to it")]
+    #[error(
+        "rejected the peer's write to memory region {0:?}, because its write access was revoked \
+         or never granted"
+    )]
     NotGranted(RegionId),
     /// The memory is external. Only [`RegionTable::land`] can write to it.
     #[error(
@@ -114,8 +120,9 @@ pub enum WriteRefused {
     Lent(RegionId),
     /// The range is not inside the region.
     #[error(
-        "the peer wrote {length} bytes at offset {offset} of region {region:?}, which only has \
-         {size} bytes"
+        "rejected the peer's write of {length} bytes at offset {offset} of memory region \
+         {region:?}, which only has {size} bytes; the peer is faulty or assumes another buffer \
+         size"
     )]
     OutOfRange {
         /// The region.
@@ -140,7 +147,7 @@ impl RegionTable {
         }
         let refuse = |why: String| RegionError::Refused(region, length, why);
         if length > REGION_BYTES_MAX {
-            return Err(refuse(format!("the limit is {REGION_BYTES_MAX} bytes")));
+            return Err(refuse(format!("a memory region can be at most {REGION_BYTES_MAX} bytes")));
         }
         let bytes = Own::zeroed(length).map_err(|error| refuse(error.to_string()))?;
         self.regions.insert(region, Region { memory: Memory::Own(bytes), grants: Vec::new() });

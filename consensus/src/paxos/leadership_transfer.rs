@@ -136,7 +136,9 @@ impl LeadershipTransfer<'_> {
         self.timers.stall_monitor.retry_at = self.state.now + pause;
         self.state.outbox.notify(Notice::TransferFailed(transfer.to));
         if transfer.resigns {
-            self.transitions().step_down("leadership transfer timed out, and it may not lead");
+            self.transitions().step_down(
+                "the leadership transfer timed out, and it is no longer eligible to be the leader",
+            );
         }
     }
 
@@ -160,7 +162,9 @@ impl LeadershipTransfer<'_> {
                     transfer.resigns = true;
                 }
             }
-            Err(_) if self.state.is_leader() => self.transitions().step_down("it may not lead"),
+            Err(_) if self.state.is_leader() => {
+                self.transitions().step_down("it is no longer eligible to be the leader")
+            }
             Err(_) => {}
         }
     }

@@ -49,7 +49,7 @@ impl DeviceInner {
         }
         let source = io::Error::new(
             io::ErrorKind::InvalidInput,
-            "it would combine objects from different devices",
+            "its resources belong to different RDMA devices, which is a bug in the caller",
         );
         Err(VerbsError::Create { what, source })
     }

@@ -124,7 +124,7 @@ pub struct Chain<'p, 'd> {
 
 /// The error returned when only part of a chain was posted.
 #[derive(Debug, thiserror::Error)]
-#[error("the RDMA driver refused the request {request}: {source}")]
+#[error("the RDMA driver refused the request {request}: {source}. Check `dmesg` for driver errors")]
 pub struct PostFailure {
     /// Number of requests that were posted.
     pub posted: usize,

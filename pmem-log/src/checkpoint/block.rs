@@ -145,7 +145,7 @@ impl Progress {
         }
 
         if self.ended || header.index != self.next {
-            return Err("the block is out of order");
+            return Err("the block is out of order, so blocks are missing or repeated");
         }
 
         let payload = block.get(HEADER_BYTES..header.bytes()).ok_or("the block is truncated")?;
@@ -256,7 +256,10 @@ mod tests {
         let mut first = progress.header(&payload, false).encode().to_vec();
         first.extend_from_slice(&payload);
         progress.take(&first).unwrap();
-        assert_eq!(progress.take(&first), Err("the block is out of order"));
+        assert_eq!(
+            progress.take(&first),
+            Err("the block is out of order, so blocks are missing or repeated")
+        );
         let mut other = Progress { checksum: 1, ..progress }.header(b"x", true).encode().to_vec();
         other.push(b'x');
         assert_eq!(progress.take(&other), Err(OTHER_IMAGE));

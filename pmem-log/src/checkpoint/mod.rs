@@ -227,8 +227,8 @@ impl CheckpointStore {
                 tracing::error!(
                     %slot,
                     %error,
-                    "a checkpoint's certificate file is corrupt, so that checkpoint will not be \
-                     used. Check the disk"
+                    "the file that marks a checkpoint as complete (its certificate) is corrupt, \
+                     so that checkpoint will not be used. Check the disk"
                 );
                 self.corrupted.push(slot);
             }

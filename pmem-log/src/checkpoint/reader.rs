@@ -85,7 +85,10 @@ impl CheckpointReader {
         };
 
         if !whole {
-            return Err(corrupted("the checkpoint's length does not match its certificate"));
+            return Err(corrupted(
+                "the checkpoint's length differs from the length that was recorded when it was \
+                 written",
+            ));
         }
 
         (self.at, self.end) = (HEADER_BYTES, header.bytes());

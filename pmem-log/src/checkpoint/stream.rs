@@ -47,11 +47,20 @@ impl<R: Read> BlockStream<R> {
         let index = self.progress.next;
         legacy::upgrade(&mut self.block, &mut self.legacy_crc, &self.progress)
             .and_then(|()| self.progress.take(&self.block))
-            .map_err(|what| invalid(format!("the backup is corrupt in block {index}: {what}")))?;
+            .map_err(|what| {
+                invalid(format!(
+                    "the backup is corrupt in block {index}: {what}. Copy it again, or use another \
+                 backup"
+                ))
+            })?;
         self.at = HEADER_BYTES;
 
         if self.progress.ended && self.input.read(&mut [0])? > 0 {
-            return Err(invalid("the backup has unexpected data after its last block".into()));
+            return Err(invalid(
+                "the backup has unexpected data after its last block. Check that nothing else was \
+                 written to the same file or pipe"
+                    .into(),
+            ));
         }
         Ok(())
     }
@@ -128,11 +137,19 @@ fn read_header(input: &mut impl Read, block: &mut Vec<u8>) -> io::Result<BlockHe
     block.clear();
     fill(input, block, HEADER_BYTES)?;
     if !block.starts_with(&BLOCK_MAGIC) {
-        return Err(invalid("the file is not a backup, or it is corrupt".into()));
+        return Err(invalid(
+            "the file is not a backup, or it is corrupt. Check the path, and decompress or \
+             decrypt the file first if necessary"
+                .into(),
+        ));
     }
-    BlockHeader::decode(block)
-        .or_else(|| legacy::decode_header(block))
-        .ok_or_else(|| invalid("the backup is corrupt, or was written by a newer release".into()))
+    BlockHeader::decode(block).or_else(|| legacy::decode_header(block)).ok_or_else(|| {
+        invalid(
+            "the backup is corrupt, or was written by a newer release. Try the release that wrote \
+             it, or use another backup"
+                .into(),
+        )
+    })
 }
 
 /// Extends `block` to `length` bytes.
@@ -141,7 +158,9 @@ fn fill(input: &mut impl Read, block: &mut Vec<u8>, length: usize) -> io::Result
     input.take(missing as u64).read_to_end(block)?;
     if block.len() < length {
         return Err(invalid(
-            "the backup is incomplete: the data ends before its last block".into(),
+            "the backup is incomplete: the data ends before its last block. Copy it again, or use \
+             another backup"
+                .into(),
         ));
     }
     Ok(())

@@ -112,7 +112,8 @@ impl Dialer {
             match self.open(&address, (ip, offer), &options, limit).await {
                 Ok(stream) => return (stream, self.transport),
                 Err(error) if pause == RETRY_MIN => {
-                    tracing::warn!(%error, address, "cannot upgrade the connection, so the client stays on TCP and will retry");
+                    tracing::warn!(%error, address, "cannot switch the connection to RDMA or shared memory, so the client \
+                         stays on TCP and will retry");
                 }
                 Err(_) => {}
             }
@@ -138,7 +139,8 @@ impl Dialer {
                 Ok(stream)
             }
             _ => Err(io::Error::other(
-                "the RDMA stream reached a different replica than the TCP connection did",
+                "the RDMA stream reached a different replica than the TCP connection did; check \
+                 for a proxy or load balancer between the client and the replicas",
             )),
         }
     }

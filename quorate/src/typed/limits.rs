@@ -42,7 +42,9 @@ impl<'a> Budget<'a> {
     }
 
     fn descend<E: Error>(self) -> Result<Self, E> {
-        let depth = self.depth.checked_sub(1).ok_or_else(|| E::custom("nested too deeply"))?;
+        let depth = self.depth.checked_sub(1).ok_or_else(|| {
+            E::custom("the encoded command or query is nested more deeply than the decoder allows")
+        })?;
         Ok(Self { depth, ..self })
     }
 }
@@ -142,7 +144,12 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<S::Value, D::Error> {
         let values = self.budget.values;
-        values.set(values.get().checked_sub(1).ok_or_else(|| D::Error::custom("too many values"))?);
+        values.set(values.get().checked_sub(1).ok_or_else(|| {
+            D::Error::custom(
+                "the encoded command or query contains more values than the decoder allows for its \
+             size",
+            )
+        })?);
         self.inner.deserialize(self.budget.limit(input))
     }
 }

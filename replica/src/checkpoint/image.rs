@@ -51,14 +51,16 @@ impl Contents {
         match (self, is_durable) {
             (Self::View, false) | (Self::Files, true) => Ok(()),
             (Self::View, true) => Err(malformed(
-                "the checkpoint was written by an in-memory state machine, but this one is durable",
+                "the checkpoint was written by an in-memory state machine, but this one keeps its \
+                 state on disk; use the same kind of state machine that wrote it",
             )),
             (Self::Marker | Self::Files, false) => Err(malformed(
-                "the checkpoint was written by a durable state machine, but this one is in \
-                     memory",
+                "the checkpoint was written by a state machine that keeps its state on disk, but \
+                 this one is in memory; use the same kind of state machine that wrote it",
             )),
             (Self::Marker, true) => Err(malformed(
-                "the checkpoint is only a marker; its state is in the application's own storage",
+                "this checkpoint cannot be restored, because it only records a log position; the \
+                 state itself is in the application's own storage",
             )),
         }
     }
@@ -338,7 +340,8 @@ pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
             (PART, section) => {
                 if !parts.add(&section.into()) {
                     return Err(malformed(
-                        "the checkpoint is corrupt: it contains an invalid batch part",
+                        "the checkpoint is corrupt: its copy of a partly replicated batch of \
+                         commands is invalid",
                     ));
                 }
             }

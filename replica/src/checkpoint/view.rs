@@ -99,7 +99,10 @@ impl Pieces {
             return Ok(true);
         }
         *out = writing.thread.join().map_err(|_| {
-            io::Error::other("the state machine panicked while writing its checkpoint")
+            io::Error::other(
+                "the state machine panicked while writing its checkpoint; look for the panic \
+                 message in the process's output",
+            )
         })??;
         Ok(false)
     }

@@ -124,7 +124,8 @@ impl Worker {
             Err(error) => {
                 return tracing::error!(
                     %error,
-                    "cannot compute the state's digest; skipping this comparison with the peers"
+                    "cannot compute a checksum of the state, so this check for divergence between \
+                     the replicas is skipped"
                 );
             }
         };
@@ -466,7 +467,8 @@ impl Worker {
         let Some(open) = self.snapshot.as_mut().filter(|open| open.encoder.id().slot == slot)
         else {
             return Err(io::Error::other(
-                "the snapshot expired because it was not read for too long; start again",
+                "the state machine's snapshot expired because it was not read for too long; start \
+                 the backup or transfer again",
             ));
         };
         let blocks = guard_io(|| open.blocks(first, bytes_max));
@@ -499,7 +501,8 @@ impl Worker {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "the scrub found a corrupt checkpoint; taking a new one. Check the disk"
+                    "the background integrity check (scrub) found a corrupt checkpoint; taking a \
+                     new one. Check the disk"
                 );
                 self.store.mark_corrupt(slot);
                 is_corrupt = true;
@@ -623,8 +626,9 @@ impl Worker {
                 }
                 // The checkpoint is intact, and the next start needs it.
                 Err(error) if self.purpose == Purpose::Restarts => {
-                    result =
-                        Err(io::Error::other(format!("the checkpoint at slot {slot}: {error}")));
+                    result = Err(io::Error::other(format!(
+                        "cannot restore the checkpoint at slot {slot}: {error}"
+                    )));
                     break;
                 }
                 Err(error) => {
@@ -634,8 +638,9 @@ impl Worker {
                          there is any"
                     );
                     self.store.mark_corrupt(slot);
-                    result =
-                        Err(io::Error::other(format!("the checkpoint at slot {slot}: {error}")));
+                    result = Err(io::Error::other(format!(
+                        "cannot restore the checkpoint at slot {slot}: {error}"
+                    )));
                 }
             }
         }

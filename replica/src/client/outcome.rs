@@ -105,10 +105,15 @@ pub enum Reason {
     #[error("the log cannot grow ({0}); the replica resumes automatically once there is space")]
     LogFull(String),
     /// This replica's log failed.
-    #[error("this replica's log failed; try another replica")]
+    #[error(
+        "this replica can no longer use its log; try another replica, and check this one's status"
+    )]
     LogFailed,
     /// The [`crate::Leadership`] has ended.
-    #[error("this replica is no longer the leader that the command was proposed under")]
+    #[error(
+        "the command was only valid while this replica remained the leader, and that leadership \
+         has ended"
+    )]
     EpochEnded,
     /// The requested slots have been trimmed from this replica's log.
     #[error(
@@ -163,7 +168,10 @@ pub enum Reason {
     SessionClosed,
     /// The request was executed, but its reply is not available. Either the reply is too large for
     /// a remote client, or the session table had no space to keep it for a retry.
-    #[error("the request was executed, but its reply was too large to keep or send")]
+    #[error(
+        "the request was executed, but its reply was too large to keep or send; do not retry it \
+         unless it is safe to execute twice"
+    )]
     ReplyDropped,
     /// [`crate::StateMachine::checkpoint`] returned `None`.
     #[error("the state machine does not support checkpoints, or declined to take one right now")]

@@ -39,9 +39,11 @@ impl Links {
             Err(error) => {
                 tracing::error!(
                     %peer, %error,
-                    "cannot grant the peer write access to its ring; reconnecting"
+                    "cannot grant the peer write access to its replication buffer on this \
+                     replica; reconnecting"
                 );
-                self.transport.reset(peer, "cannot grant the peer write access to its ring");
+                self.transport
+                    .reset(peer, "cannot grant the peer write access to its replication buffer");
             }
         }
     }
@@ -80,8 +82,8 @@ impl Links {
                 Ok(()) | Err(RegionError::Missing(_)) => {}
                 // A promise without the fence could lose a vote that was counted.
                 Err(error) => panic!(
-                    "cannot revoke replica {owner}'s write access to its ring, so it is not safe \
-                     to continue: {error}"
+                    "cannot revoke replica {owner}'s write access to its replication buffer on \
+                     this replica, so it is not safe to continue: {error}"
                 ),
             }
 
@@ -108,7 +110,8 @@ impl Links {
                 Err(error) => {
                     tracing::warn!(
                         %peer, %error,
-                        "found an invalid record while draining the peer's ring"
+                        "found an invalid record among the last ones that the peer sent; ignoring \
+                         it and the records after it"
                     );
                     return;
                 }
@@ -116,7 +119,7 @@ impl Links {
             if let Err(gap) = core.on_accept(now, peer, &mut self.accept) {
                 tracing::warn!(
                     %peer, %gap,
-                    "found a gap in the records while draining the peer's ring"
+                    "some of the last log entries that the peer sent were lost in transit"
                 );
             }
 

@@ -51,7 +51,8 @@ impl Links {
         if let Err(error) = self.transport.add_peer(peer, address) {
             tracing::error!(
                 %peer, %error,
-                "cannot connect to a member because its address is invalid"
+                "cannot connect to a member because its address is invalid; correct its address \
+                 in the cluster's membership"
             );
         }
         true
@@ -73,7 +74,8 @@ impl Links {
             if let Err(error) = self.transport.revoke(RegionId::inbox(peer), peer) {
                 tracing::error!(
                     %peer, %error,
-                    "cannot revoke a removed member's write access to its ring"
+                    "cannot revoke a removed member's write access to its replication buffer on \
+                     this replica"
                 );
             }
             self.close_ring(Some(core), peer, now);
@@ -90,7 +92,8 @@ impl Links {
             if let Err(error) = revoked.and_then(|()| self.transport.unregister(region)) {
                 tracing::error!(
                     %peer, %error,
-                    "cannot release the memory used for a removed member"
+                    "cannot release the memory used for a removed member; restarting this replica \
+                     frees it"
                 );
             }
         }

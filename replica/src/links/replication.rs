@@ -71,7 +71,7 @@ impl Links {
                 break gap.to_string();
             }
         };
-        tracing::warn!(%peer, failure, "received an invalid record; resetting the data channel");
+        tracing::warn!(%peer, failure, "received an invalid replication record from the peer; reconnecting");
         self.transport.reset(peer, &failure);
         busy
     }

@@ -104,7 +104,9 @@ impl Running<'_> {
             Notice::Leading(ballot) => {
                 tracing::info!(%ballot, "elected leader");
                 self.parts.metrics.counters.elections_won += 1;
-                self.parts.clients.end_transfer(Err("this replica was elected again"));
+                self.parts.clients.end_transfer(Err(
+                    "this replica won the next election itself, so it is still the leader",
+                ));
                 Some(Notification::Leading(ballot))
             }
             Notice::SteppedDown(ballot, reason) => {
@@ -130,7 +132,7 @@ impl Running<'_> {
                 Some(Notification::Transferring(to))
             }
             Notice::TransferFailed(to) => {
-                tracing::warn!(%to, "leadership transfer timed out; still leader");
+                tracing::warn!(%to, "the leadership transfer timed out, so this replica is still the leader");
                 let reason = "the other replica did not take over in time; check it, then retry";
                 self.parts.clients.end_transfer(Err(reason));
                 Some(Notification::TransferFailed(to))

@@ -77,7 +77,7 @@ impl Parts {
 impl Running<'_> {
     #[cold]
     pub(crate) fn fail_log(&mut self, error: &LogError) {
-        tracing::error!(%error, "the log failed");
+        tracing::error!(%error, "the log can no longer be used; check the disk, then restart this replica");
         self.leave_quorum(&error.to_string());
     }
 

@@ -21,7 +21,8 @@ impl Durable {
         let is_new = || {
             io::Error::new(
                 io::ErrorKind::NotFound,
-                "there is nothing to back up: the storage has never been committed to",
+                "there is nothing to back up: no replica has committed anything to this storage \
+                 yet. Check that it is the right one",
             )
         };
         let mut preamble = StoredPosition::stored_in(&mut self)?.ok_or_else(is_new)?.preamble;

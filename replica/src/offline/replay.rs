@@ -57,7 +57,10 @@ pub enum ReplayError {
     #[error("a durable state machine cannot be replayed; open its storage directly instead")]
     Durable,
     /// The bootstrap record is unreadable.
-    #[error("cannot read the bootstrap record; replay with the version that wrote this directory")]
+    #[error(
+        "cannot read the cluster's identity (the bootstrap record) in the data directory; replay \
+         with the version that wrote this directory"
+    )]
     BootstrapRecord,
     /// The slot is above the newest one that is known to be chosen.
     #[error(
@@ -506,7 +509,8 @@ impl<M: AnyStateMachine> Replay<M> {
         let view = self.state.machine.methods().checkpoint();
         let view = view.ok_or_else(|| {
             io::Error::other(
-                "cannot write a backup: the state machine does not support checkpoints",
+                "cannot write a backup: the state machine does not support checkpoints. Implement \
+                 `checkpoint` and `restore` for it",
             )
         })?;
         let preamble = self.state.preamble(self.applied, &self.record, checkpoint::Contents::View);

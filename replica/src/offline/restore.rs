@@ -50,7 +50,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The checkpoint store cannot be created.
-    #[error("cannot create the checkpoint store: {0}")]
+    #[error("cannot set up checkpoint storage in the data directory: {0}")]
     Store(#[source] io::Error),
     /// The state could not be written.
     #[error(transparent)]

@@ -424,7 +424,11 @@ impl<M: StateMachine> AnyStateMachine for M {
 /// # Errors
 /// Always fails.
 pub fn no_view() -> io::Result<AnyView> {
-    Err(io::Error::new(io::ErrorKind::Unsupported, "the state machine does not implement `view`"))
+    Err(io::Error::new(
+        io::ErrorKind::Unsupported,
+        "the state machine does not implement `view`; implement it, or read the state with a \
+         query instead",
+    ))
 }
 
 /// Placeholder for a state machine that the checkpoint worker is restoring.

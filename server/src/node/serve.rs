@@ -175,7 +175,8 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
 /// Reports a new state to systemd, if it started this process.
 fn notify_supervisor(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "cannot notify systemd");
+        tracing::warn!(%error, "cannot report this replica's state to systemd, so `systemctl` may show the wrong \
+             state or time out");
     }
 }
 
@@ -281,7 +282,9 @@ async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
 
 /// Listens on the first usable IP address of `address`.
 fn listen(address: &str) -> io::Result<TcpListener> {
-    let mut failure = io::Error::other("the host name does not resolve to any address");
+    let mut failure = io::Error::other(
+        "the host name does not resolve to any address; check its spelling and DNS",
+    );
     for address in quorate::sockets::listen_addresses(address)? {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         // A restarted replica reuses the port at once.
@@ -301,7 +304,10 @@ fn listen_as_sentinel(config: &Config) -> Result<Option<(TcpListener, u16)>> {
     let client = config.client.listen.as_ref().unwrap_or(&own.client);
     let address = resp::sentinel_address(client, offset).filter(|_| offset > 0);
     let listener = address
-        .context("the offset must be greater than 0 and result in a valid port")
+        .context(
+            "the offset must be greater than 0, and the client port plus the offset must not \
+             exceed 65535",
+        )
         .and_then(|it| Ok(listen(&it)?));
     let listener = listener.with_context(|| {
         format!(

@@ -41,7 +41,7 @@ pub fn run(command: &LogCommand) -> Result<ExitCode> {
 /// gap between a checkpoint and the start of the log.
 fn verify_checkpoints(directory: &Path) -> Result<bool> {
     let log = LogReader::open(directory)?;
-    let store = log.checkpoints().context("cannot list the checkpoints")?;
+    let store = log.checkpoints().context("cannot list the checkpoints in the data directory")?;
     let mut problems = Vec::new();
     for slot in store.corrupted() {
         problems.push(format!("CORRUPT: the certificate of the checkpoint at slot {slot}"));

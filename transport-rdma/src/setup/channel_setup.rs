@@ -141,7 +141,7 @@ impl RdmaTransport {
         tracing::warn!(
             peer = peer.id.0,
             reason = peer.last_error,
-            "data channel uses TCP instead of RDMA"
+            "replication to this peer uses TCP instead of RDMA, which is slower"
         );
         self.announce(index, events);
     }

@@ -220,7 +220,7 @@ fn the_writer_receives_the_reason_of_a_rejected_write() {
         a.last_down(Channel::Data).is_some()
     });
     let reason = a.last_down(Channel::Data).unwrap();
-    assert!(reason.contains("without having write access"), "{reason}");
+    assert!(reason.contains("write access was revoked or never granted"), "{reason}");
 }
 
 fn connected() -> (Running, Running) {

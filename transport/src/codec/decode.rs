@@ -126,7 +126,9 @@ impl Cursor {
         match u16::try_from(self.u64()?) {
             Ok(0) if slot == Slot::ZERO && digest == 0 => Ok(None),
             Ok(protocol) if slot > Slot::ZERO => Ok(Some(Origin { slot, digest, protocol })),
-            _ => Err(DecodeError::Malformed("invalid backup origin")),
+            _ => Err(DecodeError::Malformed(
+                "the description of the backup that it was restored from is invalid",
+            )),
         }
     }
 
@@ -253,7 +255,7 @@ impl Cursor {
             (3, _) => Ok(MemberChange::Replace { old, new: address }),
             (4, 0) => Ok(MemberChange::Move(address)),
             (5, _) if !has_address => Ok(MemberChange::Remove(old)),
-            _ => Err(DecodeError::Malformed("invalid membership change")),
+            _ => Err(DecodeError::Malformed("the requested membership change cannot be decoded")),
         }
     }
 
@@ -291,7 +293,7 @@ impl Cursor {
         match self.take(1)?[0] {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(DecodeError::Malformed("a flag is neither 0 nor 1")),
+            _ => Err(DecodeError::Malformed("a boolean field is neither 0 nor 1")),
         }
     }
 
@@ -327,7 +329,7 @@ impl Cursor {
             let slot = self.slot()?;
             let ballot = self.ballot()?;
             let kind = u8::try_from(self.u32()?).ok().and_then(ValueKind::from_u8);
-            let kind = kind.ok_or(DecodeError::Malformed("unknown kind of value"))?;
+            let kind = kind.ok_or(DecodeError::Malformed("a log entry has an unknown type"))?;
             let length = self.u32()? as usize;
             let checksum = self.u64()?;
             let bytes = self.payload(length)?;

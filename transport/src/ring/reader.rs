@@ -263,7 +263,9 @@ impl RingReader {
         let is_next = before == 0 || before == self.fragments.len();
         let is_single = self.table.len() == TABLE_ENTRY_BYTES;
         if !is_next || !is_single || before + length > total || total > VALUE_BYTES_MAX {
-            return Err(self.malformed("it is a fragment that does not continue a value"));
+            return Err(self.malformed(
+                "it is part of a large value, but does not follow the parts received so far",
+            ));
         }
         if before == 0 {
             self.fragments = BytesMut::with_capacity(total);

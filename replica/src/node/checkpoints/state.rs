@@ -494,7 +494,10 @@ impl Checkpoints {
         let (_, since) = *attempt.progress.get_or_insert((bytes, now));
         if now.since(since) >= STALL_TIME && self.error.is_none() {
             let error = "the state machine or the disk has written nothing for a minute";
-            tracing::warn!("the checkpoint is stuck: {error}");
+            tracing::warn!(
+                "the checkpoint is stuck: {error}. Check the disk and the state machine's \
+                 checkpoint code"
+            );
             self.error = Some(error.into());
         }
     }
@@ -559,7 +562,7 @@ impl Checkpoints {
                 tracing::info!(%slot, bytes, "snapshot taken")
             }
             Err(error) => {
-                tracing::error!(%error, "the state machine's snapshot failed");
+                tracing::error!(%error, "cannot take a snapshot of the state machine; check its storage");
                 self.totals.failed += 1;
             }
         }

@@ -159,7 +159,7 @@ impl Running<'_> {
         // The segment may have been trimmed and reused while the worker read it.
         let Err(slot) = result else { return };
         let Err(error) = log.get().read(slot, 0, &mut Vec::new()) else { return };
-        tracing::error!(%slot, %error, "the scrub found corruption in the log; check the disk");
+        tracing::error!(%slot, %error, "the background integrity check (scrub) found corruption in the log; check the disk");
         metrics.counters.scrub_corruptions += 1;
         // Later entries may only be reachable through the corrupt entry's header. The checkpoint
         // that replaces it covers all applied entries.

@@ -156,7 +156,10 @@ impl Running<'_> {
         if !self.send_control(group) {
             return Err(Failure::Rejected(Reason::Busy));
         }
-        tracing::warn!(ahead_ms = self.parts.time.skew_ms(), "resetting replicated time");
+        tracing::warn!(
+            ahead_ms = self.parts.time.skew_ms(),
+            "resetting the cluster's replicated time to match the replicas' clocks, as requested"
+        );
         Ok(())
     }
 

@@ -166,7 +166,8 @@ impl Parts {
         if let Some(first) = members_from {
             tracing::warn!(
                 %first,
-                "membership changes before this slot may be missing; waiting for a peer's snapshot"
+                "this replica's log may be missing membership changes from before the given slot, \
+                 so it is waiting for a snapshot from a peer"
             );
             core.on_membership_history_lost(first);
         }

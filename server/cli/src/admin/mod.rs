@@ -184,9 +184,11 @@ type Reply = BufReader<Box<dyn Stream>>;
 /// Sends one request to the replica at `address`. `timeout` applies to each read.
 fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
     let mut resolved = address.to_socket_addrs()?;
-    let target = resolved
-        .next()
-        .ok_or_else(|| io::Error::other("the host name does not resolve to any address"))?;
+    let target = resolved.next().ok_or_else(|| {
+        io::Error::other(
+            "the host name does not resolve to any address; check its spelling and DNS",
+        )
+    })?;
     let stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
     let Credentials { login, tls } = Credentials::find(address)?;
     // After failed logins, the replica delays its reply to a login by up to a second.
@@ -213,7 +215,10 @@ fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, Ad
 fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
     let mut line = String::new();
     if reader.take(LINE_BYTES_MAX).read_line(&mut line)? == 0 {
-        return Err(AdminError::Io(io::Error::other("the connection was closed without a reply")));
+        return Err(AdminError::Io(io::Error::other(
+            "the connection was closed without a reply; check that this is a replica's client \
+             address, and look at that replica's log",
+        )));
     }
     if line.starts_with("-NOAUTH") {
         return Err(AdminError::NoLogin);

@@ -56,7 +56,7 @@ pub fn describe(socket: SocketAddr) -> Result<Machine> {
 
 #[cfg(not(feature = "rdma"))]
 fn nic(_: IpAddr) -> Result<Nic> {
-    anyhow::bail!("this build does not include RDMA (feature `rdma`)")
+    anyhow::bail!("this build does not include RDMA: build with the feature `rdma`")
 }
 
 /// The attributes are described in Linux's `Documentation/ABI/stable/sysfs-class-infiniband`.

@@ -129,7 +129,7 @@ fn check_writable(directory: &Path) -> Result<()> {
     ensure!(existing.is_dir(), "{} is not a directory", existing.display());
     ensure!(
         existing != directory || existing.read_dir()?.next().is_none(),
-        "the directory is not empty"
+        "the report directory already contains files"
     );
     Ok(rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)?)
 }
@@ -203,7 +203,9 @@ impl Run<'_> {
             println!("checking the link {name}");
             match self.check_link(&self.hosts[from], &self.hosts[to]) {
                 Ok(text) => self.report.checks.push(Check { title: format!("RDMA {name}"), text }),
-                Err(error) => self.problem(format!("the link {name}: {error:#}"))?,
+                Err(error) => {
+                    self.problem(format!("the check of the link {name} failed: {error:#}"))?
+                }
             }
         }
         Ok(())
@@ -318,7 +320,7 @@ fn wait_until_connected(agents: &mut [Agent]) -> Result<Vec<State>> {
         if Instant::now() >= deadline {
             bail!(
                 "the benchmark cluster is still not ready after {START_TIMEOUT:?}: {}",
-                obstacle.unwrap_or("the links are not stable")
+                obstacle.unwrap_or("the connections between its replicas are not stable")
             );
         }
         previous = states;

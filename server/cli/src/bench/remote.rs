@@ -113,7 +113,11 @@ impl Host {
         );
         let mut cleaner = Agent::start(ssh, destination, &script)?;
         // A stalled copy must not block the check for interrupts.
-        let mut input = cleaner.ssh.stdin.take().context("the input is a pipe")?;
+        let mut input = cleaner
+            .ssh
+            .stdin
+            .take()
+            .context("cannot write to the standard input of ssh; please report this bug")?;
         let copying = std::thread::spawn(move || input.write_all(&binary).ok().map(|()| input));
         if let Err(error) = cleaner.receive::<()>() {
             drop(copying);
@@ -166,7 +170,9 @@ impl Agent {
         command.process_group(0);
         let mut ssh = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
 
-        let output = BufReader::new(ssh.stdout.take().context("the output is a pipe")?);
+        let output = BufReader::new(ssh.stdout.take().context(
+            "cannot read the standard output of the benchmark process; please report this bug",
+        )?);
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             let mut lines = output.split(b'\n').map_while(Result::ok);

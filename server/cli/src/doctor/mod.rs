@@ -266,10 +266,13 @@ fn transports(args: &DoctorArgs, found: &mut Findings) -> (Vec<String>, Result<S
     let passive = match (diagnosis.fenced.first(), diagnosis.usable.is_empty()) {
         (Some(device), _) => Ok(device.clone()),
         (None, true) => Err(anyhow!("there is no usable RDMA device")),
-        (None, false) if args.quick => {
-            Err(anyhow!("the fence test was skipped: run without --quick"))
+        (None, false) if args.quick => Err(anyhow!(
+            "the required fence test, which checks that RDMA write access can be revoked, was \
+                 skipped: run without --quick"
+        )),
+        (None, false) => {
+            Err(anyhow!("the RDMA devices use iWARP, on which passive followers are unsafe"))
         }
-        (None, false) => Err(anyhow!("iWARP devices do not support them")),
     };
     (supported, passive, diagnosis.failed.is_empty())
 }

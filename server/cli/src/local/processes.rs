@@ -35,7 +35,11 @@ impl ReplicaProcess {
             .args(["--log", log_filter, "serve", "--stop-with-stdin", "--config"])
             .arg(&config)
             .stdin(Stdio::piped())
-            .stdout(output.try_clone().context("cannot duplicate the log's file descriptor")?)
+            .stdout(
+                output
+                    .try_clone()
+                    .context("cannot redirect the replica's output to its log file")?,
+            )
             .stderr(output)
             .spawn()
             .with_context(|| format!("cannot start replica {node}"))?;
@@ -93,7 +97,7 @@ impl ClusterProcesses {
 
             let config = home.join("replica.toml");
             let text = toml::to_string(&manifest.config(directory, node))
-                .context("cannot encode the configuration")?;
+                .context("cannot encode the replica's configuration as TOML")?;
             fs::write(&config, text)
                 .with_context(|| format!("cannot write {}", config.display()))?;
 

@@ -82,7 +82,10 @@ impl Delivery {
 
 /// The subscriber missed messages, and its connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the subscriber missed messages")]
+#[error(
+    "some pub/sub messages could not be delivered to this subscriber, so its connection must be \
+     closed. The client should reconnect and subscribe again"
+)]
 pub(crate) struct Disconnected;
 
 #[derive(Debug, Default)]

@@ -43,7 +43,10 @@ pub enum CheckpointError {
     )]
     WrongFormat,
     /// A truncated or inconsistent image.
-    #[error("the key-value data in the checkpoint is corrupt: {0}")]
+    #[error(
+        "the key-value data in the checkpoint is corrupt: {0}. Check the disk, or use another \
+         backup if you are restoring one"
+    )]
     Corrupt(&'static str),
     /// An I/O error.
     #[error("cannot read the key-value data in the checkpoint: {0}")]
@@ -109,15 +112,20 @@ impl Piece {
         if self.deadline_ms != CONTINUED {
             collections.push(self);
         }
-        let last =
-            collections.last_mut().ok_or(Corrupt("a collection's first piece is missing"))?;
+        let last = collections.last_mut().ok_or(Corrupt(
+            "the first part of a large collection (such as a hash or a set) is missing",
+        ))?;
         let collection = &mut last.collection;
         if is_groups && collection.kind == Kind::Stream {
             elements.into_iter().for_each(|record| collection.put_record(record));
             return Ok(());
         }
         let is_valid = elements.into_iter().all(|element| collection.restore(element));
-        if is_valid { Ok(()) } else { Err(Corrupt("an element is invalid")) }
+        if is_valid {
+            Ok(())
+        } else {
+            Err(Corrupt("an element of a list, hash, set, sorted set or stream cannot be decoded"))
+        }
     }
 }
 
@@ -174,7 +182,7 @@ impl Store {
         let modifications = number()?;
         let len = number()?;
         if modifications > MODIFICATIONS_MAX {
-            return Err(Corrupt("the modification count is out of range"));
+            return Err(Corrupt("the saved count of writes to the store is impossibly large"));
         }
 
         let mut store = Store::with_hash_key(limits, [number()?, number()?]);
@@ -188,7 +196,7 @@ impl Store {
             time_limit_ms: number()?,
         };
         if !TIME_LIMIT_RANGE_MS.contains(&store.settings.time_limit_ms) {
-            return Err(Corrupt("the time limit is out of range"));
+            return Err(Corrupt("the saved command-time-limit setting is out of range"));
         }
         if is_legacy {
             // Skip the state of a scheduler that no longer exists.
@@ -230,7 +238,9 @@ impl Store {
                 part.clear();
                 has_next = has_next || read_part(input, part)?;
                 if is_legacy {
-                    *part = upgrade_part(part).ok_or(Corrupt("a legacy entry is invalid"))?;
+                    *part = upgrade_part(part).ok_or(Corrupt(
+                        "a key that was saved in an older format cannot be decoded",
+                    ))?;
                 }
             }
             if parts[0].is_empty() {
@@ -286,12 +296,17 @@ impl Store {
 
             if entry.version == 0 {
                 let piece = Piece::decode(entry).filter(|it| it.version <= self.modifications);
-                part.pieces.push(piece.ok_or(Corrupt("a piece of a collection is invalid"))?);
+                part.pieces.push(piece.ok_or(Corrupt(
+                    "part of a large collection (such as a hash or a set) cannot be decoded",
+                ))?);
                 continue;
             }
 
             if entry.is_packed && !packed::is_valid(entry.value) {
-                return Err(Corrupt("a packed collection is invalid"));
+                return Err(Corrupt(
+                    "the compact encoding of a small collection (such as a hash or a set) cannot \
+                     be decoded",
+                ));
             }
 
             let hash = self.table.hash(entry.key);
@@ -395,7 +410,7 @@ fn read_part(input: &mut dyn Read, part: &mut Vec<u8>) -> Result<bool, Checkpoin
         // allocation.
         let read = input.take(length).read_to_end(part).map_err(unreadable)?;
         if (read as u64) < length {
-            return Err(Corrupt("a frame is truncated"));
+            return Err(Corrupt("the data ends in the middle of a block of keys"));
         }
     }
     Ok(false)
@@ -409,7 +424,7 @@ fn read_varint(input: &mut dyn Read) -> Result<Option<u64>, CheckpointError> {
         if read_up_to(input, &mut byte)? == 0 {
             return match bytes.is_empty() {
                 true => Ok(None),
-                false => Err(Corrupt("a number is truncated")),
+                false => Err(Corrupt("the data ends in the middle of a number")),
             };
         }
 

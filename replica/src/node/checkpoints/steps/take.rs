@@ -122,9 +122,11 @@ impl Running<'_> {
     /// Handles the result of a task that asked a durable state machine for a snapshot at the
     /// applied slot.
     pub(crate) fn on_snapshot(&mut self, snapshot: io::Result<Box<dyn Snapshot>>) {
-        let preamble = self
-            .preamble(Contents::Files)
-            .ok_or_else(|| io::Error::other("the state machine is busy"));
+        let preamble = self.preamble(Contents::Files).ok_or_else(|| {
+            io::Error::other(
+                "cannot take a snapshot while the state machine is busy; try again later",
+            )
+        });
         let Parts { checkpoints, env, .. } = self.parts;
         let Some(storage) = checkpoints.storage_mut() else { return };
         storage.on_opening();

@@ -560,7 +560,10 @@ impl LocalSession {
     /// Called when the session table no longer has this session. Fails its commands and opens a new
     /// session.
     pub(crate) fn on_closed(&mut self, callers: &mut Callers) {
-        tracing::warn!("this replica's session was closed; opening a new one");
+        tracing::warn!(
+            "the cluster closed the session that this replica uses to deduplicate its requests; \
+             opening a new one"
+        );
         self.abandon(&Reason::SessionClosed, callers);
         let next = Self::new(next_id(self.id), self.owner, self.request_timeout);
         *self = Self { idle_ms: self.idle_ms, answered_at: self.answered_at, ..next };

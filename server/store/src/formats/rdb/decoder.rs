@@ -98,7 +98,11 @@ impl<R: Read> Decoder<R> {
     fn bytes(&mut self, length: u64) -> Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(length.min(1 << 12) as usize);
         self.input.by_ref().take(length).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 == length { Ok(bytes) } else { Err(Corrupt("it is truncated")) }
+        if bytes.len() as u64 == length {
+            Ok(bytes)
+        } else {
+            Err(Corrupt("the data ends in the middle of a record"))
+        }
     }
 
     pub(super) fn length(&mut self) -> Result<u64> {
@@ -112,7 +116,7 @@ impl<R: Read> Decoder<R> {
             0x40..0x80 => Ok(u16::from_be_bytes([first & 0x3f, self.byte()?]).into()),
             0x80 => Ok(u32::from_be_bytes(self.array()?).into()),
             0x81 => Ok(u64::from_be_bytes(self.array()?)),
-            _ => Err(Corrupt("a length is invalid")),
+            _ => Err(Corrupt("a length field has an unknown encoding")),
         }
     }
 
@@ -222,7 +226,7 @@ impl<R: Read> Decoder<R> {
                 3 => drop(self.array::<4>()?),
                 4 => drop(self.array::<8>()?),
                 5 => drop(self.string()?),
-                _ => return Err(Corrupt("module data is invalid")),
+                _ => return Err(Corrupt("data saved by a Redis module cannot be decoded")),
             }
         }
     }

@@ -111,7 +111,9 @@ pub enum Error {
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::UnexpectedEof => Self::Corrupt("it is truncated"),
+            io::ErrorKind::UnexpectedEof => {
+                Self::Corrupt("the data ends in the middle of a record")
+            }
             _ => Self::Io(error),
         }
     }
@@ -180,7 +182,7 @@ pub fn import(
     let mut decoder =
         Decoder { input, version: 0, work: u64::MAX, headroom: memory_max, bytes_max };
     decoder.version = version(&decoder.array::<HEADER_BYTES>()?)
-        .ok_or(Error::Corrupt("the header is missing"))?;
+        .ok_or(Error::Corrupt("it does not start with an RDB header"))?;
 
     let store = Store::with_hash_key(limits, hash_key);
     let mut imported =
@@ -339,7 +341,7 @@ pub(crate) fn load(payload: &[u8], limits: Limits, budget: &mut Budget) -> Resul
     let value = decoder.byte().and_then(|tag| decoder.value(tag));
     budget.work = decoder.work;
     budget.headroom.bytes = decoder.headroom;
-    value?.ok_or(Error::Corrupt("a collection is empty"))
+    value?.ok_or(Error::Corrupt("a key holds a collection without elements, which is not valid"))
 }
 
 /// The maximum string length in a file or payload. Clients could only read a longer string while
