@@ -48,18 +48,22 @@ pub enum OpenError {
     },
     /// The directory contains files that do not belong to a log.
     #[error(
-        "{} contains '{found}', which is not part of a quorate log; choose an empty directory, or \
-         check that the path is right",
-        directory.display()
+        "{} {}; check that the path is right",
+        directory.display(),
+        match found.as_str() {
+            "" => "does not contain a log".to_owned(),
+            _ => format!("contains '{found}', which is not part of a quorate log"),
+        }
     )]
     NotALog {
         /// The directory.
         directory: PathBuf,
-        /// The name of the first unexpected file.
+        /// The name of the first unexpected file. Empty if a log was expected, but there are no
+        /// files at all.
         found: String,
     },
     /// A new log was requested, but the directory already contains one.
-    #[error("{} already contains a log; use an empty directory", directory.display())]
+    #[error("{} already contains a log; choose another directory", directory.display())]
     Exists {
         /// The directory.
         directory: PathBuf,
@@ -81,7 +85,7 @@ pub enum OpenError {
     /// The log was created with a different storage backend.
     #[error(
         "the log in {} was created with the '{found}' storage backend and cannot be opened with \
-         '{asked}'; switch back to '{found}', or use an empty directory",
+         '{asked}'; switch back to '{found}'",
         directory.display()
     )]
     OtherMedium {
@@ -122,9 +126,10 @@ pub enum OpenError {
     /// Both copies of the superblock are corrupt, or the superblock is missing although segments
     /// exist.
     #[error(
-        "cannot open the log at {}: {what}. Without its superblock the log is unusable. Empty the \
-         directory, then either let the replica rejoin as a new member or, if you were restoring \
-         a backup, restore it again",
+        "{}: {what}. Without its superblock the log is unusable. Move the directory aside, but do \
+         not delete it, because it may hold the only copy of some writes. If you were restoring a \
+         backup, restore it again. Otherwise, wait until the other replicas have a quorum and \
+         accept writes, and only then start this replica with an empty directory and the same ID",
         path.display()
     )]
     SuperblockCorrupt {
@@ -136,8 +141,7 @@ pub enum OpenError {
     /// The file system cannot provide the durability that the storage backend promises.
     #[error(
         "{} is on {filesystem}, where fsync does not guarantee that data survives a power \
-         failure, as the '{asked}' storage backend requires; use a directory on a local disk, or \
-         accept weaker durability with the 'emulated' backend",
+         failure, as the '{asked}' storage backend requires; use a directory on a local disk",
         directory.display()
     )]
     WeakFileSystem {
@@ -151,8 +155,7 @@ pub enum OpenError {
     /// The directory is not on persistent memory with DAX.
     #[error(
         "cannot use the 'dax' storage backend in {}, which is on {filesystem} ({why}). 'dax' \
-         requires ext4 or xfs on persistent memory, mounted with -o dax; use such a directory, or \
-         switch to the 'file' backend",
+         requires ext4 or xfs on persistent memory, mounted with -o dax",
         directory.display()
     )]
     NotDax {
@@ -166,7 +169,7 @@ pub enum OpenError {
     /// The machine's boot ID is not available.
     #[error(
         "cannot read the boot ID from {} ({source}), which the 'emulated' storage backend needs \
-         to detect reboots; mount /proc, or switch to the 'file' backend",
+         to detect reboots; check that /proc is mounted",
         path.display()
     )]
     NoBoot {
@@ -242,7 +245,7 @@ pub enum LogError {
     },
     /// A different bootstrap record is already stored.
     #[error(
-        "this log already belongs to another cluster; check the data directory, or use an empty \
+        "this log already belongs to another cluster; check that the data directory is the right \
          one"
     )]
     OtherBootstrapRecord,

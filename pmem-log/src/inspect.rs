@@ -244,7 +244,7 @@ impl Reading {
         if !names.iter().any(|name| name == superblock::NAME) {
             // If the directory contains other parts of a log, this gives a more precise error.
             check_unused(medium, &names)?;
-            let found = names.first().map_or("no superblock", String::as_str).to_owned();
+            let found = names.first().cloned().unwrap_or_default();
             return Err(OpenError::NotALog { directory, found });
         }
 

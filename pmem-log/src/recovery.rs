@@ -103,7 +103,7 @@ pub(crate) fn read_contents(
     if !names.iter().any(|name| name == superblock::NAME) {
         // If the directory contains other parts of a log, this gives a more precise error.
         check_unused(medium, &names)?;
-        let found = names.first().map_or("no superblock", String::as_str).to_owned();
+        let found = names.first().cloned().unwrap_or_default();
         return Err(OpenError::NotALog { directory: medium.path(""), found });
     }
 
@@ -173,8 +173,8 @@ pub(crate) fn check_unused(medium: &Arc<dyn Medium>, names: &[String]) -> Result
     if names.iter().any(|name| is_checkpoint(name)) {
         return Err(OpenError::SuperblockCorrupt {
             path: medium.path(superblock::NAME),
-            what: "the directory has checkpoints but no superblock, which happens after an \
-                 interrupted restore",
+            what: "the directory has checkpoints but no superblock, for example because a \
+                 restore was interrupted",
         });
     }
 
@@ -651,9 +651,11 @@ impl<'a> Gather<'a> {
             // its contents.
             Lost::Nothing => {
                 return tracing::warn!(
-                    ?corruption,
-                    "found corruption in the log, but no data was lost. Check the disk"
-                );
+                                   file = %corruption.file.display(),
+                offset = corruption.offset,
+                what = %corruption.what,
+                "found corruption in the log, but no data was lost. Check the disk"
+                               );
             }
         }
 

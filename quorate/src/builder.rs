@@ -435,7 +435,7 @@ impl Builder {
         {
             let message = format!(
                 "`member_data` is set for replica {node}, which is not among the members: add it \
-                 as a member, or remove its data"
+                 as a member, or remove that `member_data` call"
             );
             return Err(StartError::option("member_data", message));
         }
@@ -732,10 +732,7 @@ pub(crate) fn resolve(
 ) -> Result<std::net::SocketAddr, StartError> {
     quorate_transport_tcp::listen_addresses(address).map(|addresses| addresses[0]).map_err(
         |error| {
-            StartError::option(
-                option,
-                format!("the address '{address}' is invalid ({error}): expected HOST:PORT"),
-            )
+            StartError::option(option, format!("cannot resolve '{address}' as HOST:PORT: {error}"))
         },
     )
 }

@@ -30,6 +30,8 @@ use quorate::status::RoleName;
 use quorate::{Bytes, BytesMut, Handle};
 use quorate_cli::admin;
 use quorate_cli::arguments::BackupArgs;
+use quorate_cli::output::escape;
+use quorate_cli::output::quantity;
 use quorate_cli::point_in_time::{format_time, now_ms};
 use quorate_machine::KvMachine;
 use quorate_resp::files;
@@ -152,8 +154,8 @@ impl std::fmt::Display for Summary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{} keys as of {}, {} MB, all writes up to slot {} of cluster {:016x}",
-            self.keys,
+            "{} as of {}, {} MB, all writes up to slot {} of cluster {:016x}",
+            quantity(self.keys, "key", "keys"),
             format_time(self.source.time_ms),
             megabytes(self.bytes),
             self.source.slot,
@@ -343,9 +345,11 @@ fn fetch_from_any<'a>(
                 tracing::warn!("{error:#}; trying the next replica");
             }
             Err(error) if number > 1 => {
-                let advice = "no replica could provide a backup; run `quorate status` to see why. If a \
-                     majority is down, use `quorate replay DIR --export FILE` instead";
-                return Err(error.context(advice));
+                bail!(
+                    "no replica could provide a backup. The last error was: {error:#}. Run \
+                     `quorate status` to see why. If a majority is down, use \
+                     `quorate replay DIR --export FILE` instead"
+                );
             }
             Err(error) => return Err(error),
         }
@@ -399,7 +403,7 @@ impl<R: BufRead> Blocks<R> {
                     false => continue,
                 }
             };
-            let unexpected = || io::Error::other(text.trim_start_matches("-ERR ").to_owned());
+            let unexpected = || io::Error::other(escape(text.trim_start_matches("-ERR ")));
             let number = text[kind.len_utf8()..].parse().map_err(|_| unexpected())?;
             match kind {
                 ':' => self.progress.set_total(number),
@@ -475,6 +479,7 @@ mod tests {
         assert_eq!(read(":0\r\n:7\r\n$4\r\none,\r\n$3\r\ntwo\r\n"), Ok("one,two".into()));
         assert_eq!(read(":0\r\n-ERR rejected: no leader\r\n"), Err("rejected: no leader".into()));
         assert_eq!(read("$4\r\none,\r\n-ERR gone\r\n"), Err("gone".into()));
+        assert_eq!(read("-ERR \x1b[8m\r\n"), Err(r"\u{1b}[8m".into()));
         assert!(read("$4\r\non").is_err());
     }
 }

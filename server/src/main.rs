@@ -76,7 +76,10 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
             let config = Config::read(file)?;
             serve::check_files(&config)?;
             permissions::check_service_can_read(file, &config)?;
-            logging::print(&format!("{} is valid", file.display()));
+            logging::print(&format!(
+                "{} is valid (the ports and the data directory were not tested)",
+                file.display()
+            ));
             Ok(ExitCode::SUCCESS)
         }
         Command::Init(args) => init::run(args),

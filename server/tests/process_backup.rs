@@ -119,6 +119,8 @@ fn incomplete_backup_is_rejected_and_leaves_nothing() {
     let directory = root.join("new").join("cluster");
     let printed = ran(&["restore", &text(&cut), "--dir", &text(&directory)], 2);
     assert!(printed.contains("the backup is incomplete"), "{printed}");
+    let printed = ran(&["restore", &text(root), "--dir", &text(&directory)], 2);
+    assert!(printed.contains(&format!("cannot read {}: Is a directory", text(root))), "{printed}");
     assert!(!root.join("new").exists(), "it was created for the restore");
 
     ran(&["restore", &text(&file), "--dir", &text(&directory)], 0);
@@ -156,10 +158,7 @@ fn backup_skips_a_stopped_replica_and_records_only_a_stored_backup() {
     let pipeline = r#""$0" backup --config "$1" - | "$0" restore - --dir "$2""#;
     let output = Command::new("sh").args(["-c", pipeline, QUORATE, &config, &directory]).output();
     let output = output.expect("a shell");
-    assert!(
-        String::from_utf8_lossy(&output.stdout).contains("restored 1 keys as of"),
-        "{output:?}"
-    );
+    assert!(String::from_utf8_lossy(&output.stdout).contains("restored 1 key as of"), "{output:?}");
 }
 
 // Rule N8.
@@ -230,7 +229,7 @@ fn rdb_file_becomes_a_new_cluster_unless_it_is_corrupt() {
     // Two machines import the file, and the third starts empty.
     fs::write(&path, file).unwrap();
     for printed in configs.iter().map(|config| restore(config, 0)) {
-        for part in ["imported 5 keys", "1 keys are HyperLogLogs", "1 keys look like geo indexes"] {
+        for part in ["imported 5 keys", "1 key is a HyperLogLog", "1 key looks like a geo index"] {
             assert!(printed.contains(part), "{printed}");
         }
     }

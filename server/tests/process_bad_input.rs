@@ -104,10 +104,7 @@ fn port_in_use_is_reported() {
     let taken = TcpListener::bind(&address).expect("the port is free");
     let printed = single.start_error(&single.text());
     assert!(printed.contains(&format!("cannot listen for clients on {address}")), "{printed}");
-    assert!(
-        printed.contains("choose another") && printed.contains("stop the process that is using it"),
-        "{printed}"
-    );
+    assert!(printed.trim_end().ends_with("stop the process that is using it"), "{printed}");
     drop(taken);
     let address = single.ports.peer(1);
     let _taken = TcpListener::bind(&address).expect("the port is free");
@@ -131,6 +128,7 @@ fn unusable_data_directory_is_reported() {
     fs::write(single.data().join("holiday.jpg"), [7; 4096]).expect("a file");
     let printed = single.start_error(&single.text());
     assert!(printed.contains(&*single.data().to_string_lossy()), "{printed}");
+    assert!(printed.contains("Move the directory aside, but do not delete it"), "{printed}");
     let notes = fs::read_to_string(&precious).expect("the file is still there");
     assert_eq!(notes, "my precious notes", "a foreign file was overwritten");
     println!("foreign directory: {printed}");

@@ -51,7 +51,18 @@ fn init_names_the_members_that_it_lacks() {
     cluster.restart(1);
     cluster.wait("its status", || cluster.report(1));
     let (code, printed) = init(&cluster.address(1), "0");
-    assert_eq!((code, printed.contains("replica 2, 3")), (Some(2), true), "{printed}");
+    assert_eq!((code, printed.contains("replicas 2, 3")), (Some(2), true), "{printed}");
+
+    // A replica with the wrong secret is running, so both commands must show the link's error.
+    cluster.write_secret(&["the secret of some other cluster"]);
+    cluster.restart(3);
+    let addresses = cluster.addresses().join(",");
+    cluster.wait("the link's error in the status", || {
+        let printed = quorate(&["status", &addresses]).stdout;
+        String::from_utf8_lossy(&printed).contains("secret").then_some(())
+    });
+    let (_, printed) = init(&addresses, "0");
+    assert!(printed.contains("secret"), "{printed}");
 }
 
 #[test]

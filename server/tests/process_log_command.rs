@@ -138,7 +138,7 @@ fn torn_tail_and_corruption_are_distinguished() {
     assert!(printed.contains("is corrupt, not an incomplete write"), "{printed}");
     let (output, printed) = log("verify", &directory);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("CORRUPT") && printed.contains("slots 4 to 4"), "{printed}");
+    assert!(printed.contains("CORRUPT") && printed.contains(", slot 4: "), "{printed}");
     let (output, printed) = log("export", &directory);
     assert_eq!(output.status.code(), Some(1), "{printed}");
     let corruption =

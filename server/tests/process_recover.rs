@@ -197,7 +197,7 @@ fn status_names_the_survivor_and_recover_refuses_a_replacement_disk() {
     }
     cluster.spawn_all();
     let problem = || Some(cluster.report(3)?.problem?.to_string());
-    let unfinished = "the recovery is not finished: the cluster has 1 voter(s), and the configuration file also lists replica 1, 2";
+    let unfinished = "the recovery is not finished: the cluster has 1 voter(s), and the configuration file also lists replicas 1, 2";
     cluster.wait("the report", || problem().filter(|text| text.contains(unfinished)));
     let printed = ran(&["status", "--addr", &cluster.address(3), "--require", "safe-to-stop"], 1);
     assert_eq!(printed.matches(unfinished).count(), 1, "{printed}");

@@ -319,7 +319,7 @@ fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
     }
     let config = cluster.replica(1).file.to_string_lossy().into_owned();
     let restored = replayed(&["restore", &file, "--config", &config]);
-    let count_and_date = printed.lines().find(|line| line.contains("keys as of")).expect("a count");
+    let count_and_date = printed.lines().find(|line| line.contains(" as of ")).expect("a count");
     assert!(restored.contains(count_and_date.split(',').next().expect("a part")), "{restored}");
     cluster.start_all();
     cluster.init();

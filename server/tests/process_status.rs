@@ -50,6 +50,16 @@ fn healthy_cluster_has_one_leader_in_the_table_and_exit_code_zero() {
         assert_eq!(report["verdict"]["safe_to_stop"], true);
     }
 
+    // Membership commands point out an address that cannot be what the operator meant.
+    let (peer, client) = (cluster.ports.peer(2), cluster.address(2));
+    assert!(cluster.member(&["add", "2", &peer, &client]).status.success());
+    for (arguments, expected) in
+        [(["add", "2", "127.0.0.1:9"], "member move"), (["move", "2", &client], "client address")]
+    {
+        let error = String::from_utf8(cluster.member(&arguments).stderr).expect("text");
+        assert!(error.contains(expected), "{error}");
+    }
+
     // This command may reach the followers only.
     let mut reports: Vec<Status> = cluster.reports().into_iter().flatten().collect();
     reports.retain(|report| report.role != RoleName::Leader);
@@ -68,7 +78,7 @@ fn killed_replica_is_reported_and_the_others_continue() {
     let problem = format!("! {} is unreachable", cluster.address(victim));
     assert!(printed.contains(&problem), "{printed}");
     assert!(printed.contains("The other replicas continue without it"), "{printed}");
-    assert!(printed.contains("Restart it with its existing data directory"), "{printed}");
+    assert!(printed.contains("restart it with its existing data directory"), "{printed}");
     assert!(!printed.contains("NO LEADER"), "{printed}");
     let (reports, code) = json(&cluster);
     assert_eq!(code, Some(1));
@@ -196,9 +206,9 @@ fn quorum_loss_is_reported_with_the_number_of_missing_replicas() {
     let output = cluster.wait("the report", || Some(cluster.status(false)).filter(is_leaderless));
     let printed = text(&output);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("NO LEADER: 1 of 3 replicas are up"), "{printed}");
-    assert!(printed.contains("2 are needed"), "{printed}");
-    assert!(printed.contains("Start the missing replicas with their existing data"), "{printed}");
+    assert!(printed.contains("NO LEADER: 1 of 3 replicas answered"), "{printed}");
+    assert!(printed.contains("a quorum is 2"), "{printed}");
+    assert!(printed.contains("back with their existing data"), "{printed}");
     assert!(!printed.contains("The other replicas continue"), "{printed}");
 
     // The survivor knows the members, and their addresses although no change has replicated them.
@@ -223,6 +233,7 @@ fn a_write_from_before_a_majority_hung_is_no_evidence() {
 
     let printed = text(&cluster.status(false));
     assert!(printed.contains("is unreachable (timed out waiting for a reply)"), "{printed}");
+    assert!(printed.contains("check whether it is hung"), "{printed}");
     assert!(!printed.contains("The other replicas continue"), "{printed}");
 }
 
@@ -233,7 +244,8 @@ fn unreachable_replicas_and_missing_addresses_are_different_errors() {
     let output = quorate(&["status", "--addr", &addresses]);
     let printed = text(&output);
     assert_eq!(output.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("NO LEADER: 0 of 3"), "{printed}");
+    assert!(printed.contains("the cluster's state is unknown"), "{printed}");
+    assert!(!printed.contains("NO LEADER") && !printed.contains("recover"), "{printed}");
     let root = process::Directory::new("status-nowhere");
     let directory = root.path().to_string_lossy();
     let output = quorate(&["status", "--dir", &directory]);
@@ -294,7 +306,10 @@ fn a_server_problem_keeps_its_kind_and_its_hint_in_json() {
         .wait("a safe restart", || (require(&cluster, "safe-to-stop").0 == Some(0)).then_some(()));
     let (code, printed) = require(&cluster, "healthy");
     assert_eq!(code, Some(1), "{printed}");
-    assert!(printed.contains("! replicas 1, 2, 3: the data set has reached"), "{printed}");
+    assert!(
+        printed.contains("! replicas 1, 2, 3 each report: the data set has reached"),
+        "{printed}"
+    );
     assert!(!printed.contains("serves reads and writes"), "{printed}");
     assert!(json(&cluster).0.iter().all(|replica| replica["verdict"]["accepts_writes"] == false));
 }

@@ -172,11 +172,7 @@ fn administrative_commands_use_tls() {
     cluster.wait("an open port", || TcpStream::connect(cluster.address(3)).ok());
     cluster.pause(3);
     let output = certificates.quorate(&["init", "--addr", &cluster.address(3), "--timeout", "0"]);
-    assert!(
-        text(&output).contains("timed out before the cluster could be created"),
-        "{}",
-        text(&output)
-    );
+    assert!(text(&output).contains("timed out (see --timeout)"), "{}", text(&output));
     cluster.resume(3);
 
     let output = certificates.quorate(&["init", "--addr", &addresses]);

@@ -34,6 +34,9 @@ fn administration_needs_a_login() {
     assert!(text.contains("set QUORATE_AUTH=USER:PASSWORD"), "{text}");
     let (_, text) = run(Some("ops:wrong"), &["status"]);
     assert!(text.contains("refused the login"), "{text}");
+    wait("the client's address in the log", PATIENCE, || {
+        cluster.logs().contains("a minute) peer=127.").then_some(())
+    });
     let (code, text) = run(Some("app:word"), &["transfer"]);
     assert!(code != Some(0) && text.contains("NOPERM"), "{text}");
     let (code, text) = run(Some("ops:key"), &["transfer"]);

@@ -51,7 +51,8 @@ pub(crate) enum LinkError {
     NoCertificate,
     #[error(
         "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x} without \
-         this replica's data: start this replica with an empty directory, then add it as a member"
+         this replica's data: move this replica's directory aside, start it with an empty one, \
+         then add it as a member"
     )]
     RecoveredCluster { theirs: u64, ours: u64 },
     #[error(
@@ -87,11 +88,12 @@ pub(crate) enum LinkError {
     Timeout { address: String },
     #[error("cannot connect to {address}: {error}")]
     Connect { address: String, error: io::Error },
-    #[error("connection lost during the handshake: {0}")]
+    #[error("connection lost during the handshake: {}", explain(.0))]
     Lost(io::Error),
     #[error(
-        "the peer closed the connection during the handshake; see its log for the reason. If it \
-         runs a pre-release build, take a backup there and restore it with this version"
+        "the peer closed the connection during the handshake. Check that both replicas or neither \
+         use TLS, that they have the same secret, and that their versions are compatible. The \
+         peer's log has the reason"
     )]
     Closed,
     #[error(
@@ -108,4 +110,29 @@ pub(crate) enum LinkError {
     Hello(#[from] crate::wire::HelloError),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+/// Describes an I/O error. When rustls receives plaintext, it only reports `InvalidContentType`.
+fn explain(error: &io::Error) -> String {
+    #[cfg(feature = "tls")]
+    if let Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) =
+        error.get_ref().and_then(|cause| cause.downcast_ref())
+    {
+        return "the other end sent data that is not TLS. If it is a replica, enable TLS on both \
+                replicas or on neither"
+            .into();
+    }
+    error.to_string()
+}
+
+#[cfg(all(test, feature = "tls"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_on_a_tls_connection_is_explained() {
+        let cause = rustls::Error::from(rustls::InvalidMessage::InvalidContentType);
+        let error = LinkError::Lost(io::Error::new(io::ErrorKind::InvalidData, cause));
+        assert!(error.to_string().contains("not TLS"), "{error}");
+    }
 }

@@ -135,14 +135,16 @@ impl<W: Write> BlockSink<W> {
 
 fn read_header(input: &mut impl Read, block: &mut Vec<u8>) -> io::Result<BlockHeader> {
     block.clear();
-    fill(input, block, HEADER_BYTES)?;
-    if !block.starts_with(&BLOCK_MAGIC) {
+    let filled = fill(input, block, HEADER_BYTES);
+    // Check the magic first, so that a short file of another kind isn't reported as incomplete.
+    if block.iter().zip(&BLOCK_MAGIC).any(|(found, expected)| found != expected) {
         return Err(invalid(
             "the file is not a backup, or it is corrupt. Check the path, and decompress or \
              decrypt the file first if necessary"
                 .into(),
         ));
     }
+    filled?;
     BlockHeader::decode(block).or_else(|| legacy::decode_header(block)).ok_or_else(|| {
         invalid(
             "the backup is corrupt, or was written by a newer release. Try the release that wrote \
@@ -229,5 +231,6 @@ mod tests {
         }
         assert!(error(&[&blocks[..], b"x"].concat()).contains("after its last block"));
         assert!(error(&[b'x'; 100]).contains("not a backup"));
+        assert!(error(b"hi").contains("not a backup"));
     }
 }

@@ -36,7 +36,7 @@ impl Directory {
     /// Opens and locks the directory, and creates it if it is missing.
     pub(super) fn open(path: &Path, kind: MediumKind) -> Result<Self, OpenError> {
         let created = DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(path);
-        created.map_err(|source| io_error("make", path, source))?;
+        created.map_err(|source| io_error("create the directory", path, source))?;
         let handle = File::open(path).map_err(|source| io_error("open", path, source))?;
         if kind == MediumKind::File
             && let Some(filesystem) = weak_file_system(&handle)

@@ -152,7 +152,8 @@ impl StoredPosition {
         let Some((ballot, mut image)) = checked.and_then(<[u8]>::split_first_chunk) else {
             return Err(malformed(
                 "the stored position is corrupt: it does not match the bytes that were passed to \
-                 `commit`",
+                 `commit`. Check that the state machine returns those bytes unchanged, and check \
+                 its storage for corruption",
             ));
         };
         let ballot = Ballot::unpack(u64::from_le_bytes(*ballot));

@@ -59,7 +59,7 @@ pub enum Reason {
     /// The replica did not join a cluster before the request timed out.
     #[error(
         "this replica has not joined a cluster yet; wait for it to join, or initialize a cluster \
-         if none exists yet"
+         if you are setting up a new one"
     )]
     NoCluster,
     /// [`crate::Handle::init`] timed out. The string says what it was waiting for.
@@ -67,8 +67,8 @@ pub enum Reason {
     NotInitialized(String),
     /// No leader was known before the request timed out.
     #[error(
-        "no leader is known because fewer than a majority of the replicas can reach each other; \
-         check that they are running and connected"
+        "no leader is known to this replica; check that a majority of the voters are running, \
+         connected to it and able to vote"
     )]
     NoLeader,
     /// This replica knows a leader, but cannot commit writes. See [`crate::Availability`].
@@ -117,8 +117,9 @@ pub enum Reason {
     EpochEnded,
     /// The requested slots have been trimmed from this replica's log.
     #[error(
-        "this replica's log has been trimmed and now starts at slot {first}; try another replica, \
-         or retain the log for longer"
+        "this replica's log has been trimmed and now starts at slot {first}; try another replica. \
+         To keep more of the log in future, raise `history` and `history_bytes` in the replica's \
+         options, or call `Handle::retain_log`"
     )]
     Trimmed {
         /// The first slot that can be read.

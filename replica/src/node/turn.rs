@@ -438,7 +438,7 @@ impl Parts {
                     "this replica is unavailable because it cannot commit writes; see its status \
                      for the cause"
                 );
-            } else if before == Availability::Unavailable {
+            } else if before == Availability::Unavailable && availability == Availability::Serving {
                 tracing::info!("this replica is accepting requests again");
             }
         }

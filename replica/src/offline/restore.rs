@@ -44,8 +44,8 @@ pub(crate) const NO_CLUSTER: u64 = 0;
 #[non_exhaustive]
 pub enum RestoreError {
     /// The backup is corrupt, incomplete or unreadable, or is not a backup at all.
-    #[error("cannot restore this backup: {0}")]
-    Backup(#[source] io::Error),
+    #[error(transparent)]
+    Backup(io::Error),
     /// A directory cannot be used for a new log.
     #[error(transparent)]
     Open(#[from] OpenError),

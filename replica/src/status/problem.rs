@@ -68,8 +68,8 @@ pub enum Problem {
     #[error(
         "the host rebooted, and the log's storage backend does not survive a reboot. The newest \
          records may be missing, so this replica cannot vote. If the other replicas still accept \
-         writes, restart this one with an empty data directory. Otherwise keep the directory and \
-         recover the cluster. The `file` and `dax` backends survive reboots"
+         writes, move this replica's data directory aside and restart it. Otherwise keep the \
+         directory and recover the cluster. The `file` and `dax` backends survive reboots"
     )]
     LogLostByReboot,
     #[error(
@@ -136,9 +136,10 @@ pub enum Problem {
     CheckpointFailed { cause: String },
 
     #[error(
-        "this replica has not joined a cluster yet{}. It joins automatically once an existing \
-         member connects to it, but a new member must be added to the cluster first. Initialize a \
-         cluster only if none exists yet",
+        "this replica has not joined a cluster yet{}. If it has lost its data, start the other \
+         members and do not initialize a cluster, because it rejoins once they connect to it. If \
+         it is a new member, add it to the cluster. Initialize a cluster only if you are setting \
+         up a new one",
         no_contact(.missing)
     )]
     NoCluster { missing: Vec<NodeId> },
@@ -151,13 +152,13 @@ pub enum Problem {
     #[error(
         "this data directory was restored from a backup, but the other replicas already form a \
          cluster that was not created from that backup. To use the backup, stop all of those \
-         replicas and empty all of their directories before you start any of them again. To join \
-         their cluster instead, empty this directory"
+         replicas and move all of their directories aside before you start any of them again. To \
+         join their cluster instead, stop this replica and move its directory aside"
     )]
     BackupNotUsed,
     #[error(
         "replicas {one} and {other} were restored from different backups (this replica has {}). \
-         Stop each replica that has the wrong backup, and empty its data directory",
+         Stop each replica that has the wrong backup, and move its data directory aside",
         .own.map_or("none".into(), |slot| format!("the backup that ends at slot {slot}"))
     )]
     BackupsDiffer { one: NodeId, other: NodeId, own: Option<Slot> },
@@ -178,8 +179,8 @@ pub enum Problem {
     RolledBack { node: NodeId, peer: NodeId, slot: Slot },
 
     #[error(
-        "no leader: fewer than a majority of the replicas can reach each other. Start any \
-         replicas that are down, and check the network between them"
+        "no leader: this replica is not in contact with a leader. Check that a majority of the \
+         voters are running, connected to it and able to vote"
     )]
     NoLeader,
     #[error(
@@ -251,13 +252,14 @@ impl Problem {
 }
 
 const REBUILD: &str = "Keep a copy of its data directory for analysis, then rebuild it from a peer";
-const REPLACE: &str = "Restart it with an empty data directory, then re-add it as a member";
+const REPLACE: &str = "Move its data directory aside, restart it, and re-add it as a member";
 
 fn no_contact(missing: &[NodeId]) -> String {
     let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
-    match missing.is_empty() {
-        true => String::new(),
-        false => format!(" and cannot reach replica {}", missing.join(", ")),
+    match &missing[..] {
+        [] => String::new(),
+        [node] => format!(" and cannot reach replica {node}"),
+        nodes => format!(" and cannot reach replicas {}", nodes.join(", ")),
     }
 }
 

@@ -60,8 +60,9 @@ pub enum Command {
     /// Initialize a new cluster. Run this once, after starting all replicas.
     ///
     /// Every member must be running, with a data directory that is empty or restored from a backup.
-    /// If the cluster already exists, nothing changes. Never run this on every startup: a replica
-    /// that has lost its disk rejoins the existing cluster automatically.
+    /// If the cluster already exists, nothing changes. Never run this on every startup, or for a
+    /// replica that has lost its disk. That replica catches up from the other members, and votes
+    /// again after `quorate member replace ID ID`.
     ///
     /// Exits with code 0 once the cluster exists and every voter is up and has the data, with 1 if
     /// the cluster exists but is not healthy yet, and with 2 if there is still no cluster.
@@ -170,10 +171,10 @@ pub struct ClusterArgs {
     #[arg(long, default_value_t = Manifest::BASE_PORT, value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(1..=65_000))]
     pub base_port: u16,
-    /// Storage backend, which determines what an acknowledged write survives: `file` (power
-    /// failure), `dax` (power failure; needs persistent memory), `emulated` (a crash of all
-    /// processes) or `memory` (nothing) [default: `file`, or the existing cluster's setting].
-    #[arg(long, value_name = "MEDIUM")]
+    /// What an acknowledged write survives: `file` (power failure), `dax` (power failure; needs
+    /// persistent memory), `emulated` (a crash of all processes) or `memory` (the loss of a
+    /// minority of the processes) [default: `file`, or the existing cluster's setting].
+    #[arg(long, value_name = "DURABILITY")]
     pub durability: Option<quorate::options::MediumKind>,
     /// Transport between replicas.
     #[arg(long, value_enum, default_value_t)]
@@ -250,10 +251,11 @@ pub struct ServeArgs {
 /// `quorate config`
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Validate a configuration file the way `quorate serve` does, without starting a replica.
+    /// Validate a configuration file without starting a replica.
     ///
     /// This also tests the certificates with a TLS handshake and checks who can read the private
-    /// keys.
+    /// keys. It does not open any ports or try to use the data directory. To test the directory,
+    /// run `quorate doctor --config FILE`.
     ///
     /// Exits with code 0 if the file is valid, and with 2 if it is not.
     Check {
@@ -285,6 +287,11 @@ impl ClusterAddressArgs {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.addr.is_empty() && self.config.is_none() && self.dir.is_none()
+    }
+
+    /// Like [`Self::addresses`], but prefers the `positional` addresses if there are any.
+    pub(crate) fn addresses_or(&self, positional: &[String]) -> Result<Vec<String>> {
+        if positional.is_empty() { self.addresses() } else { Ok(positional.to_vec()) }
     }
 
     /// The client addresses of the cluster's replicas.
@@ -349,6 +356,10 @@ pub struct InitArgs {
 /// `quorate status`
 #[derive(Debug, Args)]
 pub struct StatusArgs {
+    /// Shorthand for --addr.
+    #[arg(value_name = "HOST:PORT", value_delimiter = ',',
+          conflicts_with_all = ["addr", "config", "dir"])]
+    pub replicas: Vec<String>,
     /// Print a JSON array with the status of each replica.
     #[arg(long)]
     pub json: bool,
@@ -377,6 +388,10 @@ pub enum Requirement {
 /// `quorate top`
 #[derive(Debug, Args)]
 pub struct TopArgs {
+    /// Shorthand for --addr.
+    #[arg(value_name = "HOST:PORT", value_delimiter = ',',
+          conflicts_with_all = ["addr", "config", "dir"])]
+    pub replicas: Vec<String>,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
@@ -386,7 +401,7 @@ pub struct TopArgs {
 #[derive(Debug, Args)]
 pub struct TransferArgs {
     /// ID of the new leader [default: the most suitable follower].
-    #[arg(long, value_name = "NODE")]
+    #[arg(long, value_name = "ID")]
     pub to: Option<u16>,
     /// Give up after N seconds. It is safe to run the command again.
     #[arg(long, value_name = "N", default_value_t = 30)]
@@ -468,6 +483,7 @@ pub enum MemberCommand {
     /// Add a replica as a learner (non-voting) and wait until it has caught up.
     Add {
         /// Replica ID.
+        #[arg(value_name = "ID")]
         node: u16,
         /// Peer address, HOST:PORT.
         peer: String,
@@ -480,6 +496,7 @@ pub enum MemberCommand {
     /// Promote a learner to a voter.
     Promote {
         /// Replica ID.
+        #[arg(value_name = "ID")]
         node: u16,
         /// The cluster.
         #[command(flatten)]
@@ -488,7 +505,7 @@ pub enum MemberCommand {
     /// Remove members one at a time, and wait until it is safe to stop them.
     Remove {
         /// Replica IDs.
-        #[arg(required = true, value_name = "NODE")]
+        #[arg(required = true, value_name = "ID")]
         nodes: Vec<u16>,
         /// The cluster.
         #[command(flatten)]
@@ -529,6 +546,7 @@ pub enum MemberCommand {
     /// Change the addresses of a member.
     Move {
         /// Replica ID.
+        #[arg(value_name = "ID")]
         node: u16,
         /// New peer address, HOST:PORT.
         peer: String,
@@ -600,7 +618,7 @@ pub enum LogCommand {
 /// `quorate log skip`
 #[derive(Debug, Args)]
 pub struct SkipArgs {
-    /// Log directory of a replica.
+    /// Data directory of a replica.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
     /// Slot to skip, as reported in the replica's status.
@@ -611,10 +629,10 @@ pub struct SkipArgs {
     pub accept_loss: bool,
 }
 
-/// A log directory.
+/// A replica's data directory.
 #[derive(Debug, Args)]
 pub struct LogArgs {
-    /// Log directory of a replica.
+    /// Data directory of a replica.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
 }
@@ -622,7 +640,7 @@ pub struct LogArgs {
 /// `quorate log inspect`
 #[derive(Debug, Args)]
 pub struct InspectArgs {
-    /// Log directory of a replica.
+    /// Data directory of a replica.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
     /// List only these commands (comma separated), with the positions to pass to
@@ -634,7 +652,7 @@ pub struct InspectArgs {
 /// `quorate replay`
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
-    /// Log directory of a replica, including its checkpoints.
+    /// Data directory of a replica, including its checkpoints.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
     /// Last slot to apply, or a timestamp with a time zone, such as 2027-01-31T14:05:00Z [default:

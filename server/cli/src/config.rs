@@ -522,6 +522,7 @@ impl Config {
                  add a [[member]] table for this replica"
             );
         }
+        network::check_addresses(self)?;
         check_transport(self.replica.transport).context("replica.transport")?;
         check_followers(self).context("unstable.followers")?;
         if let Some(core) = self.replica.dedicated_core.filter(|core| cpu_number(*core).is_none()) {

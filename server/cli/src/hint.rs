@@ -41,7 +41,8 @@ impl Hint for Problem {
             }
             Self::StateMachineFailed { .. } => "To skip the slot, see `quorate log skip --help`",
             Self::NoCluster { .. } => {
-                "Run `quorate init` to create a cluster, or `quorate member add` to join one"
+                "Use `quorate member add` for a new member, and `quorate init` only for a new \
+                 cluster"
             }
             Self::NotMember => "Run `quorate member add`",
             Self::VoteLost { node } | Self::RolledBack { node, .. } => {
@@ -93,23 +94,31 @@ fn rdma_hint(cause: &(dyn Error + 'static)) -> Option<String> {
 
 impl Hint for OpenError {
     fn hint(&self) -> Option<String> {
-        let medium = match self {
+        let hint = match self {
             Self::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
-                let hint = "The data directory and its files must belong to the user that runs the \
-                     replica. If you restored it as root, fix the owner with `chown -R`";
-                return Some(hint.into());
+                "The data directory and its files must belong to the user that runs the \
+                 replica. If you restored it as root, fix the owner with `chown -R`"
             }
             Self::NotALog { directory, .. } if directory.join("log/superblock").exists() => {
                 return Some(format!("Did you mean {}?", directory.join("log").display()));
             }
-            Self::WeakFileSystem { .. } => "emulated",
-            Self::NotDax { .. } | Self::NoBoot { .. } => "file",
+            Self::SuperblockCorrupt { .. } => {
+                "After the replica has rejoined, run `quorate member replace ID ID` so \
+                 that it can vote again. If the others cannot form a quorum, see \
+                 `quorate recover --help`"
+            }
+            Self::WeakFileSystem { .. } => {
+                "If you accept that a reboot can lose writes, set durability = \
+                 \"emulated\" under [replica], or run `quorate cluster --durability emulated`"
+            }
+            Self::OtherMedium { .. } => "The setting is `durability` under [replica]",
+            Self::NotDax { .. } | Self::NoBoot { .. } => {
+                "To switch to the `file` storage backend, set durability = \"file\" under \
+                 [replica], or run `quorate cluster --durability file`"
+            }
             _ => return None,
         };
-        Some(format!(
-            "To switch to the `{medium}` storage backend, set durability = \"{medium}\" under \
-             [replica], or run `quorate cluster --durability {medium}`"
-        ))
+        Some(hint.into())
     }
 }
 

@@ -124,7 +124,8 @@ pub fn start(filter: &str, format: LogFormat) -> Result<()> {
 
 /// Prints a line to standard error, after all queued log lines.
 pub fn print(line: &str) {
-    let line = format!("{line}\n");
+    // An error may quote a remote process.
+    let line: String = line.split('\n').map(|part| crate::output::escape(part) + "\n").collect();
     // Either output may be closed.
     let _ = match QUEUE.get() {
         Some(queue) => queue.clone().write_all(line.as_bytes()),

@@ -12,6 +12,20 @@ pub fn print(mut output: impl Write, text: Arguments<'_>) {
     let _ = output.write_fmt(text).and_then(|()| output.flush());
 }
 
+/// Escapes control characters, so that text from a remote process cannot move the cursor, hide
+/// output or forge a line when we print it.
+#[must_use]
+pub fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character.is_control() {
+            true => escaped.extend(character.escape_default()),
+            false => escaped.push(character),
+        }
+    }
+    escaped
+}
+
 /// Like [`std::print`], but never panics.
 #[macro_export]
 macro_rules! print {
@@ -40,4 +54,10 @@ macro_rules! eprintln {
             format_args!("{}\n", format_args!($($text)*)),
         )
     };
+}
+
+/// Formats a count with its noun, such as "1 key" or "2 keys".
+pub fn quantity(count: impl std::fmt::Display, singular: &str, plural: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {}", if count == "1" { singular } else { plural })
 }

@@ -67,7 +67,7 @@ pub enum ServerProblem {
     PeerHandshakeFails { peer: NodeId, error: String },
     #[error(
         "the data set has reached its memory limit ({bytes} bytes), so commands that add data \
-         fail: delete data, or raise the limit"
+         fail"
     )]
     MemoryFull { bytes: u64 },
     #[error(
@@ -94,7 +94,8 @@ pub enum ServerProblem {
     UsersDiffer { peer: NodeId },
     #[error(
         "the recovery is not finished: the cluster has {voters} voter(s), and the configuration \
-         file also lists replica {}, which cannot vote yet",
+         file also lists replica{} {}, which cannot vote yet",
+        if .missing.len() == 1 { "" } else { "s" },
         .missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     RecoveryUnfinished { voters: usize, missing: Vec<NodeId> },
@@ -177,8 +178,10 @@ impl Hint for ServerProblem {
             Self::CertificateExpires { .. } => {
                 "If `quorate setup` created the certificate, run `quorate setup --renew`"
             }
-            Self::MemoryFull { .. } => "Use `CONFIG SET maxmemory` to change the limit",
-            Self::MaxmemoryTooHigh { .. } => "Use `CONFIG SET maxmemory` to change the limit",
+            Self::MemoryFull { .. } => {
+                "Delete data, or raise the limit with `CONFIG SET maxmemory`"
+            }
+            Self::MaxmemoryTooHigh { .. } => "The limit is set with `CONFIG SET maxmemory`",
             Self::MaxmemoryDiffers { file, .. } => {
                 return Some(format!("Run `CONFIG SET maxmemory {file}`, or correct the file"));
             }

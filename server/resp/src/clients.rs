@@ -73,6 +73,11 @@ pub(crate) fn address_text(address: Option<&SocketAddr>) -> String {
 }
 
 impl Client {
+    /// The client's address, as `CLIENT LIST` shows it.
+    pub(crate) fn address(&self) -> String {
+        address_text(self.peer.as_ref())
+    }
+
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
@@ -92,7 +97,7 @@ impl Client {
             "id={} addr={} laddr={} name={} age={} idle={} flags={} db={} sub={} psub={} multi={} \
              cmd={} user={} resp={} lib-name={} lib-ver={}\n",
             self.id,
-            address_text(self.peer.as_ref()),
+            self.address(),
             address_text(self.local.get()),
             text(&state.name),
             self.since.elapsed().as_secs(),

@@ -11,7 +11,7 @@
 use crate::node::metrics::{self, Monitored};
 use crate::node::page;
 use crate::node::verdict::Scope;
-use anyhow::{Context, Result};
+use anyhow::{Result, anyhow};
 use quorate::sockets::PendingLogins;
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -54,10 +54,10 @@ struct Limits {
 pub async fn listen(address: &str) -> Result<TcpListener> {
     let listen =
         async { TcpListener::bind(&quorate::sockets::listen_addresses(address)?[..]).await };
-    listen.await.with_context(|| {
-        format!(
-            "cannot listen for metrics on {address}: set metrics.listen to a free HOST:PORT, or \
-             remove it"
+    listen.await.map_err(|error| {
+        anyhow!(
+            "cannot listen for metrics on {address}: {error}; set metrics.listen to a free \
+             HOST:PORT, or remove it"
         )
     })
 }

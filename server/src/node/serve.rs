@@ -6,7 +6,7 @@ use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
 use crate::node::http;
 use crate::node::metrics::Monitored;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use quorate::sockets::descriptors_for_clients;
 use quorate::{BytesMut, NodeId, Replica, Secret, random};
 use quorate_cli::config::permissions;
@@ -197,11 +197,12 @@ async fn start(
 
     // Open the ports first, because a replica that can't serve clients must not join its cluster.
     let address = config.client.listen.as_ref().unwrap_or(&own.client);
-    let listener = listen(address).with_context(|| {
-        format!(
-            "cannot listen for clients on {address}: choose another client address or port, or \
-             stop the process that is using it"
-        )
+    let listener = listen(address).map_err(|error| {
+        let advice = match error.kind() {
+            io::ErrorKind::AddrInUse => "choose another port, or stop the process that is using it",
+            _ => "check this replica's client address",
+        };
+        anyhow!("cannot listen for clients on {address}: {error}; {advice}")
     })?;
     let started = http::Started::default();
     if let Some(address) = &config.metrics.listen {
@@ -241,8 +242,8 @@ async fn start(
         node = config.replica.node,
         clients = %listener.local_addr()?,
         peers = %own.peer,
-        medium = %status.medium,
-        "serving; {}",
+        durability = %status.medium,
+        "listening for clients; with this durability setting, {}",
         status.durability.guarantee()
     );
     if status.durability == quorate::options::Durability::Volatile {
@@ -269,7 +270,7 @@ async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
     // Joining blocks, so it happens outside of the runtime's threads.
     let stopped = tokio::task::spawn_blocking(move || replica.stop());
     if let Ok(stopped) = tokio::time::timeout(timeout, stopped).await {
-        stopped.context("the replica panicked while stopping; please report this bug")?;
+        stopped.context("the replica panicked while stopping (please report this bug)")?;
     }
     if failed {
         bail!(
@@ -309,9 +310,9 @@ fn listen_as_sentinel(config: &Config) -> Result<Option<(TcpListener, u16)>> {
              exceed 65535",
         )
         .and_then(|it| Ok(listen(&it)?));
-    let listener = listener.with_context(|| {
-        format!(
-            "cannot open the Sentinel port, {offset} ports above {client}: change \
+    let listener = listener.map_err(|error| {
+        anyhow!(
+            "cannot open the Sentinel port, {offset} ports above {client}: {error}; change \
              client.sentinel_port_offset"
         )
     })?;
@@ -471,10 +472,10 @@ fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>>
 /// Reads the cluster secret. Each line is a separate secret, and a peer only has to know one of
 /// them.
 fn read_secret(file: &Path) -> Result<Secret> {
-    let text = std::fs::read(file).with_context(|| {
-        format!(
-            "cannot read the cluster secret from {}: copy it from another replica, or create it \
-             with `openssl rand -hex 32`",
+    let text = std::fs::read(file).map_err(|error| {
+        anyhow!(
+            "cannot read the cluster secret from {}: {error}. Copy it from another replica, or for \
+             a new cluster, create it with `openssl rand -hex 32`",
             file.display()
         )
     })?;

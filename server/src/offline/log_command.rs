@@ -4,6 +4,7 @@ use anyhow::{Context, Result};
 use quorate::Slot;
 use quorate::repair::Skip;
 use quorate_cli::arguments::{LogCommand, SkipArgs};
+use quorate_cli::output::quantity;
 use quorate_cli::{print, println};
 use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
@@ -243,6 +244,11 @@ pub(crate) fn value_kind_name(kind: ValueKind) -> &'static str {
     }
 }
 
+/// Formats an inclusive range of slots.
+pub(super) fn slot_range(first: Slot, last: Slot) -> String {
+    if first == last { format!("slot {first}") } else { format!("slots {first} to {last}") }
+}
+
 /// Describes the contents and the condition of a log.
 pub(super) fn summary(report: &Report) -> String {
     let identity = &report.identity;
@@ -261,23 +267,22 @@ pub(super) fn summary(report: &Report) -> String {
             )
         },
     );
-    let slots = report.slots.map_or_else(
-        || "no entries".to_string(),
-        |(first, last)| format!("slots {first} to {last}"),
-    );
+    let slots = report
+        .slots
+        .map_or_else(|| "no entries".to_string(), |(first, last)| slot_range(first, last));
     let mut text = format!(
         "replica {}, incarnation {}, {cluster}\n\
-         storage backend {}, {} segments of {} bytes, opened {} times\n\
-         {} records, {} entries of {} payload bytes, {slots}\n\
+         durability {}, {} of {} bytes, opened {}\n\
+         {}, {} of {} payload bytes, {slots}\n\
          promised ballot {}, committed at least up to slot {}\n",
         identity.node,
         identity.incarnation,
         report.medium,
-        report.segments,
+        quantity(report.segments, "segment", "segments"),
         report.segment_bytes,
-        report.openings,
-        report.records,
-        report.entries,
+        quantity(report.openings, "time", "times"),
+        quantity(report.records, "record", "records"),
+        quantity(report.entries, "entry", "entries"),
         report.payload_bytes,
         report.promised,
         report.commit_slot,
@@ -294,7 +299,7 @@ pub(super) fn summary(report: &Report) -> String {
     for corruption in &report.corrupted {
         let slots = corruption
             .slots
-            .map_or_else(String::new, |(first, last)| format!(", slots {first} to {last}"));
+            .map_or_else(String::new, |(first, last)| format!(", {}", slot_range(first, last)));
         // "Repaired" means that the contents exist elsewhere. The bad bytes may still be on disk.
         let state = if corruption.missing { "CORRUPT" } else { "repaired" };
         text += &format!(
@@ -321,7 +326,8 @@ pub(super) fn summary(report: &Report) -> String {
     if report.lost_by_reboot {
         text += "LOST BY REBOOT: the host was rebooted after this log was written, and its storage \
              backend does not survive a reboot, so the last records may be missing. A replica \
-             cannot vote with this directory; start it with an empty one\n";
+             cannot vote with this directory. If the other replicas still accept writes, move it \
+             aside and restart the replica. Otherwise keep it, and see `quorate recover --help`\n";
     }
     text += if report.corrupted.is_empty() {
         "all checksums in the log segments match\n"

@@ -1,11 +1,13 @@
 //! `quorate recover`: starts a new cluster from the replicas that survived a permanent quorum loss.
 
-use anyhow::{Context, Result, bail};
+use super::log_command::slot_range;
+use anyhow::{Result, anyhow, bail};
 use quorate::NodeId;
 use quorate::repair::{RecoverError, Recovery};
 use quorate_cli::admin::{self, AdminError};
 use quorate_cli::arguments::RecoverArgs;
 use quorate_cli::config::Config;
+use quorate_cli::hint::Hint;
 use quorate_cli::shell::quoted;
 use quorate_cli::{print, println};
 use quorate_consensus::BootstrapRecord;
@@ -66,10 +68,13 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
     }
 
     let node = plan.node();
-    let done = plan.carry_out(quorate::random()).context(
-        "the recovery did not complete, and the replica may refuse to start until you run this \
-         command again with the same directories",
-    )?;
+    let done = plan.carry_out(quorate::random()).map_err(|error| {
+        anyhow!(
+            "the recovery did not complete: {}. The replica may refuse to start until you run this \
+             command again with the same directories",
+            error.with_hint()
+        )
+    })?;
     println!(
         "Done: cluster {:016x} has replica {node} as its only member, with all entries up to slot \
          {}. {}",
@@ -84,7 +89,7 @@ fn next_steps(node: u16, config: &Path) -> String {
     format!(
         "Next:\n  1. Start replica {node} with its usual configuration. It serves requests \
          immediately.\n  2. Start every other replica with an EMPTY directory, even if it \
-         survived.\n  3. Make them voters: quorate member ensure {}\n\
+         survived. Move its old directory aside instead of deleting it.\n  3. Make them voters: quorate member ensure {}\n\
          Until then, replica {node} has the only copy of the data.",
         quoted(config)
     )
@@ -177,9 +182,9 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     if last > certain {
         let _ = writeln!(
             text,
-            "UNCERTAIN  slots {} to {last}: kept. A surviving replica accepted them, but they may \
-             not have been committed",
-            certain.next()
+            "UNCERTAIN  {}: kept. A surviving replica accepted these writes, but they may not have \
+             been committed",
+            slot_range(certain.next(), last)
         );
     }
     if plan.holes() > 0 {

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate::Slot;
 use quorate::replay::{HistoryStart, Replay, ReplayError, Target};
 use quorate_cli::arguments::ReplayArgs;
+use quorate_cli::output::quantity;
 use quorate_cli::point_in_time::format_time;
 use quorate_machine::KvMachine;
 use quorate_pmem_log::{FileMedium, LogReader, OpenError};
@@ -117,8 +118,8 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
     );
     if accepted > chosen {
         text += &format!(
-            "; slots {} to {accepted} are accepted, possibly not committed",
-            chosen.next()
+            "; {} accepted, possibly not committed",
+            super::log_command::slot_range(chosen.next(), accepted)
         );
     }
 
@@ -130,11 +131,10 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
         ),
     };
     text += &format!(
-        "state {:016x} (keys, values and expirations only), {} sessions\n{} keys as of {time}, {} \
-         of them with a TTL\n",
+        "state {:016x} (keys, values and expirations only), {}\n{} as of {time}, {} with a TTL\n",
         store.digest(),
-        replay.sessions(),
-        store.len(),
+        quantity(replay.sessions(), "session", "sessions"),
+        quantity(store.len(), "key", "keys"),
         store.expiring_len(),
     );
     let is_late = matches!(target, Target::Time(time_ms) if time_ms > replay.time_ms());

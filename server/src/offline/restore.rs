@@ -2,7 +2,7 @@
 
 use crate::backup::{Summary, Tee, expiry_note};
 use crate::progress::{Counted, Progress, megabytes};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use quorate::options::MediumKind;
 use quorate::{Builder, Replica, random};
 use quorate_cli::arguments::RestoreArgs;
@@ -10,6 +10,7 @@ use quorate_cli::config::Config;
 use quorate_cli::config::memory;
 use quorate_cli::local::cluster_directory::ClusterDirectory;
 use quorate_cli::local::manifest::{self, Manifest};
+use quorate_cli::output::quantity;
 use quorate_cli::shell::quoted;
 use quorate_machine::checkpoint_view;
 use quorate_store::{Collection, Item, Kind, Limits, Store, rdb};
@@ -77,18 +78,19 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
         );
     }
 
-    let file = open(backup).and_then(|file| Ok((file.metadata()?.len(), file)));
-    let (bytes, input) = file.with_context(|| format!("cannot read {}", backup.display()))?;
+    let unreadable = || format!("cannot read {}", backup.display());
+    let input = open(backup).with_context(unreadable)?;
+    let metadata = input.metadata().with_context(unreadable)?;
     let mut header = Vec::new();
-    (&input).take(rdb::HEADER_BYTES as u64).read_to_end(&mut header)?;
+    (&input).take(rdb::HEADER_BYTES as u64).read_to_end(&mut header).with_context(unreadable)?;
     let is_rdb = rdb::version(&header).is_some();
     let failed = || format!("{} was not restored", backup.display());
 
     // A pipe can only be read once, so it gets a random identity and skips the pass below.
     let mut identity = [random(), random(), random()];
     let mut note = String::new();
-    if input.metadata()?.is_file() {
-        let after_header = (&input).stream_position()?;
+    if metadata.is_file() {
+        let after_header = (&input).stream_position().with_context(unreadable)?;
         let whole = header.chain(&input);
         match is_rdb {
             true => identity = identify(whole).with_context(failed)?,
@@ -97,19 +99,19 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
                 note = expiry_note(machine.store());
             }
         }
-        (&input).seek(io::SeekFrom::Start(after_header))?;
+        (&input).seek(io::SeekFrom::Start(after_header)).with_context(unreadable)?;
     }
     let mut progress = Progress::new("restored");
-    progress.set_total(bytes);
+    progress.set_total(metadata.len());
     let input = Counted { input: header.chain(input), progress };
     if is_rdb {
         let [digest, hash_key @ ..] = identity;
         let store = read_rdb(input, hash_key, configs, args).with_context(failed)?;
         let view = checkpoint_view(&store);
         quorate::backup::import(view, digest, &members).with_context(failed)?;
-        let keys = store.len();
+        let keys = quantity(store.len(), "key", "keys");
         let seconds = started.elapsed().as_secs_f64();
-        print(&format!("imported {keys} keys in {seconds:.1} s\n"));
+        print(&format!("imported {keys} in {seconds:.1} s\n"));
         return Ok(());
     }
 
@@ -131,10 +133,12 @@ fn restore_backup(input: impl Read, members: &[Builder]) -> Result<Summary> {
     });
     quorate::backup::restore(Tee { input, output }, members)?;
     let summary = summary.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    summary.context(
-        "this backup was not made by a Quorate server, so it cannot be served. Empty the data \
-         directories before you try again",
-    )
+    summary.map_err(|error| {
+        anyhow!(
+            "a Quorate server cannot load this backup: {error}. Before you try again, remove what \
+             this command wrote to the data directories"
+        )
+    })
 }
 
 /// Opens a file, or standard input for `-`.
@@ -212,8 +216,11 @@ fn read_rdb(
 
 /// Warns about keys that import as ordinary types, but whose commands Quorate does not have.
 fn warn_about_unusable_keys(store: &Store) {
-    let mut found = [("are HyperLogLogs", "PF*"), ("look like geo indexes", "GEO*")]
-        .map(|(what, commands)| (what, commands, 0, String::new()));
+    let mut found = [
+        (["key is a HyperLogLog", "keys are HyperLogLogs"], "PF*"),
+        (["key looks like a geo index", "keys look like geo indexes"], "GEO*"),
+    ]
+    .map(|(what, commands)| (what, commands, 0, String::new()));
     for Item { key, string, collection, .. } in store.databases().iter().flat_map(|it| it.items()) {
         let (.., count, example) = match collection {
             None if is_hyperloglog(string) => &mut found[0],
@@ -225,9 +232,10 @@ fn warn_about_unusable_keys(store: &Store) {
         }
         *count += 1;
     }
-    for (what, commands, count, example) in found.into_iter().filter(|it| it.2 > 0) {
+    for ([one, many], commands, count, example) in found.into_iter().filter(|it| it.2 > 0) {
+        let keys = quantity(count, one, many);
         print(&format!(
-            "warning: {count} keys {what}, such as \"{example}\". They are imported, but Quorate \
+            "warning: {keys}, such as \"{example}\". The data is imported, but Quorate \
              has no {commands} commands\n"
         ));
     }

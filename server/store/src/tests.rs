@@ -218,7 +218,7 @@ fn write_in_a_transaction_of_reads_is_rejected() {
     );
 
     let nested = exec_encoded(&[], &[reads.encoded()]);
-    assert_eq!(run(&mut store, &nested), format!("*1 -ERR {}", crate::Malformed));
+    assert_eq!(run(&mut store, &nested), format!("*1 -ERR {}", Malformed));
     assert!(store.is_empty());
 }
 

@@ -151,7 +151,7 @@ const COLUMNS: [(&str, Pick); 5] = [
 /// Prints a line per metric: the medians of both sides, and the median of the ratios.
 fn print(hosts: usize, names: [&str; 2], [first, second]: &[Vec<Vec<Figures>>; 2]) {
     println!(
-        "\nmachines  clients       figure {:>9} {:>9}     ratio  ({} turns)",
+        "\nmachines  clients       figure {:>9} {:>9}     ratio  ({} rounds)",
         names[0],
         names[1],
         first.len()

@@ -227,7 +227,9 @@ impl Application {
 
     /// Describes what a task is working on.
     fn subject(&self, core: &Paxos, slot: Option<Slot>) -> String {
-        let Some(slot) = slot else { return "a query or a checkpoint".into() };
+        let Some(slot) = slot else {
+            return "a query (such as a read or a script) or a checkpoint".into();
+        };
         // With several parts, `position` refers to the resolved batch, which only the task has.
         let value = self.committed_value(core, slot).filter(|_| !self.summary.has_parts);
         let Some(value) = value else { return format!("slot {slot}") };

@@ -197,7 +197,8 @@ impl Bootstrap {
                     .into()
             }
             None => format!(
-                "cannot reach replica {}. All members must be running to create a new cluster",
+                "cannot reach replica{} {}. All members must be running and connected to each other",
+                if missing.len() == 1 { "" } else { "s" },
                 missing.join(", ")
             ),
         }

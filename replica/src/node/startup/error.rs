@@ -43,8 +43,8 @@ pub enum NodeError {
     },
     /// The directory was restored from a backup, but its checkpoint is corrupt or missing.
     #[error(
-        "cannot read the backup that was restored into the data directory; empty the directory \
-         and restore the backup again"
+        "cannot read the backup that was restored into the data directory; move the directory \
+         aside and restore the backup again"
     )]
     Backup,
     /// A recovery from quorum loss modified the directory but did not finish.

@@ -152,7 +152,7 @@ impl Parts {
             commit_slot = %restored.commit_slot,
             accepted = restored.accepted.len(),
             log_intact = restored.state_intact,
-            durability = %self.log.get().durability(),
+            survives = %self.log.get().durability(),
             "replica started"
         );
         let recovered = self.log.recovered();
@@ -514,8 +514,8 @@ fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
     if theirs.lost_cluster() == Some(our_cluster) {
         return format!(
             "this replica's cluster {our_cluster:016x} lost its majority and was recovered as \
-             cluster {their_cluster:016x}. Restart this replica with an empty data directory, \
-             then add it as a member"
+             cluster {their_cluster:016x}. Move this replica's data directory aside, restart \
+             it, and then add it as a member"
         );
     }
     format!(

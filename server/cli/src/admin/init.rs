@@ -1,6 +1,6 @@
 //! `quorate init`: creates a new cluster from running replicas.
 
-use crate::admin::status::Report;
+use crate::admin::status::{Report, link_errors};
 use crate::admin::{self, AdminError, Poll, REPLY_TIMEOUT, code};
 use crate::arguments::InitArgs;
 use anyhow::{Result, bail};
@@ -53,7 +53,9 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
                 println!("cluster {cluster} already exists; nothing was changed")
             }
             InitReply::TryAgain(reason) if Instant::now() >= deadline => {
-                bail!("timed out before the cluster could be created (see --timeout): {reason}");
+                let links = link_errors(&admin::poll(&addresses));
+                let links: String = links.iter().flat_map(|error| ["\n! ", error]).collect();
+                bail!("timed out (see --timeout): {reason}{links}");
             }
             InitReply::TryAgain(_) => {
                 std::thread::sleep(POLL_INTERVAL);
@@ -114,8 +116,10 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
         let errors = polls.iter().filter_map(|it| Some((&it.address, it.status.as_ref().err()?)));
         let errors: Vec<_> =
             errors.map(|(address, error)| format!("{address} ({error})")).collect();
-        let reason =
-            format!("no replica responds at {}: start all members first", errors.join(", "));
+        let reason = format!(
+            "no replica responds at {}: check the addresses, and start all members first",
+            errors.join(", ")
+        );
         return Ok(InitReply::TryAgain(reason));
     };
     // A replica only checks its member list against the peers on that list. If the list is too

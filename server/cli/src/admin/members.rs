@@ -40,6 +40,22 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             let mut cluster = Client::new(args)?;
             let new = address(*node, Some(peer), client.as_ref());
             let members = cluster.change(&MemberChange::Learner(new))?;
+            let (_, leader, _) = cluster.leader()?;
+            let known = leader.addresses.iter().find(|at| at.node.0 == *node);
+            if let Some(at) = members.address(NodeId(*node)).or(known) {
+                let differs = |known: &String, given| !known.is_empty() && known != given;
+                if differs(&at.peer, peer)
+                    || client.as_ref().is_some_and(|it| differs(&at.client, it))
+                {
+                    bail!(
+                        "replica {node} is already a member with different addresses (peer {}, \
+                         client {}): use `quorate member move` to change them, or give the new \
+                         replica another ID",
+                        or_dash(&at.peer),
+                        or_dash(&at.client)
+                    );
+                }
+            }
             if is_voter(&members, NodeId(*node)) {
                 println!("nothing to do: replica {node} is already a voter");
                 return Ok(ExitCode::SUCCESS);
@@ -92,6 +108,22 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
 fn address(node: u16, peer: Option<&String>, client: Option<&String>) -> Address {
     let text = |address: Option<&String>| address.cloned().unwrap_or_default();
     Address { node: NodeId(node), peer: text(peer), client: text(client) }
+}
+
+/// Rejects a peer address that we know to be a client address, because no replica could connect to
+/// it.
+fn check_peer_address(leader: &Status, new: &Address) -> Result<()> {
+    let kept =
+        leader.client_addresses().filter(|(node, _)| *node != new.node || new.client.is_empty());
+    let mut clients = kept.chain([(new.node, &new.client)]);
+    match clients.find(|(_, client)| !client.is_empty() && **client == new.peer) {
+        Some((node, client)) => bail!(
+            "{client} is replica {node}'s client address, so it cannot be a peer address: pass \
+             the `peer` address from replica {}'s configuration file",
+            new.node
+        ),
+        None => Ok(()),
+    }
 }
 
 fn is_voter(members: &Configuration, node: NodeId) -> bool {
@@ -242,7 +274,14 @@ impl Client {
     fn change(&mut self, goal: &MemberChange) -> Result<Configuration> {
         let mut has_joined = false;
         loop {
-            let (address, _, members) = self.leader()?;
+            let (address, leader, members) = self.leader()?;
+            if let MemberChange::Learner(new)
+            | MemberChange::Voter(new)
+            | MemberChange::Move(new)
+            | MemberChange::Replace { new, .. } = goal
+            {
+                check_peer_address(&leader, new)?;
+            }
             match goal.staying() {
                 Some(at) if members.names(at.node) => has_joined = true,
                 Some(at) if has_joined => bail!(

@@ -1,4 +1,6 @@
 //! A blocking client that sends administrative commands to a replica's Redis port.
+//!
+//! Control characters in replies are escaped as they are read, so the commands can print any of it.
 
 pub mod checkpoint;
 pub mod credentials;
@@ -10,6 +12,7 @@ pub mod status;
 pub mod top;
 pub mod transfer;
 
+use crate::output::escape;
 use crate::problem::ServerStatus;
 use crate::verdict::{EVIDENCE_TIMEOUT, Verdict};
 use anyhow::{Result, bail};
@@ -21,6 +24,7 @@ use quorate_resp::tls::client::{
     self, CA_VARIABLE, CERTIFICATE_VARIABLE, HandshakeError, KEY_VARIABLE, LOGIN_VARIABLE, Stream,
 };
 use quorate_resp::users::DEFAULT_USER;
+use serde_json::Value;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
@@ -135,7 +139,7 @@ impl From<io::Error> for AdminError {
 impl From<HandshakeError> for AdminError {
     fn from(error: HandshakeError) -> Self {
         match error {
-            HandshakeError::Rejected(reason) => Self::Tls(reason),
+            HandshakeError::Rejected(reason) => Self::Tls(escape(&reason)),
             HandshakeError::NoReply(reason) => Self::NoReply(reason),
         }
     }
@@ -183,7 +187,10 @@ type Reply = BufReader<Box<dyn Stream>>;
 
 /// Sends one request to the replica at `address`. `timeout` applies to each read.
 fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
-    let mut resolved = address.to_socket_addrs()?;
+    let mut resolved = address.to_socket_addrs().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput => io::Error::other("the address must have the form HOST:PORT"),
+        _ => error,
+    })?;
     let target = resolved.next().ok_or_else(|| {
         io::Error::other(
             "the host name does not resolve to any address; check its spelling and DNS",
@@ -229,7 +236,19 @@ fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
     if line.starts_with(TLS_REQUIRED) {
         return Err(AdminError::NoTls);
     }
-    Ok(line.trim_end().to_owned())
+    Ok(escape(line.trim_end()))
+}
+
+/// Escapes the control characters in all strings and keys.
+fn escape_json(json: Value) -> Value {
+    match json {
+        Value::String(text) => escape(&text).into(),
+        Value::Array(items) => items.into_iter().map(escape_json).collect(),
+        Value::Object(fields) => {
+            fields.into_iter().map(|(key, value)| (escape(&key), escape_json(value))).collect()
+        }
+        other => other,
+    }
 }
 
 fn encode(words: &[&str]) -> String {
@@ -345,7 +364,7 @@ fn fetch_status(
     let mut text = vec![0; length];
     reader.read_exact(&mut text)?;
     serde_json::from_slice(&text)
-        .and_then(|json| ServerStatus::from_json(&json))
+        .and_then(|json| ServerStatus::from_json(&escape_json(json)))
         .map_err(|error| AdminError::Reply(error.to_string()))
 }
 
@@ -489,6 +508,14 @@ mod tests {
     #[test]
     fn the_end_of_a_connection_is_no_reply_of_an_incompatible_replica() {
         assert!(matches!(read_line(&mut io::empty()), Err(AdminError::Io(_))));
+    }
+
+    #[test]
+    fn control_characters_in_replies_are_escaped() {
+        let line = read_line(&mut &b"-ERR \x1b[2K\rfine\r\n"[..]).unwrap();
+        assert_eq!(line, r"-ERR \u{1b}[2K\rfine");
+        let json = escape_json(serde_json::json!({ "a\n": ["\u{9b}", 1] }));
+        assert_eq!(json, serde_json::json!({ r"a\n": [r"\u{9b}", 1] }));
     }
 
     #[test]

@@ -22,7 +22,7 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// # Errors
 /// When there are no addresses to ask.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
-    let mut polls = admin::poll_members(&args.cluster.addresses()?);
+    let mut polls = admin::poll_members(&args.cluster.addresses_or(&args.replicas)?);
     // We know nothing about the cluster in this case, so don't report it as an outage.
     if let Some(Err(error @ AdminError::LoginFile { .. })) = polls.first().map(|it| &it.status) {
         bail!("{error}");
@@ -127,7 +127,7 @@ fn attributed<'a>(
         [(node, address)] => format!("replica {node} ({address}): {text}"),
         _ => {
             let nodes: Vec<_> = replicas.iter().map(|(node, _)| node.to_string()).collect();
-            format!("replicas {}: {text}", nodes.join(", "))
+            format!("replicas {} each report: {text}", nodes.join(", "))
         }
     };
     groups.into_iter().map(line).collect()
@@ -338,6 +338,16 @@ fn protocol(polls: &[Poll]) -> String {
 
 /// The problems that the replicas report, plus those we find by comparing their statuses.
 fn explanations(polls: &[Poll]) -> Vec<String> {
+    // The address may simply be wrong, so we have no grounds for any advice about the cluster.
+    if polls.iter().all(|poll| poll.status.as_ref().is_err_and(|error| !error.is_rejection())) {
+        return vec![
+            "no replica answered, so the cluster's state is unknown. Check that each address is a \
+             replica's client address and that the replica is running, or ask another replica \
+             with --addr"
+                .into(),
+        ];
+    }
+
     let newest = admin::newest(polls);
     let mut problems = replicas_of_a_lost_cluster(polls);
     problems.extend(newest.iter().flat_map(|newest| replicas_of_another_cluster(polls, newest)));
@@ -348,10 +358,11 @@ fn explanations(polls: &[Poll]) -> Vec<String> {
         problems.push(no_leader(polls, newest));
         problems.extend(newest.and_then(|newest| recovery_source(polls, newest)));
     }
+    // These are often the cause of the problems that the replicas report, so they come first.
+    problems.extend(link_errors(polls));
     problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
     let voters = polls.iter().filter(|poll| is_member(poll, newest) && !is_learner(poll, newest));
     problems.extend(voters.filter_map(|poll| member_problem(poll, polls)));
-    problems.extend(link_errors(polls));
     problems
 }
 
@@ -384,11 +395,14 @@ fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
         Err(error) => {
             let commits = polls.iter().filter_map(Poll::verdict).any(|verdict| verdict.ready);
             let others = if commits { "The other replicas continue without it. " } else { "" };
-            format!(
-                "{} is unreachable ({error}). {others}Restart it with its existing data \
-                 directory, and it will catch up automatically",
-                poll.address
-            )
+            let advice = match error {
+                AdminError::NoReply(_) => {
+                    "It accepts connections, so check whether it is hung or its host is overloaded"
+                }
+                AdminError::Reply(_) => "Check that this is a replica's client address",
+                _ => "If it is down, restart it with its existing data directory",
+            };
+            format!("{} is unreachable ({error}). {others}{advice}", poll.address)
         }
     })
 }
@@ -400,17 +414,20 @@ fn replication_problems(polls: &[Poll]) -> Vec<String> {
     peers.filter_map(|peer| lagging(polls, leader, peer)).collect()
 }
 
-/// Connection errors between running replicas that have no leader. The cause is often a
+/// Connection errors of running replicas that have no leader or no cluster. The cause is often a
 /// configuration mistake, such as mismatched secrets, and only the connecting side sees the error.
-fn link_errors(polls: &[Poll]) -> Vec<String> {
+pub(super) fn link_errors(polls: &[Poll]) -> Vec<String> {
     let running = || polls.iter().filter_map(Poll::reachable);
     let mut errors = Vec::new();
     for status in running() {
         for PeerStatus { node, link, .. } in &status.peers {
-            let Some(other) = running().find(|other| other.node == *node) else { continue };
-            let lacks_leader =
-                [status, other].iter().any(|it| it.problem == Some(Problem::NoLeader));
-            if lacks_leader && !link.control_up && !link.last_error.is_empty() {
+            let other = running().find(|other| other.node == *node);
+            let lacks_leader = other.is_some_and(|other| {
+                [status, other].iter().any(|it| it.problem == Some(Problem::NoLeader))
+            });
+            // Without a cluster we cannot discover the other replicas, so they may not be polled.
+            let lacks_cluster = matches!(status.problem, Some(Problem::NoCluster { .. }));
+            if (lacks_leader || lacks_cluster) && !link.control_up && !link.last_error.is_empty() {
                 errors.push(format!(
                     "replica {} has no connection to replica {node}: {}",
                     status.node, link.last_error
@@ -529,7 +546,7 @@ fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
         let successor = successor(status)?;
         Some(format!(
             "replica {} ({}) belongs to cluster {}, which lost its quorum and was recovered as \
-             cluster {}: stop this replica and restart it with an empty directory",
+             cluster {}: stop this replica, move its data directory aside, and restart it",
             status.node,
             poll.address,
             hexadecimal(status.cluster),
@@ -555,20 +572,20 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
 
     // The data is certainly lost only if all replicas are up and none of them uses a disk.
     let is_lost = up == total && replicas().all(|status| status.durability == Durability::Volatile);
-    if replicas().any(|status| status.cluster.is_none()) && up >= majority {
+    if replicas().any(|status| status.cluster.is_none()) && (up >= majority || members.is_none()) {
         "NO LEADER: some replicas do not belong to a cluster yet. Their messages below say why"
             .to_string()
     } else if up >= majority && voting < majority && !is_lost {
         format!(
-            "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and \
-             {majority} are needed. Start all replicas with their existing data directories. Do \
+            "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and a quorum \
+             is {majority}. Start all replicas with their existing data directories. Do \
              not empty any directory, because it may hold the only copy of acknowledged writes. \
              If that does not help, see `quorate recover --help`"
         )
     } else if up >= majority && voting < majority {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their \
-             voting state, and {majority} are needed. With `memory` durability, the cluster loses \
+             voting state, and a quorum is {majority}. With `memory` durability, the cluster loses \
              its data when a majority restarts. You can still read from a replica that has not \
              restarted by sending `QUORATE READ STALE` first. To start over, stop all replicas, \
              start them again, and run `quorate init`. The new cluster will be empty unless you \
@@ -576,9 +593,9 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
         )
     } else if voting < majority {
         format!(
-            "NO LEADER: {voting} of {total} replicas are up and can vote, but {majority} are \
-             needed, so reads and writes fail. Start the missing replicas with their existing \
-             data directories, and no acknowledged write will be lost. If their data is gone, see \
+            "NO LEADER: {voting} of {total} replicas answered and can vote, but a quorum is \
+             {majority}. Bring the other replicas back with their existing data directories, and \
+             no acknowledged write will be lost. If their data is gone for good, see \
              `quorate recover --help`"
         )
     } else if has_cause {

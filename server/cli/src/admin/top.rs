@@ -30,7 +30,7 @@ struct Sample {
 /// # Errors
 /// When there are no addresses to ask, or no terminal.
 pub fn run(args: &TopArgs) -> Result<ExitCode> {
-    let initial = args.cluster.addresses()?;
+    let initial = args.cluster.addresses_or(&args.replicas)?;
     if !io::stdout().is_terminal() {
         bail!(
             "`quorate top` needs a terminal, but standard output is not one: use `quorate status` \

@@ -1,7 +1,7 @@
 //! Collects information about an agent's host and tests its network links.
 
 use super::protocol::Setup;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use quorate_transport::measure::{self, ANSWERING};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -38,9 +38,9 @@ fn read(path: &str) -> Option<String> {
 pub fn describe(socket: SocketAddr) -> Result<Machine> {
     let address = socket.ip();
     std::net::UdpSocket::bind((address, 0))
-        .with_context(|| format!("{address} is not an address of this host: see `ip address`"))?;
+        .map_err(|error| anyhow!("cannot use {address}: {error}; see `ip address`"))?;
     TcpListener::bind(socket)
-        .with_context(|| format!("cannot listen on {socket}; try another --port"))?;
+        .map_err(|error| anyhow!("cannot listen on {socket}: {error}; try another --port"))?;
     let cpus = read("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name\t: "));
     let load = read("/proc/loadavg").and_then(|text| text.split(' ').next()?.parse().ok());

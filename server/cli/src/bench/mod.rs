@@ -64,8 +64,8 @@ pub struct BenchArgs {
     /// Skip each device's fence test and conformance suite.
     #[arg(long)]
     quick: bool,
-    /// Storage backend for the logs: memory, emulated, file or dax.
-    #[arg(long, default_value = "memory", value_name = "MEDIUM")]
+    /// Durability setting: memory, emulated, file or dax.
+    #[arg(long, default_value = "memory", value_name = "DURABILITY")]
     durability: MediumKind,
     /// Election timeout. Raise it if the hosts pause for long periods [default: 200ms, or 4s with
     /// emulated devices].
@@ -97,7 +97,7 @@ pub fn run(args: &BenchArgs) -> Result<ExitCode> {
     let default = format!("quorate-report-{}", date.replace([':', '-'], ""));
     let directory = args.report.as_deref().unwrap_or(Path::new(&default));
     check_writable(directory).with_context(|| {
-        format!("cannot write the report to {}; choose another --report", directory.display())
+        format!("cannot write the report to {} (--report)", directory.display())
     })?;
 
     ensure!(

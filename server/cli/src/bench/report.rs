@@ -50,6 +50,8 @@ struct Section {
     /// The meanings of [`Row::value`] and [`Row::end`].
     columns: [&'static str; 2],
     label: fn(f64) -> String,
+    /// Whether the values are rates. Otherwise they are times, where less is better.
+    is_rate: bool,
     /// The header and the cells of one more column.
     detail: &'static str,
     rows: Vec<(Row, String)>,
@@ -60,12 +62,15 @@ impl Section {
         let line =
             |cells: [&str; 6]| format!("| {} |\n", cells.map(|it| format!("{it:<13}")).join(" | "));
         let [value, end] = self.columns;
-        let mut table = line(["commands", "transport", value, "ratio to TCP", end, self.detail]);
+        let mut table = line(["commands", "transport", value, "speedup", end, self.detail]);
         table += &line(["---"; 6]);
         for (row, detail) in &self.rows {
             let tcp =
                 self.rows.iter().find(|(it, _)| it.group == row.group && it.mode == Mode::Tcp);
-            let ratio = tcp.map_or("-".into(), |(tcp, _)| format!("{:.2}", row.value / tcp.value));
+            let ratio = tcp.map_or("-".into(), |(tcp, _)| {
+                let ratio = row.value / tcp.value;
+                format!("{:.2}", if self.is_rate { ratio } else { ratio.recip() })
+            });
             let [value, end] = [row.value, row.end].map(self.label);
             table += &line([row.group, &row.mode.to_string(), &value, &ratio, &end, detail]);
         }
@@ -168,7 +173,8 @@ impl Report {
              nothing.\n\
              - Each measurement takes {:?}. The transports are interleaved over {} round(s).\n\
              - Tables show medians across rounds, and [samples.json](samples.json) has the \
-             individual samples.\n",
+             individual samples.\n\
+             - The speedup is relative to TCP, so higher is always better.\n",
             env!("CARGO_PKG_VERSION"),
             self.date,
             args.durability,
@@ -237,6 +243,7 @@ impl Report {
         };
         Section {
             file: "latency.svg",
+            is_rate: false,
             title: "Commit latency",
             explanation: "Time from `Handle::propose` on the leader until the reply, with one command in \
                  flight.",
@@ -260,6 +267,7 @@ impl Report {
         };
         Section {
             file: "throughput.svg",
+            is_rate: true,
             title: "Throughput",
             explanation: "Committed payload per second, with 1024, 256 and 8 commands in flight, from the \
                  smallest size to the largest.",
@@ -282,6 +290,7 @@ impl Report {
         };
         Section {
             file: "failover.svg",
+            is_rate: false,
             title: "Failover",
             explanation: "The longest gap between two replies on a follower when the leader's process is \
                  killed. The leader's\n\

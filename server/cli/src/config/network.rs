@@ -1,7 +1,37 @@
 //! Sets up the network between replicas from a configuration.
 
 use super::{Config, RdmaConfig, TransportKind};
+use anyhow::{Result, ensure};
 use quorate::{Builder, Replica};
+
+/// Checks that every address has the form `HOST:PORT`. Host names are not resolved, because a
+/// member's name may only appear in DNS once that member has started.
+pub(super) fn check_addresses(config: &Config) -> Result<()> {
+    let check = |key: &str, address: &str| {
+        let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && !host.contains([' ', '/']) && port.parse::<u16>().is_ok()
+        });
+        ensure!(
+            is_valid,
+            "{key} is {address:?}, which is not a valid address: write it as HOST:PORT, with a \
+             port number of at most 65535"
+        );
+        Ok(())
+    };
+    for member in &config.members {
+        check(&format!("member.peer of replica {}", member.node), &member.peer)?;
+        check(&format!("member.client of replica {}", member.node), &member.client)?;
+    }
+    for (key, address) in [
+        ("replica.listen_peer", &config.replica.listen_peer),
+        ("client.listen", &config.client.listen),
+        ("client.listen_rdma", &config.client.listen_rdma),
+        ("metrics.listen", &config.metrics.listen),
+    ] {
+        address.iter().try_for_each(|address| check(key, address))?;
+    }
+    Ok(())
+}
 
 /// Returns a replica builder with the network settings from `config`.
 pub fn network(config: &Config) -> Builder {

@@ -17,7 +17,25 @@ pub(super) fn known_keys(header: &str) -> Vec<String> {
 /// The error's message, with the key that was probably meant.
 pub(super) fn explain(error: &toml::de::Error) -> String {
     let suggestion = suggest(error).unwrap_or_default();
-    format!("{error}{suggestion}").trim_end().to_owned()
+    let text = error.to_string().replace(error.message(), &without_rust_types(error.message()));
+    format!("{text}{suggestion}").trim_end().to_owned()
+}
+
+/// Rewords a Serde message in TOML's terms.
+fn without_rust_types(message: &str) -> String {
+    let message = message.replace("unknown variant", "unknown value");
+    let Some((found, expected)) = message.rsplit_once(", expected ") else { return message };
+    let expected = match expected {
+        "u8" => "an integer from 0 to 255",
+        "u16" => "an integer from 0 to 65535",
+        "u32" => "an integer from 0 to 4294967295",
+        "u64" | "usize" => "a non-negative integer",
+        "i32" | "i64" | "isize" => "an integer",
+        "a sequence" => "an array, such as [[member]] tables",
+        _ if expected.starts_with("struct ") => "a table",
+        _ => expected,
+    };
+    format!("{found}, expected {expected}")
 }
 
 fn suggest(error: &toml::de::Error) -> Option<String> {
@@ -28,6 +46,12 @@ fn suggest(error: &toml::de::Error) -> Option<String> {
     tables.retain(|table| known_keys(&format!("[{table}]")).iter().any(|key| key == unknown));
     if !tables.is_empty() {
         return Some(format!("`{unknown}` belongs under [{}]", tables.join("] or [")));
+    }
+
+    if keys_in(error).skip(1).any(|key| key == "memory_max") {
+        let difference = "`memory_max` limits the size of the data set, like `maxmemory` in Redis. \
+                          `memory_bytes` is the total memory that this replica may use";
+        return Some(difference.into());
     }
 
     let distance = |key: &&str| strsim::damerau_levenshtein(unknown, key);

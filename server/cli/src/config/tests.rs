@@ -48,6 +48,28 @@ fn misspelt_key_is_rejected_with_the_nearest_one() {
 }
 
 #[test]
+fn errors_explain_types_and_similar_keys() {
+    let error = |keys| parse_with(keys).unwrap_err().to_string();
+    assert!(error("limits.maxmemory = 1").contains("limits the size of the data set"));
+    assert!(error("client.sentinel_port_offset = '1'").contains("an integer from 0 to 65535"));
+    assert!(error("limits = 1").contains("expected a table"));
+}
+
+#[test]
+fn an_invalid_address_is_reported_with_its_key() {
+    let check = |text: String| Config::parse(&text).unwrap().check();
+    for wrong in ["localhost", ":1", "a:65536", "[::1]", "redis://a:1"] {
+        let error = check(MINIMAL.replace("127.0.0.1:7101", wrong)).unwrap_err();
+        assert!(error.to_string().starts_with("member.peer of replica 1"), "{error}");
+        let error = check(format!("metrics.listen = '{wrong}'\n{MINIMAL}")).unwrap_err();
+        assert!(error.to_string().starts_with("metrics.listen"), "{error}");
+    }
+    for right in ["[::1]:1", "not-in-dns-yet.invalid:7101"] {
+        check(MINIMAL.replace("127.0.0.1:7101", right)).unwrap();
+    }
+}
+
+#[test]
 fn a_negative_dedicated_core_counts_from_the_last_permitted_cpu() {
     let own = rustix::thread::sched_getcpu();
     let mut only = CpuSet::new();

@@ -129,8 +129,9 @@ fn join(words: &[String]) -> String {
 fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_path_buf);
     let scratch = parent.join(format!("quorate-doctor-{}", std::process::id()));
-    std::fs::create_dir_all(&scratch).with_context(|| {
-        format!("cannot create a directory in {}: choose another with --dir", parent.display())
+    std::fs::create_dir_all(&scratch).map_err(|error| {
+        let parent = parent.display();
+        anyhow::anyhow!("cannot create a directory in {parent}: {error}; choose another with --dir")
     })?;
     let _remove = RemoveOnDrop(scratch.clone());
 

@@ -73,10 +73,11 @@ impl Manifest {
                 return Err(error).with_context(|| format!("cannot read {}", path.display()));
             }
         };
-        toml::from_str(&text).map(Some).with_context(|| {
-            format!(
-                "{} is not a valid cluster manifest: choose another directory with --dir",
-                path.display()
+        toml::from_str(&text).map(Some).map_err(|error| {
+            anyhow::anyhow!(
+                "{} is not a valid cluster manifest: {}; choose another directory with --dir",
+                path.display(),
+                error.message()
             )
         })
     }

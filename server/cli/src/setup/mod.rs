@@ -188,7 +188,9 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
 
     if is_new {
         // The roster is written before any host directory, so if one exists, the roster was lost.
-        let mut entries = fs::read_dir(&args.dir)?.flatten();
+        let mut entries = fs::read_dir(&args.dir)
+            .with_context(|| format!("cannot read {}", args.dir.display()))?
+            .flatten();
         ensure!(
             !entries.any(|entry| entry.path().join(ADMIN_LOGIN).exists()),
             "{} is missing: restore it from a backup. Without it, new hosts would get IDs that \
@@ -240,7 +242,8 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
 /// Creates the directory if it is missing, and locks it against a second `quorate setup`.
 fn lock(directory: &Path) -> Result<File> {
     create_directory(directory)?;
-    let lock = File::open(directory).with_context(|| directory.display().to_string())?;
+    let lock =
+        File::open(directory).with_context(|| format!("cannot open {}", directory.display()))?;
     if let Err(TryLockError::WouldBlock) = lock.try_lock() {
         bail!(
             "another command is using {}: wait for it to finish, and try again",
@@ -345,10 +348,10 @@ fn write_host(
                 Some(old) => drop(write(&files.certificate, &old, PUBLIC)?),
                 None => fs::remove_file(&files.certificate)?,
             }
-            return Err(error).context(format!(
-                "cannot sign with {CA_KEY}: {CA_KEY} and {CA_CERTIFICATE} must be the original \
-                 files that `quorate setup` created"
-            ));
+            bail!(
+                "cannot sign with {CA_KEY}: {error:#}. {CA_KEY} and {CA_CERTIFICATE} must be the \
+                 original files that `quorate setup` created"
+            );
         }
     }
 

@@ -29,7 +29,7 @@ pub(super) fn is_store_setting(setting: &[u8]) -> bool {
 /// Parses `CONFIG SET` for a setting that satisfies [`is_store_setting`].
 pub(super) fn config_set(args: Args<'_>) -> Parsed<'_> {
     if args.len() != 4 {
-        return Err(super::config::UNSUPPORTED.into());
+        return Err(super::config::unsupported(args.at(2)));
     }
     if is(args.at(2), "maxmemory") {
         let bytes = memory_bytes(args.at(3));

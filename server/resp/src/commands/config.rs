@@ -21,9 +21,18 @@ use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use quorate_store::{Args, DATABASES, glob, parse_integer};
 
-pub(crate) const UNSUPPORTED: &str = "ERR CONFIG SET supports only maxmemory, command-time-limit and proto-max-bulk-len (each in a \
-     command of its own), and notify-keyspace-events, slowlog-log-slower-than and \
-     slowlog-max-len. Other settings are read from the configuration file at startup";
+/// The error for a setting that cannot be changed, or not with these arguments. It starts with the
+/// same text as in Redis.
+pub(super) fn unsupported(name: &[u8]) -> ErrorText {
+    format!(
+        "ERR Unknown option or number of arguments for CONFIG SET - '{}'. CONFIG SET supports only \
+         maxmemory, command-time-limit and proto-max-bulk-len (each in a command of its own), and \
+         notify-keyspace-events, slowlog-log-slower-than and slowlog-max-len. Other settings are \
+         read from the configuration file at startup",
+        name[..name.len().min(128)].escape_ascii()
+    )
+    .into()
+}
 
 /// Whether these `CONFIG` arguments change the cluster's maximum value size.
 pub(crate) fn sets_max_bulk_bytes(args: Args<'_>) -> bool {
@@ -87,7 +96,7 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
                 .into());
             }
         } else {
-            return Err(UNSUPPORTED.into());
+            return Err(unsupported(name));
         }
     }
 

@@ -117,7 +117,7 @@ impl Session {
 
     fn missed_messages(&self) -> io::Error {
         tracing::warn!(
-            peer = ?self.client.peer,
+            peer = %self.client.address(),
             "disconnected a subscriber that would otherwise miss messages. Either the client \
              reads too slowly, or this replica is lagging or unavailable"
         );
@@ -136,7 +136,7 @@ impl Session {
         let may_receive = self.user().is_some_and(|user| may_receive(user, &subscriber));
         if !may_receive {
             tracing::warn!(
-                peer = ?self.client.peer,
+                peer = %self.client.address(),
                 "disconnected a subscriber because its user no longer has permission for its \
                  subscriptions"
             );

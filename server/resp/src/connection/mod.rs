@@ -478,8 +478,8 @@ where
                 Some(Progress::Flushed) => break,
                 Some(Progress::Wrote | Progress::Read) => stalled = Duration::ZERO,
                 None if stalled + stall_time >= self.settings.write_timeout => {
-                    let peer = self.session.client.peer;
-                    tracing::warn!(?peer, "disconnected a client that stopped reading its replies");
+                    let peer = self.session.client.address();
+                    tracing::warn!(%peer, "disconnected a client that stopped reading its replies");
                     return Err(io::ErrorKind::TimedOut.into());
                 }
                 None if is_logged_in

@@ -112,7 +112,7 @@ impl Session {
         let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
         if self.statistics.login_warning_is_due() {
             tracing::warn!(
-                peer = ?self.client.peer,
+                peer = %self.client.address(),
                 total,
                 "failed login: wrong username or password (logged at most once a minute)"
             );

@@ -247,7 +247,7 @@ impl Session {
         if is_http(name) {
             if self.statistics.http_warning_is_due() {
                 tracing::warn!(
-                    peer = ?self.client.peer,
+                    peer = %self.client.address(),
                     "closed a connection that sent an HTTP request to the Redis port. Either a \
                      client uses the wrong port, or a web page is trying to write to the database"
                 );

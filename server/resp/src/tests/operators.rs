@@ -63,7 +63,9 @@ async fn slow_log_is_bounded_and_shows_no_password() {
     );
 
     assert!(text(&mut client, "CONFIG SET maxmemory-policy allkeys-lru").await.starts_with("-ERR"));
-    assert!(text(&mut client, "CONFIG SET slowlog-max-len 1 timeout 1").await.starts_with("-ERR"));
+    assert!(
+        text(&mut client, "CONFIG SET slowlog-max-len 1 timeout 1").await.contains("- 'timeout'")
+    );
     assert!(!text(&mut client, "SLOWLOG LEN").await.starts_with(":1\r"));
     text(&mut client, "CONFIG SET slowlog-log-slower-than -1 slowlog-max-len 1").await;
     let replies = text(&mut client, "SLOWLOG LEN\r\nSLOWLOG RESET\r\nSLOWLOG LEN").await;

@@ -7,7 +7,8 @@ use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig, ClientConnection, Error, StreamOwned,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, Error, InvalidMessage,
+    StreamOwned,
 };
 
 /// The environment variable that holds the path to the trusted CAs. Setting it enables TLS.
@@ -99,6 +100,12 @@ fn handshake_error(error: &io::Error, files: &ClientFiles) -> HandshakeError {
              --renew`. The replica loads the new files without a restart";
         return HandshakeError::Rejected(advice.into());
     }
+    let error = match cause {
+        Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            "the reply was not TLS".to_owned()
+        }
+        _ => error.to_string(),
+    };
     HandshakeError::Rejected(format!(
         "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate \
          set, that the certificate is valid for this address, and that its CA is in {}. To use \

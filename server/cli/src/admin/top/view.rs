@@ -235,8 +235,8 @@ node address               role          commit     lag applied/s  reads/s link
    2 10.0.0.2:7000         follower        1199       1       995      100 rdma
    3 10.0.0.3:7000         down
 
-! 10.0.0.3:7000 is unreachable (connection refused). Restart it with its existing data \
-directory, and it will catch up automatically
+! 10.0.0.3:7000 is unreachable (connection refused). If it is down, restart it with its \
+existing data directory
 
 node        keys      memory   maxmemory  clients
    1        1200     3.0 MiB     1.0 GiB        1
