@@ -1,9 +1,9 @@
 //! The Paxos acceptor. It tracks promises and accepted values, and how much of each is durable.
 //!
 //! It follows three rules (Lamport, "Paxos Made Simple", section 2.2, in the multi-slot form of
-//! `docs/internals/spec`): it only promises higher ballots, it accepts nothing below its promise,
-//! and it accepts a ballot's slots in order. Thanks to the last rule, its whole vote fits into one
-//! number: `accepted_slot` under `accepted_ballot`.
+//! `docs/internals/spec`): it only promises a ballot that is higher than its last promise, it
+//! accepts nothing from a lower ballot, and it accepts a ballot's slots in order. Thanks to the
+//! last rule, its whole vote fits into one number: `accepted_slot` under `accepted_ballot`.
 
 use crate::fence::Cleared;
 use crate::trace::{Trace, Word, trace};

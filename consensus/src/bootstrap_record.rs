@@ -1,5 +1,6 @@
 //! The bootstrap record holds a cluster's first configuration, which lists each initial member with
-//! its storage incarnation. Every member stores the record before it takes part in the protocol.
+//! its storage incarnation (a random number that identifies its disk). Every member stores the
+//! record before it takes part in the protocol.
 
 use crate::{Ballot, Configuration, Configurations, Incarnation, Member, NodeId, Slot};
 use alloc::vec::Vec;

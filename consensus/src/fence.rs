@@ -1,10 +1,11 @@
-//! Tracks which peers can write to this replica's rings, and fences them before a higher promise.
+//! Tracks which peers can write to this replica's ring buffers, and fences them (revokes their
+//! write access) before the replica promises a higher ballot.
 //!
-//! A passive follower lets its leader count completed writes as votes (rule B1). When a candidate
-//! asks for a higher promise, such a write may still be sitting unread in the ring. The promise
-//! would then fail to report a vote that the leader has already counted. To prevent this, the
-//! promise waits until the caller has revoked the leader's write access and read the ring to its
-//! end (rule B2).
+//! A passive follower lets its leader count each completed write as a vote, without waiting for a
+//! reply (rule B1). When a candidate asks the follower to promise a higher ballot, such a write may
+//! still be sitting unread in the ring. The promise would then leave out a vote that the leader has
+//! already counted. To prevent this, the promise waits until the caller has revoked the leader's
+//! write access and read the ring to its end (rule B2).
 
 use crate::{Accept, Ballot, NodeId, Row, Slot, requires};
 use alloc::vec::Vec;

@@ -7,13 +7,14 @@
 //!
 //! # Model
 //! Replicas may crash and restart, but they never send false data. Links either preserve order or
-//! fail visibly. Disks keep whatever a successful sync covered. Clocks decide when an election
+//! fail visibly. Data survives on disk once it has been synced. Clocks decide when an election
 //! starts, but never which value is chosen. Only leases assume a bound on clock rates.
 //!
 //! Each replica acts as acceptor, proposer and learner. It accepts a [`Ballot`]'s slots in order,
-//! so a single number describes its whole vote. It publishes that vote to each peer in a [`Row`],
-//! which overwrites the previous row. Leaders send values in [`Accept`] records, and everything
-//! else is a [`Message`]. The numbered rules in `docs/internals/spec` explain why this is safe.
+//! so a single number describes its whole vote. It publishes that vote to each peer in a [`Row`], a
+//! small status block that overwrites the previous one. Leaders send values in [`Accept`] records,
+//! and everything else is a [`Message`]. The numbered rules in `docs/internals/spec` explain why
+//! this is safe.
 //!
 //! # Run loop
 //! You feed events in through the `on_…` methods, [`Paxos::propose`] and [`Paxos::read_index`].
@@ -32,12 +33,13 @@
 //! ```
 //!
 //! Records and rows are not queued. They are built from the latest state whenever their link has
-//! capacity, and simply stay due until then. A broken link therefore leaves nothing to undo.
+//! capacity, and until then the core only remembers that they need to be sent. A broken link
+//! therefore leaves nothing to undo.
 //!
 //! # What the caller must do
 //! * **Drain rule:** after each event, and before the thread blocks, call [`Paxos::poll_persist`]
 //!   and [`Paxos::poll_message`] until they return nothing. This keeps both queues bounded.
-//! * **Durability rule:** make persists durable in the order in which they are polled, and only
+//! * **Durability rule:** make log writes durable in the order in which you polled them, and only
 //!   then call [`Paxos::on_persisted`]. If the log fails, report it with [`Paxos::on_log_failure`].
 //! * Report every link failure with [`Paxos::on_link_down`] and [`Paxos::on_link_up`], and the loss
 //!   of both channels with [`Paxos::on_disconnected`]. Reset the link when [`Paxos::on_accept`]
@@ -54,7 +56,7 @@
 //! of our traffic is records and rows. In an outbox they would pile up while a link is full, and
 //! would have to be removed when it breaks. With polling, resetting a link only changes one
 //! position per peer. Only one-off events go through a queue: control messages, log writes, notices
-//! and released reads. The price is the drain rule above.
+//! and confirmed reads. The price is the drain rule above.
 //!
 //! The crate is `no_std` with `alloc`, and `cargo xtask no-io` proves that it cannot reach any I/O.
 #![no_std]

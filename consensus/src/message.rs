@@ -1,8 +1,8 @@
 //! The messages that replicas exchange.
 //!
 //! There are two channels to each peer (see the transport contract). The *data* channel carries
-//! [`Accept`] records and [`Row`]s as one-sided writes. The *control* channel carries [`Message`]s,
-//! in order.
+//! [`Accept`] records and [`Row`]s as one-sided writes into the peer's memory. The *control*
+//! channel carries [`Message`]s, in order.
 
 use crate::protocol_version::PROTOCOL_FIRST;
 use crate::{Ballot, Entry, Incarnation, MemberChange, NodeId, Origin, Slot, Value};

@@ -11,9 +11,9 @@
 //! The usual way to deduplicate retries is a table with each client's last request. Instead, each
 //! replica opens one session when it starts, and numbers all of its clients' commands in that
 //! session. The table then has one row per replica rather than one per client, and the check costs
-//! one comparison per group.
+//! one comparison per group (a run of consecutive commands from one session).
 //!
-//! If a group is lost, the next group reveals it by starting after a gap. The sender then resends
+//! If a group is lost, the next group shows a gap in the sequence numbers. The sender then resends
 //! everything from its first unanswered command. A command's original outcome is kept until the
 //! session acknowledges it. The same acknowledgement is used to abandon a command that has timed
 //! out: the table skips its number, so it leaves no gap and no late copy can take effect.

@@ -1,7 +1,7 @@
 //! Quorate's audited `unsafe` code, behind safe interfaces.
 //!
-//! * [`cache`] has stores that bypass the CPU cache, which persistent memory needs and the standard
-//!   library has no intrinsics for.
+//! * [`cache`] has stores that bypass the CPU cache. Persistent memory needs them, and the standard
+//!   library has no intrinsics for them.
 //! * [`thread`] starts threads and processes with a well-defined stack size, signal mask and CPU
 //!   affinity.
 //! * `allocator` (feature `mimalloc`) keeps the allocator from stalling a replica's thread.

@@ -1,9 +1,9 @@
 //! [`BufferPool`] hands out buffers from a single mapping that a device can send from without a
 //! copy.
 //!
-//! Unlike with other [`SharedMemory`], you get ordinary references to these bytes. That is sound
-//! because nothing else can write to them. The pool lends each range to only one [`Buffer`] at a
-//! time, never exposes the underlying memory, and gives devices read-only access.
+//! You get ordinary references to these bytes, which [`SharedMemory`] normally doesn't allow. That
+//! is sound because nothing else can write to them. The pool lends each range to only one
+//! [`Buffer`] at a time, never exposes the underlying memory, and gives devices read-only access.
 
 use crate::memory::SharedMemory;
 use parking_lot::{Mutex, MutexGuard};

@@ -33,7 +33,7 @@
 //!
 //! # Guarantees
 //! - A durable record survives the failures that [`Log::durability`] covers. Each flush needs one
-//!   persist, regardless of the number of records.
+//!   sync, regardless of the number of records.
 //! - Checksums cover every byte, so a read returns either exactly what was appended or an error.
 //! - Recovery tells an interrupted write (a torn tail) from corruption. A torn tail was never
 //!   acknowledged, and is truncated. Corruption is reported slot by slot. `scan.rs` explains how,
@@ -41,8 +41,8 @@
 //! - After a failed sync the log accepts no more records ([`LogError::Poisoned`]). A full disk is
 //!   temporary ([`LogError::Full`]), and the caller can retry.
 //!
-//! A [`CheckpointStore`] on the same medium stores images of the state machine, so that the log can
-//! be trimmed.
+//! A [`CheckpointStore`] on the same storage backend holds images of the state machine, so that the
+//! log can be trimmed.
 //!
 //! # Limits
 //! The log does not decide which entries are chosen, and does not replicate. Corruption in the last

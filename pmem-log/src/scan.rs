@@ -1,34 +1,34 @@
 //! Scans a log from start to end, and decides what each invalid range means.
 //!
 //! The hard part is to tell corruption from a write that was interrupted by a crash. Batch `n + 1`
-//! is only written after batch `n`'s persist has returned, and every header in batch `n + 1`
-//! records where batch `n` ended (the `durable` field). That lets us put each invalid range into
-//! one of three classes:
+//! is only written after batch `n` has been synced, and every header in batch `n + 1` records where
+//! batch `n` ended (the `durable` field). That lets us put each invalid range into one of three
+//! classes:
 //!
 //! - **Corruption.** A later header has a `durable` position beyond the range. A later segment's
-//!   header and the superblock count as evidence too. The range's persist had returned, so its
-//!   records may have been acknowledged, and the medium has lost them. Payloads, old contents of a
-//!   recycled file and other logs cannot fake such a header, because checksums include the position
-//!   and the log's incarnation.
-//! - **Torn tail.** Nothing shows that the range was ever durable: either its persist did not
-//!   return, or nothing was written afterwards. We treat everything from the range on as
-//!   unacknowledged and truncate it, including valid records in the same batch.
+//!   header and the superblock count as evidence too. The range was synced, so its records may have
+//!   been acknowledged before the storage lost them. Payloads, old contents of a recycled file and
+//!   other logs cannot fake such a header, because checksums include the position and the log's
+//!   incarnation (its random ID).
+//! - **Torn tail.** Nothing shows that the range was ever durable: either its sync never finished,
+//!   or nothing was written afterwards. We treat everything from the range on as unacknowledged and
+//!   truncate it, including valid records in the same batch.
 //! - **Clean end.** Like a torn tail, but with no sign of a write.
 //!
-//! The end of the log has no later header, so there we rely on the superblock. It records the
-//! newest segment, which must be present and complete, and its watermark records the durable end.
-//! One case is misclassified. After a power failure the watermark may be stale, and if all batches
-//! above it are corrupt while the segment still has the right size and header, that looks like a
-//! torn tail.
+//! No header follows the last batch, so for the end of the log we rely on the superblock. It
+//! records the newest segment, which must be present and complete, and its watermark records how
+//! far the log is durable. One case is misclassified. After a power failure the watermark may be
+//! stale, and if all batches above it are corrupt while the segment still has the right size and
+//! header, that looks like a torn tail.
 //!
 //! If the device cannot read a range (`EIO`), the evidence may have been in that range. A tail with
 //! an unreadable range therefore always counts as corruption, never as a torn tail. The corruption
 //! extends to the next readable record, or to the end of the segment.
 //!
-//! Past the end there can be valid records that an earlier recovery truncated. We recognize and
-//! ignore them because each record carries the number of the opening that wrote it. Their number is
-//! lower than in newer records, and the superblock stores the position where the last opening began
-//! to write.
+//! Valid records that an earlier recovery truncated can still be on disk past the end of the log,
+//! and must be ignored. To recognize them, we count how often the log has been opened and store
+//! that count in each record. Leftover records have a lower count than newer ones. The superblock
+//! also stores the position where writing began after the log was last opened.
 
 use crate::api::End;
 use crate::format::{Geometry, HEADER_BYTES, Header, Kind, SegmentHeader, WORD_BYTES};

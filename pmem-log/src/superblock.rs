@@ -1,12 +1,12 @@
 //! The superblock stores the log's identity and geometry, and evidence of what the log contained.
 //!
 //! Each record proves that the records before it were durable, but if the end of the log is lost,
-//! so is that evidence. The superblock therefore repeats the promise, the newest segment's number
-//! and, in its [`Watermark`], the durable end.
+//! so is that evidence. The superblock therefore keeps its own copy of the promised ballot and the
+//! newest segment's number, and its [`Watermark`] records how far the log is durable.
 //!
 //! The superblock is the only part of a log that is overwritten in place, so its area holds two
 //! copies of [`COPY_BYTES`] each. An update writes and persists one copy and then the other, so at
-//! least one is always valid. The copy that we found valid is written last, because a crash may
+//! least one is always valid. We overwrite the known good copy last, because an earlier crash may
 //! have left the other one torn.
 
 use crate::api::{Identity, MediumKind};

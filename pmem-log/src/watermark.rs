@@ -1,4 +1,4 @@
-//! The watermark records the log's durable end outside the segments.
+//! The watermark records how far the log is durable. It is stored outside the log's segments.
 //!
 //! Without it, corruption in the last batches would look like a write that never finished. We write
 //! it after each sync, before the records are acknowledged. We don't sync the watermark itself,

@@ -1,8 +1,8 @@
 //! Checks for bugs that affect all replicas in the same way, which comparing replicas cannot find.
 //!
-//! The checks run whenever time jumps forward. This models an idle cluster, which commits nothing
-//! unless the state machine has reported a deadline, and whose queries run at a later time than the
-//! state has seen.
+//! The checks run whenever time jumps forward. This models an idle cluster. Such a cluster commits
+//! nothing unless the state machine has reported a deadline, so a query's timestamp can be later
+//! than that of the last applied command.
 
 use crate::history::{Call, Recorder};
 use crate::host::hash;

@@ -109,9 +109,9 @@
 //!
 //! If there is no reply, you get a [`Failure`] instead. [`Failure::Rejected`] means that the
 //! command was not executed, and [`Failure::Unknown`] means that it may have been. A command with
-//! an unknown outcome can still take effect later, but never after a command that was sent once it
-//! had timed out. The reply or failure arrives within the request timeout, which is 5 s unless you
-//! change it with [`Handle::with_timeout`].
+//! an unknown outcome can still take effect later, but it cannot be applied after any command that
+//! you send after the timeout. The reply or failure arrives within the request timeout, which is
+//! 5 s unless you change it with [`Handle::with_timeout`].
 //!
 //! [`Handle::availability`] tells you whether this replica can currently serve requests. While it
 //! cannot, requests wait until their timeout in case the outage ends. If you would rather fail fast

@@ -1,4 +1,4 @@
-//! A remote client follows its own cluster, and no other.
+//! Tests that a remote client tracks changes to its own cluster and never switches to another one.
 
 use quorate::options::MediumKind;
 use quorate::{Client, Failure, Reason, Replica};

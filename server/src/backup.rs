@@ -65,7 +65,11 @@ pub(crate) async fn send(handle: Handle, pieces: mpsc::Sender<Bytes>) {
     let failure = loop {
         match tokio::time::timeout(REPORT_INTERVAL, &mut backup).await {
             Ok(Ok(Ok(_))) => return,
-            Ok(Ok(Err(failure))) => break failure.to_string(),
+            // Send only the cause, because the client already says that the backup failed.
+            Ok(Ok(Err(failure))) => match std::error::Error::source(&failure) {
+                Some(cause) => break cause.to_string(),
+                None => break failure.to_string(),
+            },
             Ok(Err(panic)) => break panic.to_string(),
             // The size report also tells the client that the replica is still alive.
             Err(_) => drop(pieces.send(size_of_checkpoint(&handle)).await),
@@ -344,10 +348,11 @@ fn fetch_from_any<'a>(
             Err(error) if number < addresses.len() && output.reset() => {
                 tracing::warn!("{error:#}; trying the next replica");
             }
-            Err(error) if number > 1 => {
+            Err(error) if number > 1 && number == addresses.len() && !output.has_failed => {
+                tracing::warn!("{error:#}");
                 bail!(
-                    "no replica could provide a backup. The last error was: {error:#}. Run \
-                     `quorate status` to see why. If a majority is down, use \
+                    "none of the {number} replicas could provide one. Run `quorate status` to see \
+                     why. If a majority is down, use \
                      `quorate replay DIR --export FILE` instead"
                 );
             }

@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 /// Interval between messages.
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// Below this size, a message would only say "0.0 of 0.0 MB".
+const BYTES_MIN: u64 = 100_000;
+
 /// Prints how many bytes have been processed.
 pub(crate) struct Progress {
     /// The first word of each message, such as "received" or "restored".
@@ -31,7 +34,7 @@ impl Progress {
     }
 
     fn print(&mut self) {
-        if self.printed_at.elapsed() < INTERVAL {
+        if self.done.max(self.total) < BYTES_MIN || self.printed_at.elapsed() < INTERVAL {
             return;
         }
         self.printed_at = Instant::now();

@@ -1,18 +1,19 @@
 //! Grants peers write access to our memory, and fences them to take it away again.
 //!
-//! A grant for an epoch must end before the caller learns that the epoch is over. To guarantee
-//! that, every RDMA connection is closed through [`RdmaTransport::close`], whether the cause is a
-//! failed request, a device event, a reset, the TCP connection closing or the peer being removed.
-//! The steps are, in order:
+//! Access can be granted for a single epoch, which is the lifetime of one data channel connection.
+//! Such a grant must be revoked before the caller learns that the epoch is over. To guarantee that,
+//! every RDMA connection is closed through [`RdmaTransport::close`], whether the cause is a failed
+//! request, a device event, a reset, the TCP connection closing or the peer being removed. The
+//! steps are, in order:
 //!
 //! 1. Move the epoch's queue pair to the error state and destroy it. Nothing more can arrive on it.
 //! 2. Deregister the grant's memory region, which makes its key invalid in every later epoch.
 //! 3. Report the end of the epoch from `poll`.
 //! 4. Connect the next epoch's queue pair.
 //!
-//! Step 1 runs on the reaper thread. We wait for it only when we need a fence, which is when a
-//! grant is revoked or when an epoch ends on a passive follower. On other replicas, late bytes are
-//! covered by contract TC5.
+//! Step 1 runs on a background thread, the reaper. We wait for it only when we need a fence, which
+//! is when a grant is revoked or when an epoch ends on a passive follower (whose leader counts
+//! completed writes as votes). Other replicas tolerate late writes (contract TC5).
 //!
 //! Either of the first two steps is enough to fence the peer, so the grant still ends if one of
 //! them fails. However, if deregistration fails, the region's key stays valid and a later
@@ -21,8 +22,8 @@
 //! the fence stops.
 //!
 //! A connection that is still being set up has no grant for the epoch, and its peer writes nothing
-//! but the probe. Its queue pair may therefore safely outlive the epoch on the thread that is
-//! connecting it.
+//! but the probe that tests the connection. Its queue pair may therefore safely outlive the epoch
+//! on the thread that is connecting it.
 
 use crate::link::{Cause, Failure};
 use crate::peer::DataChannel;

@@ -6,8 +6,8 @@
 //! region a little later. Any byte that changed arrived late, and with deregistration there must be
 //! none. A control run without a fence confirms that the test can detect late writes.
 //!
-//! The first byte of each write holds its sequence number. The copy therefore also shows whether
-//! the last write that the writer saw complete was in memory when the fence returned.
+//! The first byte of each write holds its sequence number. We can therefore also check that the
+//! writer's last completed write had reached memory by the time the fence returned.
 
 use crate::{Adapter, AdapterOptions};
 use quorate_ffi::memory::SharedMemory;

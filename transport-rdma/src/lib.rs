@@ -1,8 +1,9 @@
 //! The RDMA transport: an implementation of the `quorate_transport` contract on top of RDMA verbs.
 //!
-//! Log records and rows are sent as one-sided writes over a reliable connection. They go straight
-//! into memory that the peer has granted us access to, without involving the peer's CPU. For
-//! everything else, [`RdmaTransport`] wraps a [`quorate_transport_tcp::StreamTransport`]:
+//! Log records and rows (each replica's vote and heartbeat) are sent as one-sided writes over a
+//! reliable connection. They go straight into memory that the peer has granted us access to,
+//! without involving the peer's CPU. For everything else, [`RdmaTransport`] wraps a
+//! [`quorate_transport_tcp::StreamTransport`]:
 //!
 //! * The inner transport's control channel sends messages. It runs over an RDMA [`stream`] while
 //!   the writes use RDMA, and over TCP otherwise.

@@ -1,8 +1,9 @@
 //! Detects when the peer's event loop is stuck.
 //!
-//! Each end keeps a count of its event loop iterations, its pulse, in its mailbox. While the
-//! connection is idle, the peer reads that counter. A successful read shows that the device is
-//! responding, and a changed value shows that the event loop is running.
+//! Each end counts its event loop iterations. It keeps this counter, called the pulse, in its
+//! mailbox, a small piece of memory that the peer can access directly. While the connection is
+//! idle, the peer reads that counter. A successful read shows that the device is responding, and a
+//! changed value shows that the event loop is running.
 
 /// The initial and maximum score. The scoring scheme and its bounds come from Mu (Aguilera et al.,
 /// OSDI 2020, section 5.1).

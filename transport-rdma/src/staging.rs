@@ -8,8 +8,8 @@
 //! A payload that was built in the transport's [`BufferPool`] is not copied and does not count
 //! against the share. Each link just keeps a reference to it until its requests complete.
 //!
-//! Adding a peer shrinks the shares. A link that is stalled at that moment keeps its old, larger
-//! share, and slows down the new link until it times out.
+//! Adding a peer makes each link's share smaller. A link that is stalled at that moment keeps its
+//! old, larger share, and slows down the new link until it times out.
 
 use bytes::Bytes;
 use quorate_ffi::memory::SharedMemory;

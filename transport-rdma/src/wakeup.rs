@@ -1,26 +1,26 @@
 //! How one end of a connection wakes up the other.
 //!
 //! A one-sided write does not wake the peer's CPU. If the peer may be blocked in `park`, we wake it
-//! with a write with immediate. Normally that is the last write of a chain, but if there is nothing
-//! else to write, we send a short write just for this purpose. On iWARP, we follow the writes with
-//! a send instead.
+//! with a write with immediate. Normally that is the last write of a chain (a list of requests that
+//! are posted together), but if there is nothing else to write, we send a short write just for this
+//! purpose. On iWARP, we follow the writes with a send instead.
 //!
-//! Each end writes its state into the peer's mailbox. The state says whether it may block and how
-//! many wake-ups it has received. Before an end blocks, it waits for that write to complete and
-//! then checks its regions once more. While the peer may block, we add a wake-up to every chain,
-//! send one for any earlier writes, and read the peer's state after every completion. No write can
-//! be missed this way: either the peer's final check finds it, or the peer's state had reached us
-//! before the write completed.
+//! Each end writes its state into the peer's mailbox, a small piece of memory that the peer exposes
+//! for this purpose. The state says whether it may block and how many wake-ups it has received.
+//! Before an end blocks, it waits for that write to complete and then checks its regions once more.
+//! While the peer may block, we add a wake-up to every chain, send one for any earlier writes, and
+//! read the peer's state after every completion. No write can be missed this way: either the peer's
+//! final check finds it, or the peer's state had reached us before the write completed.
 //!
-//! A write that includes a wake-up cannot be missed, so it needs no completion. If it has one
-//! anyway because it ends a chain, the completion does not wake the sender (see `Link::arm`).
+//! A write that includes a wake-up cannot be missed, so it needs no completion. The last write of a
+//! chain gets a completion anyway, but in this case it does not wake the sender (see `Link::arm`).
 //!
 //! An end that doesn't block needs no completions for any of this, because it reads the peer's
 //! state on every poll. Before it does block, it posts its own state, which is signaled and
 //! completes after its writes.
 //!
-//! A peer does not stay blocked while a wake-up is in flight, so we never need more wake-ups in
-//! flight than the peer has posted receives for.
+//! Each wake-up consumes one of the peer's posted receives. We never need more wake-ups in flight
+//! than there are receives, because a single one is enough to unblock the peer.
 
 /// Maximum number of wake-ups in flight, and the number of receives posted for them.
 pub const WAKEUPS_MAX: u32 = 64;

@@ -1,4 +1,4 @@
-//! An established connection. Each connection is one epoch of one channel.
+//! An established connection for one channel. Its lifetime is called an epoch of that channel.
 
 use crate::Statistics;
 use crate::queue::SendQueue;

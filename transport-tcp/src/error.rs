@@ -45,8 +45,9 @@ pub(crate) enum LinkError {
     )]
     WrongCertificate { id: NodeId, hosts: Vec<String> },
     #[error(
-        "the connecting replica presented no TLS certificate: require client certificates, or \
-         configure a secret"
+        "cannot authenticate the connecting replica, because it sent no TLS certificate and there \
+         is no cluster secret. Set up TLS on every replica to both send and require client \
+         certificates, or give all replicas the same secret"
     )]
     NoCertificate,
     #[error(

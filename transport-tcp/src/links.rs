@@ -1,12 +1,13 @@
 //! Opening and closing channels: listening, dialing, handshakes and backoff.
 //!
 //! Of each pair of replicas, the one with the higher ID dials and the other listens. Both ends send
-//! a greeting that contains a nonce, and the two nonces determine the new epoch's incarnation.
+//! a greeting that contains a nonce, and the two nonces determine the incarnation, a random number
+//! that identifies the new connection.
 //!
 //! A replica that has lost its disk may no longer know its peers, so it would never dial the ones
-//! with lower IDs. To cover that case, the lower replica also dials while the data channel is down,
-//! only to tell the other one its ID and address. We call this a knock. A knock is always rejected,
-//! and neither end reports the rejection as an error.
+//! with lower IDs. To cover that case, the replica with the lower ID also dials while the data
+//! channel is down, only to tell the other one its ID and address. We call this a knock. A knock is
+//! always rejected, and neither end reports the rejection as an error.
 
 use crate::channel::{BACK_OFF_MAX, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, host};
 use crate::connection::{Connection, Ready};
@@ -66,7 +67,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 slot.dial = Dial::Idle;
                 peer.reconnects += u64::from(rebuilt);
                 peer.is_loss_logged = false;
-                tracing::debug!(peer = peer.id.0, ?channel, %epoch, "connected to a peer");
+                tracing::debug!(peer = peer.id.0, %channel, %epoch, "connected to a peer");
                 events.push(Event::LinkUp { peer: peer.id, channel, incarnation: epoch });
             }
         }
@@ -101,9 +102,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             }
             // Both channels go down when a peer dies, and one warning is enough.
             if std::mem::replace(&mut peer.is_loss_logged, true) {
-                tracing::debug!(peer = peer.id.0, ?channel, reason, "lost a connection to a peer");
+                tracing::debug!(peer = peer.id.0, %channel, reason, "lost a connection to a peer");
             } else {
-                tracing::warn!(peer = peer.id.0, ?channel, reason, "lost a connection to a peer");
+                tracing::warn!(peer = peer.id.0, %channel, reason, "lost a connection to a peer");
             }
             let reason = reason.to_owned();
             self.events.push(Event::LinkDown { peer: peer.id, channel, reason });
@@ -433,7 +434,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         if peer.note_failure(reason) {
             tracing::warn!(
                 peer = peer.id.0,
-                ?channel,
+                %channel,
                 reason,
                 "cannot connect to a peer; retrying"
             );

@@ -5,16 +5,17 @@
 //! Every transport must follow this contract:
 //!
 //! * **TC1 FIFO or failure.** Operations on one channel take effect in the order in which they were
-//!   posted. After a failure, no later operation takes effect until the channel has been rebuilt
-//!   under a new incarnation ([`Event::LinkDown`], then [`Event::LinkUp`]). The outcome of
-//!   operations that were in flight is unknown.
+//!   posted. After a failure, no later operation takes effect until the channel has reconnected
+//!   with a new incarnation, the number that identifies a connection ([`Event::LinkDown`], then
+//!   [`Event::LinkUp`]). The outcome of operations that were in flight is unknown.
 //! * **TC2 No atomicity.** While a write is in progress, a reader may see any mixture of old and
 //!   new bytes. If a crash or a fence interrupts the write, that mixture is permanent.
 //! * **TC3 Completion levels.** Each completion states its [`Level`]: the write was accepted by the
 //!   remote end, is visible to its CPU, or is durable.
 //! * **TC4 Fence.** Once [`Transport::revoke`] returns, the peer can no longer change any byte of
-//!   the region under that grant, and every write that is ever reported to the peer as successful
-//!   is visible. The only exception is a device reset, which [`Transport::device_resets`] reports.
+//!   the region under that grant, and every write that the peer sees succeed, even later, is
+//!   already visible in the region. The only exception is a device reset, which
+//!   [`Transport::device_resets`] reports.
 //! * **TC5 Incarnations.** Bytes from an older incarnation are never valid in a newer one. They may
 //!   still arrive late and overwrite newer bytes, so a writer must detect when a record is not
 //!   being consumed.
@@ -48,6 +49,12 @@ impl RegionId {
     }
 }
 
+impl std::fmt::Display for RegionId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:#x}", self.0)
+    }
+}
+
 /// The two channels to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Channel {
@@ -55,6 +62,15 @@ pub enum Channel {
     Control,
     /// One-sided writes.
     Data,
+}
+
+impl std::fmt::Display for Channel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Control => "control",
+            Self::Data => "data",
+        })
+    }
 }
 
 /// How far a write has progressed.
@@ -194,24 +210,24 @@ pub enum PostError {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RegionError {
     /// The region is already registered.
-    #[error("memory region {0:?} is already registered with the transport; unregister it first")]
+    #[error("memory region {0} is already registered with the transport; unregister it first")]
     Exists(RegionId),
     /// The region is not registered.
-    #[error("memory region {0:?} is not registered with the transport; register it first")]
+    #[error("memory region {0} is not registered with the transport; register it first")]
     Missing(RegionId),
     /// The memory is not available.
-    #[error("cannot allocate {1} bytes for memory region {0:?}: {2}")]
+    #[error("cannot allocate {1} bytes for memory region {0}: {2}")]
     Refused(RegionId, usize, String),
     /// This transport, or the one that the channel currently runs over, only supports grants that
     /// outlast the channel.
     #[error(
-        "cannot grant replica {1} access to memory region {0:?} for one connection only, because \
+        "cannot grant replica {1} access to memory region {0} for one connection only, because \
          the transport in use only supports access that survives a reconnect"
     )]
     Lasting(RegionId, NodeId),
     /// A grant for one epoch was revoked, and cannot be renewed in the same epoch.
     #[error(
-        "replica {1}'s write access to region {0:?} was revoked, and cannot be granted again \
+        "replica {1}'s write access to region {0} was revoked, and cannot be granted again \
          until it reconnects"
     )]
     Fenced(RegionId, NodeId),

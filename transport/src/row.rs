@@ -14,9 +14,10 @@
 //! A row is valid if its checksum matches and its sequence is higher than the last one. A torn or
 //! old row is ignored, and the next one overwrites it.
 //!
-//! The last part (from offset 96) rarely changes. A vote leaves it out, which makes the write short
-//! enough for Intel, Broadcom and Alibaba NICs to send inline. Every heartbeat includes it, because
-//! a late write from an earlier epoch may have overwritten it (contract TC5).
+//! The last part (from offset 96) rarely changes. A row that is sent for a vote leaves that part
+//! out, which makes the write short enough for Intel, Broadcom and Alibaba NICs to send inline.
+//! Every heartbeat includes it, because a late write from an earlier connection may have
+//! overwritten it (contract TC5).
 
 use crate::integrity::{word32, word64};
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};

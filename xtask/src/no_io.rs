@@ -7,8 +7,8 @@
 //! 1. The core's dependencies are on a short list, and none has the feature `std`.
 //! 2. A program with its own panic handler compiles against the core (`fixtures/no_io.rs`). The
 //!    compiler rejects this if any crate links the standard library, even unused.
-//! 3. The compiled code calls only Rust code of `core`, `alloc` and the crates themselves, and a
-//!    few functions that the compiler inserts (`memcpy`).
+//! 3. The compiled code only calls into `core`, `alloc` and these crates, plus a few functions that
+//!    the compiler inserts (`memcpy`).
 //!
 //! # Why `#![no_std]` is not enough
 //!

@@ -8,7 +8,7 @@
 //! - a citation of a rule that does not exist;
 //! - a rule that the proof neither covers nor lists as out of scope;
 //! - a guard in the proof that does not name a rule;
-//! - a safety rule of the layers above the log that no mutation breaks.
+//! - a safety rule that no mutation violates (only for the layers above the log).
 //!
 //! A test cites a rule by writing `Rule R7` or `Rules R7, R9` in a script or in the test's source.
 //! The specification's table of checks that run after every event also counts as a citation.

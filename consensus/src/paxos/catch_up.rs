@@ -2,11 +2,11 @@
 //!
 //! A replica falls behind during an outage or a restart, or while it has no link to the leader.
 //!
-//! The leader only replicates from memory. A follower that is too far behind for that receives
-//! `Message::Behind`, and requests the chosen entries from any peer that has them, preferring other
-//! followers. Normal replication resumes once the follower has reached the entries in the leader's
-//! memory. A new leader that is missing chosen slots uses the same path. If no log reaches back far
-//! enough, the replica fetches a checkpoint instead.
+//! The leader only replicates entries that it still has in memory. A follower that needs older ones
+//! receives `Message::Behind`, and requests the chosen entries from any peer that has them,
+//! preferring other followers. Normal replication resumes once the follower has reached the entries
+//! in the leader's memory. A new leader that is missing chosen slots uses the same path. If no log
+//! reaches back far enough, the replica fetches a checkpoint instead.
 //!
 //! Only one request is outstanding at a time, because slots differ in size and only the reply tells
 //! us where the next request should begin. To keep the link busy, we size each request by the

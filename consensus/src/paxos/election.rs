@@ -5,10 +5,10 @@
 //! section 2).
 //!
 //! * **Check-quorum:** a leader that loses contact with a quorum steps down, and says so in its
-//!   rows.
+//!   rows (the status blocks that it publishes to its peers).
 //! * **Pre-vote:** a candidate only requests promises after a quorum has agreed in advance. Voters
 //!   refuse while they are in contact with a leader, so a replica that comes back online cannot
-//!   depose it.
+//!   depose a working leader.
 //! * **Adoption:** a candidate does not need a complete log, because it fetches the values that it
 //!   is missing (`adoption.rs`).
 

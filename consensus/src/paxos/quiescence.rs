@@ -1,8 +1,9 @@
 //! Quiescence lets an idle replica stop its timers once its peers are up to date.
 //!
 //! A process may host many state machines, most of which are idle. A quiescent replica sends no
-//! heartbeats and no rows. The trade-off is that a failed leader is only detected on the next
-//! request, or when the link to its process breaks. Safety does not depend on any of this.
+//! heartbeats and no rows (the status blocks that replicas publish to each other). The trade-off is
+//! that a failed leader is only detected on the next request, or when the link to its process
+//! breaks. Safety does not depend on any of this.
 //!
 //! * A leader becomes quiescent when all its proposals are chosen and applied, every connected peer
 //!   reports the same, and nothing has changed for a few heartbeats. It announces this in its last
@@ -10,10 +11,11 @@
 //! * A follower becomes quiescent when the leader's row announces it and both have the same state.
 //! * Any request or event wakes a replica up. The exception is a row with nothing new in it, which
 //!   may have crossed the leader's last row in flight.
-//! * An active follower of a quiescent leader requests a probe in its rows. A follower that is only
-//!   active because its leader is does not, or the two would keep each other awake.
-//! * A lagging replica requests values or a snapshot even from quiescent peers. A learner with no
-//!   link to the leader has no other way to wake them.
+//! * If a follower is awake while its leader is quiescent, it sets a flag in its rows (a probe
+//!   request) that wakes the leader. It doesn't set the flag while the leader is awake, because the
+//!   two would then keep each other awake.
+//! * A lagging replica requests values or a snapshot even from quiescent peers. This is the only
+//!   way for a learner to wake them if it has no link to the leader.
 //! * All timers restart on wake-up.
 
 use super::catch_up::CatchUp;

@@ -1,9 +1,10 @@
 //! Linearizable reads using a read index (Raft thesis, section 6.4; etcd's `ReadOnlySafe`).
 //!
-//! The leader records its commit slot and sends a ping in its rows. If a quorum answers without
-//! having promised a higher ballot, no later leader can have had a value chosen before the read
-//! arrived. The recorded slot therefore includes every acknowledged write. Reads that arrive while
-//! a ping is outstanding wait for the next ping, and all share it.
+//! The leader records its commit slot and pings its peers through its rows (the status blocks that
+//! it publishes to them). If a quorum answers and none of them has promised a higher ballot, then
+//! no newer leader had committed anything when the read arrived. The recorded slot therefore
+//! includes every acknowledged write. Reads that arrive while a ping is outstanding wait for the
+//! next ping, and all share it.
 
 use super::lease::Lease;
 use super::state::State;

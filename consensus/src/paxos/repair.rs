@@ -1,23 +1,25 @@
 //! Repairs a corrupt log, so that the replica can vote again (rule A10).
 //!
-//! A replica whose log has lost acknowledged records starts below the first lost one, and follows
-//! the leader without voting (rule A8). It then rebuilds its window in slot order. Intact entries
-//! come from its own log. A lost entry comes from a peer, either as a chosen value through
-//! catch-up, or as a copy of an entry whose ballot is at least as high as the lost entry's.
+//! If a replica's log has lost acknowledged records, the replica starts with only the entries
+//! before the first lost one, and follows the leader without voting (rule A8). It then rebuilds its
+//! window (the recent entries that it keeps in memory) in slot order. Intact entries come from its
+//! own log. A lost entry comes from a peer, either as a chosen value through catch-up, or as a copy
+//! of an entry whose ballot is at least as high as the lost entry's.
 //!
 //! None of this needs a leader, so replicas can repair each other even if all their logs are
 //! corrupt (Alagappan and others, "Protocol-Aware Recovery for Consensus-Based Storage", FAST
 //! 2018). A leader is only needed if the end of the log is lost, or if no peer has a copy. In that
-//! case the leader provides an upper bound on what the replica can have voted for.
+//! case the leader tells the replica the highest slot that it might have voted for.
 //!
 //! The safety argument is in `docs/internals/decisions/0019-corrupt-log-repair.md`.
 //!
-//! When a passive follower's NIC is reset, the follower has in effect lost the end of its log too
-//! (rule B9), and it recovers the same way. All of its own entries are still there, so its votes
-//! still count, and a leader can repair all of its followers at once. Until then, the follower
-//! answers no candidate except the one whose writes it lost, which has them all. Without this
-//! exception, no new leader could ever be elected if the old one stepped down while a majority's
-//! NICs were being reset.
+//! A passive follower (whose leader counts completed writes as votes) recovers the same way after
+//! its NIC is reset. The reset can destroy writes that were already counted, which amounts to
+//! losing the end of the log (rule B9). The entries in the follower's own log are still there, so
+//! its votes still count, and a leader can repair all of its followers at once. Until it is
+//! repaired, the follower ignores all candidates except the leader that sent the lost writes,
+//! because that leader still has them all. Without this exception, no new leader could ever be
+//! elected if the old one stepped down while a majority's NICs were being reset.
 
 use super::catch_up::CatchUp;
 use super::learner::Learner;

@@ -1,4 +1,5 @@
-//! The row that this replica publishes to each peer.
+//! Builds this replica's row, the small status block with its vote, commit slot and heartbeat that
+//! it publishes to each peer.
 
 use super::Paxos;
 use super::peers::Peer;

@@ -1,9 +1,10 @@
-//! Switches a catch-up to another source if the current one answers, but too slowly.
+//! Switches a lagging replica to another source if the peer that it is catching up from is too
+//! slow.
 //!
 //! Links between followers normally carry only heartbeats, so a slow link goes unnoticed until a
-//! catch-up uses it. The lag does not even have to grow, because the leader may throttle its
-//! clients to what the slow link can carry (rule K10). Whenever the lag is not shrinking quickly,
-//! we therefore measure the other sources and continue with the fastest.
+//! catch-up uses it. We can't rely on a growing lag to reveal the problem, because the leader may
+//! throttle its clients to what the slow link can carry (rule K10). Whenever the lag is not
+//! shrinking quickly, we therefore measure the other sources and continue with the fastest.
 //!
 //! This only affects progress, not safety, since chosen values are the same at every source.
 

@@ -1,9 +1,9 @@
 //! Implements the librdmacm functions, with their C signatures, on top of [`super::rendezvous`].
 //!
-//! "The caller's promise" means the same as in [`super::functions`], plus that calls for one
-//! channel and its identifier never overlap. A channel can have only one identifier, so a
-//! connection request's identifier must be migrated or destroyed before the next call on the
-//! channel.
+//! In the comments below, "the caller's promise" is the safety requirement from
+//! [`super::functions`], with one addition: calls for the same channel and its identifier must
+//! never overlap. A channel can have only one identifier, so a connection request's identifier must
+//! be migrated or destroyed before the next call on the channel.
 
 use super::device::Provider;
 use super::functions::{device, new, pointer, set_errno};

@@ -6,7 +6,7 @@
 //! (`shm`), and a fake with fault injection in the tests.
 //!
 //! A provider has a single port, number 1, and a single GID. It supports only what Quorate uses:
-//! reliable connections, writes, reads, sends, and receives with at most one piece.
+//! reliable connections, writes, reads, sends, and receives with at most one scatter/gather entry.
 
 mod device;
 mod functions;

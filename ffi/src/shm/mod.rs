@@ -1,10 +1,10 @@
 //! A software RDMA device that connects processes on the same host through shared memory.
 //!
 //! It behaves like a real device with reliable connections: queue pairs have states, access rights
-//! are enforced, and fences hold. A write is simply a copy into the peer's mapped memory, so it
-//! needs no system call and none of the peer's CPU time. The processes must run as the same user,
-//! in the same PID and network namespaces. Every IP address belongs to the device, and its port
-//! numbers are separate from TCP's.
+//! are enforced, and revoking a peer's access (fencing) reliably stops its writes. A write is
+//! simply a copy into the peer's mapped memory, so it needs no system call and none of the peer's
+//! CPU time. The processes must run as the same user, in the same PID and network namespaces. Every
+//! IP address belongs to the device, and its port numbers are separate from TCP's.
 //!
 //! Regions that peers can access must consist of whole pages, and a SEND can be at most 32 bytes.
 //! There are no atomics, memory windows or asynchronous events, because Quorate doesn't need them.

@@ -1,5 +1,5 @@
-//! Backs registered memory with a file that peers can map, and implements fencing by abandoning
-//! that file.
+//! Backs registered memory with a file that peers can map, and fences a peer (cuts off its writes)
+//! by switching to a new file.
 //!
 //! A peer first checks its access rights and then stores its data. It can be paused between those
 //! two steps for any length of time, and we cannot take its mapping away. If a fence finds a peer
@@ -13,10 +13,10 @@
 //! 3. The fence waits 2 ms for such a request to finish. If it doesn't, the fence withdraws the
 //!    file, copies the memory into a new file, and maps that at the same address.
 //! 4. After its stores, a writer checks the file again and reports an error if it has changed. The
-//!    copy from step 3 therefore contains every write that was reported as complete, which passive
-//!    followers depend on.
+//!    copy from step 3 therefore contains every write that was reported as complete, which matters
+//!    because a leader may count such a write as a passive follower's vote.
 //!
-//! Step 3 copies the whole memory, and so does registering it for the first time. Step 3 also fails
+//! The whole memory is copied in step 3, and also when it is first registered. Step 3 also fails
 //! any requests that other peers are making to the same memory at that moment, which makes their
 //! channels reconnect.
 

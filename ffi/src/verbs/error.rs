@@ -103,7 +103,7 @@ pub enum VerbsError {
     #[error(
         "cannot pin {length} bytes of memory for RDMA, because the locked memory limit is \
          {limit}. Raise the limit (`ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd \
-         unit, or memlock in limits.conf), or configure smaller rings"
+         unit, or memlock in limits.conf)"
     )]
     Memlock {
         /// Requested length in bytes.

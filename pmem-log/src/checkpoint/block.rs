@@ -1,4 +1,4 @@
-//! The encoding of checkpoint blocks and certificates.
+//! The encoding of checkpoint blocks, and of the certificate that marks a checkpoint as complete.
 
 use super::{Checkpoint, CheckpointId};
 use crate::format::{u32_at, u64_at};

@@ -1,7 +1,8 @@
 //! Reads the blocks of format 1, so that backups from before the switch to XXH3 still restore.
 //!
 //! Format 1 differs only in its checksums, which are CRC-32C. That is sound for a backup: the file
-//! is written once, from start to end, so it has no older contents to mix with.
+//! is written once, from start to end, so it can never contain a mix of old and new blocks, which a
+//! CRC might miss.
 
 use super::block::{BlockHeader, HEADER_BYTES, Progress};
 use crate::format::u32_at;

@@ -1,9 +1,9 @@
 //! Checkpoints are immutable images of the state machine, stored next to the log.
 //!
 //! An image is written as a sequence of [`BLOCK_BYTES`]-sized blocks, each with a header and two
-//! checksums. Areas (the medium's files) have a fixed size, but we don't know the image's size in
-//! advance. The blocks are therefore spread over several areas, which grow from one block to 64
-//! MiB.
+//! checksums. The storage backend's files, called areas, have a fixed size, but we don't know the
+//! image's size in advance. The blocks are therefore spread over several areas, which grow from one
+//! block to 64 MiB.
 //!
 //! Once all blocks are durable, we write a small certificate file under a temporary name, persist
 //! it and rename it. That rename installs the checkpoint. After a crash, a certificate proves that
@@ -18,9 +18,9 @@
 //!
 //! # Design notes
 //!
-//! Checkpoints use the same medium as the log, so both share one directory, one lock, one
-//! durability setting and one crash explorer. The certificate is a separate file so that the blocks
-//! never have to move. It also records the first slot from which the log is valid (rule K4).
+//! Checkpoints use the same storage backend as the log, so both share one directory, one lock, one
+//! durability setting and one crash-testing tool. The certificate is a separate file so that the
+//! blocks never have to move. It also records the first slot from which the log is valid (rule K4).
 
 mod block;
 mod encoder;

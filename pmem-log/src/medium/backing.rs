@@ -1,4 +1,5 @@
-//! The file behind a mapping, which turns media errors into `EIO`.
+//! The file behind a memory mapping. We read through the file so that media errors show up as
+//! `EIO`.
 //!
 //! Accessing a bad block through a mapping raises `SIGBUS`, whereas a system call returns an error.
 //! So all reads use `pread`, and we store to the mapping only if the whole file was readable.

@@ -1,4 +1,5 @@
-//! Fills a new file with zeros through the page cache, ahead of stores through a mapping.
+//! Fills a new file with zeros through the page cache, before the log writes to it through a memory
+//! mapping.
 
 use parking_lot::Mutex;
 use std::fs::File;

@@ -1,10 +1,10 @@
 //! Tells a peer which shards have written to it, for transports that don't report incoming writes.
 //!
-//! A one-sided write raises no event, so a host would have to poll the rings and rows of all its
-//! shards, and every idle shard would slow down the active ones. Instead, the sender follows each
-//! flush with an activity list, a small block that lists the shards that wrote most recently. The
-//! receiver polls one word per peer, and wakes only the shards that are new in the list. Writes
-//! take effect in order (contract TC1), so those shards' data has already arrived.
+//! A one-sided write raises no event, so a host would have to poll the ring buffers and status rows
+//! of all its shards, and every idle shard would slow down the active ones. Instead, the sender
+//! follows each flush with an activity list, a small block that lists the shards that wrote most
+//! recently. The receiver polls one word per peer, and wakes only the shards that are new in the
+//! list. Writes take effect in order (contract TC1), so those shards' data has already arrived.
 //!
 //! Like a row, each list overwrites the previous one. It therefore needs no flow control, and if a
 //! list is torn or missed, the next one makes up for it. If more shards have written than fit in a

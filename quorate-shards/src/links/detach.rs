@@ -1,10 +1,10 @@
 //! Detaches one shard from a peer while other shards keep using the connections to that peer.
 //!
 //! The peer may still have writes in flight that it posted before it heard about the detachment,
-//! and rejecting one would break the data channel for all shards. We therefore keep the grants and
-//! the memory until the peer answers our `detach` with `clear`, which means that all its writes
-//! have arrived and no more will follow. A random token matches each answer to its request. Both
-//! messages are resent whenever the control channel reconnects.
+//! and rejecting one would break the data channel for all shards. We therefore keep the memory
+//! allocated and writable until the peer answers our `detach` with `clear`, which means that all
+//! its writes have arrived and no more will follow. A random token matches each answer to its
+//! request. Both messages are resent whenever the control channel reconnects.
 //!
 //! ```text
 //! message to the shard 0xffff = kind u8, body

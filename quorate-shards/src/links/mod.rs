@@ -4,11 +4,12 @@
 //! [`ShardTransport`], which implements [`Transport`](quorate_transport::Transport).
 //!
 //! Each host picks a random epoch ID for every pair of shard and peer, and sends it in a `hello`
-//! message. The incarnation of a shard's channel is a hash of the link's incarnations and both
-//! epoch IDs. This lets a shard reset its channels to a peer
-//! ([`Transport::reset`](quorate_transport::Transport::reset)) just by picking a new epoch ID,
-//! without disturbing the link or other shards. Stale data is still rejected (contract TC5),
-//! because ring records and rows include the incarnation, and control messages include part of it.
+//! message. A channel's incarnation is a number that changes whenever the channel reconnects. For a
+//! shard's channel, it is a hash of the link's incarnations and both epoch IDs. This lets a shard
+//! reset its channels to a peer ([`Transport::reset`](quorate_transport::Transport::reset)) just by
+//! picking a new epoch ID, without disturbing the link or other shards. Stale data is still
+//! rejected (contract TC5), because ring records and rows include the incarnation, and control
+//! messages include part of it.
 //!
 //! ```text
 //! control message = kind u8, body
@@ -20,7 +21,7 @@
 //!
 //! There is one case in which shards are not isolated from each other. If a peer writes to a region
 //! after [`Transport::revoke`](quorate_transport::Transport::revoke), the data channel fails for
-//! all shards. Replicas avoid this by never revoking a current member's grants.
+//! all shards. Replicas avoid this by never revoking a current member's write access.
 
 mod activity;
 mod detach;

@@ -13,19 +13,20 @@
 //! * It is *rejected*, which means that it was not executed and never will be. We report this only
 //!   if every attempt was definitely refused.
 //! * Its outcome is *unknown*, because an attempt could still take effect when the deadline passed.
-//!   Every copy of the command carries that deadline, and the client's next group skips the
-//!   command's number (rules S4 and S15).
+//!   Every copy of the command carries that deadline, and the client's next group (a batch of its
+//!   commands) skips the command's number (rules S4 and S15).
 //!
 //! The cluster closes idle sessions based on replicated time (rule S8). To stay clear of that, a
-//! client that has been idle for half the limit switches to a new session, unless the outcome of
-//! its last command is unknown.
+//! client that has been idle for half the idle timeout switches to a new session, unless the
+//! outcome of its last command is unknown.
 //!
 //! # Why each client has its own session
 //!
 //! When a connection breaks, the client doesn't know what happened to its last commands. If they
-//! had been sent in the replica's session, no other replica could tell it. With its own session,
-//! the client simply resends the same group to the next replica, whose session proxy
-//! (`replica/src/node/requests/sessions/proxy.rs`) returns the original outcome.
+//! had been sent in that replica's session, the client couldn't ask another replica for their
+//! outcome. With its own session, the client simply resends the same group to the next replica,
+//! whose session proxy (`replica/src/node/requests/sessions/proxy.rs`) returns the original
+//! outcome.
 //!
 //! We rejected two alternatives. If only the leader answered clients, a client that cannot reach
 //! the leader would get no service. With one session per command, commands would be unordered and

@@ -3,8 +3,8 @@
 //! The welcome message on the TCP connection tells the client the replica's RDMA stream port. The
 //! client keeps using TCP while it opens a stream and repeats the full handshake on it, including
 //! TLS and the secret. Only then does it switch over, the same way it would after a broken
-//! connection. As a result, a faulty device doesn't delay any command before a stream exists, and
-//! the stream is as secure as the TCP connection.
+//! connection. As a result, commands aren't delayed if a faulty device keeps the stream from
+//! opening, and the stream is as secure as the TCP connection.
 
 use super::handshake::{Accepted, Destination, Duplex, Greeting};
 use super::request::{ClientNetwork, ClientOptions};

@@ -1,4 +1,4 @@
-//! The required methods of [`Transport`] are enough.
+//! Tests that a [`Transport`] works if it implements only the required methods.
 
 use quorate::members::Incarnation;
 use quorate::options::MediumKind;

@@ -2,16 +2,16 @@
 //!
 //! The replica's thread takes a view of the state between two commands and hands it to the worker,
 //! which writes it to the checkpoint store. The worker also writes checkpoints that are fetched
-//! from peers, reads blocks for peers, and restores the state machine, which it owns for the
-//! duration. It works in small steps ([`CheckpointSteps::step`]), either on a thread that only
-//! exists while there is work, or under the control of a simulator.
+//! from peers, reads blocks for peers, and restores the state machine. It owns the state machine
+//! while a restore is running. It works in small steps ([`CheckpointSteps::step`]), either on a
+//! thread that only exists while there is work, or under the control of a simulator.
 //!
 //! # Why a checkpoint is a shared view
 //!
 //! We have to write gigabytes of state to disk while the replica keeps voting and applying
 //! commands. `StateMachine::checkpoint` therefore returns a view that shares its data with the live
-//! state. Like `restore`, the method is optional. Without them the log is never trimmed, and the
-//! status says so.
+//! state. Both `checkpoint` and `restore` are optional, but without them the log is never trimmed,
+//! and the status says so.
 //!
 //! The worker pulls the view's data one piece at a time. Writing the whole state in a single call
 //! would be simpler, but we could only throttle it by blocking, and the simulator could not stop it

@@ -4,9 +4,10 @@
 //!
 //! For large values, copying takes most of the CPU time. Without sharing, the leader would copy a
 //! value four times: into a command, a batch, the log and the store. A large command is therefore
-//! encoded with headroom for the batch headers, and its buffer becomes the log entry. The window,
-//! an in-memory log and the state machine then all share that buffer. A reference keeps the whole
-//! buffer alive, so we only share buffers that are at most twice the size of their contents.
+//! encoded with headroom for the batch headers, and its buffer becomes the log entry. That buffer
+//! is then shared by the consensus core's window of recent entries, the state machine, and the log
+//! if it is kept in memory. A reference keeps the whole buffer alive, so we only share buffers that
+//! are at most twice the size of their contents.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, put_item, put_varint};

@@ -1,9 +1,10 @@
 //! Controls write access to a passive follower's rings (rules B2 to B6, and B9).
 //!
-//! The leader may count any completed write to a passive follower as a vote, so the follower must
-//! never overlook such a write. Write access is therefore granted for only one epoch of the data
-//! channel. Before the follower promises a higher ballot, it revokes the grant (a fence) and drains
-//! the ring. It also drains the ring at the end of each epoch.
+//! A follower is passive if the leader may count any completed write to its ring buffer as a vote,
+//! so the follower must never overlook such a write. Write access is therefore granted for only one
+//! epoch of the data channel, that is, until the channel reconnects. Before the follower promises a
+//! higher ballot, it revokes the grant (a fence) and drains the ring. It also drains the ring at
+//! the end of each epoch.
 //!
 //! On the other side, the leader tracks which write carries which record, so that it can turn a
 //! completion into a vote.

@@ -8,9 +8,9 @@
 //! # Copies and checksums
 //!
 //! The leader copies waiting commands into one contiguous value and computes its checksum once. The
-//! window, the ring record and the log all share that value, so a single checksum covers the links,
-//! memory and disks. A follower copies the value once, out of its ring, because the leader could
-//! still change that memory before it is verified.
+//! consensus core's window of recent entries, the ring record and the log all share that value, so
+//! a single checksum covers the links, memory and disks. A follower makes one copy: it copies the
+//! value out of its ring before verifying it, because the leader can still write to that memory.
 //!
 //! # Value sizes
 //!

@@ -415,7 +415,7 @@ impl Node {
                 clients.sessions.on_new_connection(peer, now);
             }
             Event::LinkDown { peer, channel, reason } => {
-                tracing::info!(%peer, ?channel, reason, "channel down");
+                tracing::info!(%peer, %channel, reason, "channel down");
                 if links.on_channel_down(peer, channel) {
                     self.on_channel_down(peer, channel);
                 }

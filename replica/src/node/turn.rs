@@ -5,9 +5,9 @@
 //! state machine then runs its tasks, and the iteration ends. On the fast path, `react` replaces
 //! the two middle steps, and `send` may be postponed until after the tasks.
 //!
-//! Each step only runs if it is due, and the condition for that is written here, next to the call.
-//! This matters for latency, because a commit takes three iterations and each of them needs only a
-//! few steps. The other steps run after the commit's write has been posted; see [`Running::react`].
+//! Each step only runs if it has work to do, and that check is in this file, next to the call. This
+//! matters for latency, because a commit takes three iterations and each of them needs only a few
+//! steps. The other steps run after the commit's write has been posted; see [`Running::react`].
 
 use crate::client::outcome::Reason;
 use crate::node::integrity::divergence::Agreement;

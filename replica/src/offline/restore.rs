@@ -2,8 +2,8 @@
 //!
 //! A backup consists of the blocks of one checkpoint (see [`crate::Handle::checkpoint_blocks`]).
 //! The new cluster inherits the state machine, the sessions and replicated time. It gets a new
-//! cluster ID, new members and new storage incarnations, so the old and the new cluster cannot talk
-//! to each other.
+//! cluster ID, new members and new storage incarnations (disk IDs), so the old and the new cluster
+//! cannot talk to each other.
 //!
 //! A restored directory does not belong to any cluster yet. `Handle::init` creates the cluster, and
 //! needs all of its members for that (rule N8). You can therefore restore the backup on one member

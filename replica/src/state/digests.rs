@@ -1,10 +1,10 @@
 //! Detects divergence by comparing the replicas' digests at the same slots (rules D1 and D2).
 //!
 //! A digest chains together every value and reply up to its slot, so once two replicas differ, they
-//! differ at all later slots. Each replica sends two digests: its newest one, and its newest one
-//! that a majority of the voters shares. If the receiver's own digest differs from the majority's
-//! at that slot, the receiver has diverged. If it only differs from the sender's newest digest, one
-//! of the two is wrong, but we cannot tell which.
+//! differ at all later slots. Each replica sends two digests: its latest, and the latest on which a
+//! majority of the voters agree. If the receiver's own digest differs from the majority's at that
+//! slot, the receiver has diverged. If it only differs from the sender's newest digest, one of the
+//! two is wrong, but we cannot tell which.
 
 use super::state_digests::StateDigests;
 use quorate_consensus::{Configuration, Message, Nanos, NodeId, Slot};

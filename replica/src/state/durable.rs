@@ -10,9 +10,9 @@
 //!   durable and the state machine is deterministic. One transaction can therefore span 200 ms or 2
 //!   MiB of log, however many clients there are. The price is that queries must see the open
 //!   transaction, and a view needs a commit first.
-//! * The log is trimmed by *markers*, which are checkpoints without the state machine's data. That
-//!   way trimming, the membership history and quorum-loss recovery work the same for both kinds of
-//!   state machine.
+//! * To trim the log, the replica writes markers, which are checkpoints without the state machine's
+//!   data. That way trimming, the membership history and quorum-loss recovery work the same for
+//!   both kinds of state machine.
 //! * A snapshot is sent straight from the application's files. The receiver stores it before
 //!   installing it, because it has to verify the blocks and survive a crash during `install`.
 //! * This is a separate trait so that simple in-memory state machines need no error handling.

@@ -4,7 +4,7 @@
 //! call could have changed the state:
 //!
 //! * If it could (`apply`, `advance`, `commit`, …), the state may be half updated. The replica
-//!   drops the state machine and only continues to vote.
+//!   drops the state machine, but keeps voting.
 //! * If it could not (`query`, `view`, `checkpoint`, `snapshot`, …), only that request fails. The
 //!   same input reaches every replica, so anything harsher would let one request stop the cluster.
 //! * If it was only a hint (`prepare`, `last_work`, …), the replica uses a safe default.

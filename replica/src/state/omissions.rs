@@ -1,9 +1,10 @@
 //! Tracks which commands in the log did not take effect (rule S12).
 //!
-//! The log also contains retries, commands that followed a gap, and commands that were deferred or
-//! skipped. Whether a command was executed depends on the session table and on the size of earlier
-//! replies, so a log reader cannot work it out. The replicated state therefore records where each
-//! run of omitted commands begins and ends. Such runs are rare; a leader change causes a few.
+//! The log also contains retries, commands that followed a gap in their session's sequence numbers,
+//! and commands that were deferred or skipped. Whether a command was executed depends on the
+//! session table and on the size of earlier replies, so a log reader cannot work it out. The
+//! replicated state therefore records where each run of omitted commands begins and ends. Such runs
+//! are rare; a leader change causes a few.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::Slot;

@@ -1,17 +1,19 @@
-//! Handles a resolved batch that spans several log entries but is applied as one (rule S13).
+//! Handles a resolved batch that spans several log entries but is applied as one (rule S13). A
+//! batch is resolved when the leader has executed its commands in advance and replaced them with
+//! their effects (see `resolution.rs`).
 //!
 //! The leader splits the resolved batch into pieces, and proposes each piece as a [`Part`] in its
-//! own slot. After them it proposes the original, unresolved batch. Applying a part only collects
-//! it. If all parts have been collected when the original arrives, the resolved batch is applied
-//! instead of the original.
+//! own slot. After them it proposes the original, unresolved batch. When a replica applies a part,
+//! it just stores it for later. If all parts have been collected when the original arrives, the
+//! resolved batch is applied instead of the original.
 //!
 //! # Why nothing can come in between
 //!
-//! The replacements are only valid for the state that they were resolved against. A part does not
-//! change that state, and any other value discards the parts collected so far. That includes the
-//! barrier that each new leader starts with (rule P6), so parts from two leaders are never joined.
-//! If any part is missing, the original is applied, just as if the state machine had replaced
-//! nothing.
+//! The effects are only valid for the state that they were computed from. A part does not change
+//! that state, and any other value discards the parts collected so far. That includes the no-op
+//! (barrier) that each new leader starts with (rule P6), so parts from two leaders are never
+//! joined. If any part is missing, the original is applied, just as if the state machine had
+//! replaced nothing.
 //!
 //! # Why the original is in the log
 //!

@@ -1,12 +1,13 @@
-//! Keeps replicated time running between two timestamps (rules T1, T4 and T6).
+//! Keeps replicated time, the clock that the state machine sees, advancing between one timestamp in
+//! the log and the next (rules T1, T4 and T6).
 //!
 //! We represent every clock as an offset in nanoseconds: its time minus this replica's monotonic
 //! clock. A clock's offset stays constant as long as it runs at the right rate.
 //!
-//! Resetting the time does not lower the timestamps, because batches in flight, a replayed log or a
-//! lagging leader would just raise them again. Instead, a reset increases the distance between the
-//! timestamps and the state machine's time. This module therefore works in timestamps, and adds
-//! that distance to the wall clocks.
+//! When an operator sets the time back, we don't lower the timestamps, because batches in flight, a
+//! replayed log or a lagging leader would just raise them again. Instead, the reset increases a
+//! correction that is subtracted from each timestamp before the state machine sees it. This module
+//! works with the uncorrected timestamps, so it adds the same amount to the wall clocks.
 
 use crate::clock::Clock;
 use quorate_consensus::Nanos;

@@ -18,9 +18,9 @@
 //! # Why a request and a batch have the same budget
 //!
 //! This way, a request that uses up its own budget has also used up its batch's. Large replies can
-//! therefore only cut a batch short, and never cause one command to be left out while a later one
-//! is applied. A leader that executes a batch in advance, without knowing the replies, relies on
-//! this (rule S13).
+//! therefore stop a batch early, but they can never cause a command to be skipped while a later one
+//! in the batch is applied. A leader that executes a batch in advance, without knowing the replies,
+//! relies on this (rule S13).
 
 use crate::arena;
 use crate::state::guard::guard;

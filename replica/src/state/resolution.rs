@@ -2,20 +2,21 @@
 //! (rule S13).
 //!
 //! The leader holds back a batch with such a command until it has applied all earlier slots. At
-//! that point its state is the same that every replica will have just before the batch. The state
-//! machine replaces the commands with their effects, and the leader proposes the result.
+//! that point it has exactly the state that every replica will have just before the batch. The
+//! state machine replaces the commands with their effects, and the leader proposes the result.
 //!
 //! # Why the leader does a dry run first
 //!
-//! An effect is only valid after exactly the commands that preceded it when it was computed. But a
-//! batch can also contain duplicates, gaps, and groups whose sessions are closed, expiring or
-//! deferred. Predicting those here would mean duplicating the session rules. Instead we run
-//! [`ReplicatedState::apply`] itself on the batch, with a copy of the sessions and a dummy state
-//! machine that only records which commands reach it.
+//! An effect depends on the commands before it, so the leader must know exactly which commands in
+//! the batch will be applied. But a batch can also contain duplicates, gaps, and groups whose
+//! sessions are closed, expiring or deferred. Predicting those here would mean duplicating the
+//! session rules. Instead we run [`ReplicatedState::apply`] itself on the batch, with a copy of the
+//! sessions and a dummy state machine that only records which commands reach it.
 //!
-//! The real run only differs from this dry run in its replies and work, and those can only cut a
-//! batch short (see `replies.rs`). Every replica therefore applies a prefix of the commands that
-//! were passed to the state machine, in the same order, with nothing before or between them.
+//! Unlike the dry run, the real run produces replies and does work. Both count against a budget,
+//! but exceeding it can only stop the batch early (see `replies.rs`). Every replica therefore
+//! applies a prefix of the commands that were passed to the state machine, in the same order, with
+//! nothing before or between them.
 
 use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};

@@ -1,17 +1,18 @@
 //! Detects divergence by comparing the replicas' entire states (rule D4).
 //!
-//! The digest from rule D1 only reveals a difference once a reply depends on it. Without this
-//! module, a value that was corrupted in memory and is only ever read would be served indefinitely,
-//! and would end up in all of that replica's checkpoints and backups.
+//! The running digest of commands and replies (rule D1) only detects diverged state once that state
+//! affects a command's reply. Without this module, a value that was corrupted in memory and is only
+//! ever read would be served indefinitely, and would end up in all of that replica's checkpoints
+//! and backups.
 //!
 //! # Why a command in the log starts the comparison
 //!
-//! States can only be compared at the same slot. But each replica takes checkpoints when its own
-//! disk and clock require them, and must be able to do so without a quorum. A checkpoint therefore
-//! only triggers the command [`quorate_consensus::batch::CompareStates`]. Every replica takes a
-//! view of its state after that command's slot, and its checkpoint worker computes a checksum of
-//! the view without writing anything. Maintaining a digest incrementally would slow down every
-//! command, and would not catch faulty memory.
+//! States can only be compared at the same slot. But each replica takes checkpoints on its own
+//! schedule, and must be able to do so without a quorum. A checkpoint therefore only triggers the
+//! command [`quorate_consensus::batch::CompareStates`]. Every replica takes a view of its state
+//! after that command's slot, and its checkpoint worker computes a checksum of the view without
+//! writing anything. Maintaining a digest incrementally would slow down every command, and would
+//! not catch faulty memory.
 //!
 //! Only the leader's checkpoints trigger the command automatically. Otherwise every replica would
 //! read its whole state for each checkpoint that any peer takes.

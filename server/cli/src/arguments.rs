@@ -124,6 +124,7 @@ pub enum Command {
     ///
     /// Exits with code 0 once the transfer is complete, and with 1 if the old leader is still in
     /// place.
+    #[command(override_usage = "quorate transfer [--to <ID>] [OPTIONS]")]
     Transfer(TransferArgs),
     /// Check which transports and durability settings work on this host, and what is missing for
     /// the rest.

@@ -491,6 +491,14 @@ impl Config {
     pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path)
             .with_context(|| format!("cannot read the configuration file {}", path.display()))?;
+        if toml::from_str::<crate::local::manifest::Manifest>(&text).is_ok() {
+            bail!(
+                "{} belongs to `quorate cluster`, and is not a replica's configuration file. To \
+                 use that cluster, pass its directory with --dir instead. To create configuration \
+                 files for `quorate serve`, run `quorate setup`",
+                path.display()
+            );
+        }
         let mut config = Self::parse(&text).with_context(|| path.display().to_string())?;
         let path = std::path::absolute(path)?;
         config.resolve_paths(path.parent().unwrap_or(&path));

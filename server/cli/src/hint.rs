@@ -68,6 +68,11 @@ impl Hint for StartError {
             Self::Node(NodeError::Protocol { .. }) => Some(
                 "Check `protocol_max` under [replica], which limits the protocol version".into(),
             ),
+            Self::Node(NodeError::Region(_)) => Some(
+                "To make these buffers smaller, set `value_bytes_max` under [client] to less than \
+                 8 MiB"
+                    .into(),
+            ),
             #[cfg(feature = "rdma")]
             Self::Transport(error) => rdma_hint(error.get_ref()?),
             _ => None,

@@ -4,7 +4,8 @@
 //! A connection that needs more memory than is available waits for it, so a burst of well-behaved
 //! clients is only slowed down. Backpressure alone is not enough, though, because a client that
 //! neither sends nor reads could block everyone else. When memory is short, we therefore close the
-//! connections that have held memory the longest while the server was not working on their behalf.
+//! connections that have held memory the longest, not counting time that they spent waiting for the
+//! server.
 //!
 //! Replies to writes cannot wait for memory. If they push the total above the hard limit, we close
 //! connections that have unsent replies or a partial request, regardless of their age.

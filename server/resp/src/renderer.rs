@@ -1,8 +1,9 @@
 //! Converts the backend's replies into RESP for the client.
 //!
-//! The connection calls `Renderer::slot` for each slot in a batch, in order. Every command slot
-//! consumes one backend reply, even if `CLIENT REPLY` has muted it, so that later replies still
-//! line up with their requests.
+//! The connection calls `Renderer::slot` for each slot in a batch, in order. A slot is a
+//! placeholder for one request's reply (see `batch.rs`). Every command slot consumes one backend
+//! reply, even if `CLIENT REPLY` has muted it, so that later replies still line up with their
+//! requests.
 //!
 //! Rendering also has side effects. `WATCH` stores its key versions in the session, and `EXEC` runs
 //! the queued front-end commands.

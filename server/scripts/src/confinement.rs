@@ -5,9 +5,9 @@
 //! replica's secret, keys and log. Once it has started, though, the worker only needs memory, a
 //! futex and clocks. We use seccomp(2) to make every other system call fail with `EPERM`.
 //!
-//! An attacker who takes over the worker still controls the mailbox. They could return wrong
-//! results for other users' scripts, and call commands with those users' permissions while their
-//! scripts are running.
+//! An attacker who takes over the worker still controls the mailbox, the shared memory through
+//! which it talks to the replica. They could return wrong results for other users' scripts, and
+//! call commands with those users' permissions while their scripts are running.
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};

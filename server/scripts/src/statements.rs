@@ -9,10 +9,10 @@
 //! rcall("DEL", key)    -- becomes:    do __statement(rcall)("DEL", key) end
 //! ```
 //!
-//! `__statement` is defined in `prelude.lua`. It swaps `redis.call` for a deferring version, and
-//! returns any other function unchanged. A `do` block is not an expression, so a mistake in this
-//! module can never drop a result that is needed. The marked source would simply fail to compile,
-//! and the script would run unmarked.
+//! `__statement` is defined in `prelude.lua`. It swaps `redis.call` for a version that queues the
+//! command without waiting, and returns any other function unchanged. A `do` block is not an
+//! expression, so a mistake in this module can never drop a result that is needed. The marked
+//! source would simply fail to compile, and the script would run unmarked.
 
 use crate::tokens::{Token, insert, tokenize};
 

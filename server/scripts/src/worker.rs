@@ -5,10 +5,11 @@
 //! minutes. The replica kills the process when a script runs out of time, and the kernel limits its
 //! memory. A crash only fails the script that was running.
 //!
-//! Each message consists of a tag and some frames, and goes through the mailbox, whose file is the
-//! worker's standard input. In a message from a running script, the first frame holds the deferred
-//! commands, each as a frame of arguments. In a message that reports an outcome, the last frame
-//! holds the worker's total CPU time in nanoseconds.
+//! Each message consists of a tag and some frames, and goes through shared memory (`mailbox.rs`).
+//! The worker receives the shared memory file as its standard input. In a message from a running
+//! script, the first frame holds the commands that the script queued without waiting for their
+//! results (see `statements.rs`), each as a frame of arguments. In a message that reports an
+//! outcome, the last frame holds the worker's total CPU time in nanoseconds.
 
 use crate::confinement::confine;
 use crate::interpreter::{IDLE_BYTES_MAX, Machine, Request, SYNTAX_ERROR};

@@ -5,9 +5,9 @@
 //! the store (`server/store/src/limits/disks.rs`), which enforces it.
 //!
 //! We enforce a limit instead of raising an alarm because writes can fill the disk faster than we
-//! can measure it. The limit is based on the free space *plus* the replica's own files. It
-//! therefore doesn't fluctuate as checkpoints come and go, and writes resume as soon as data is
-//! deleted.
+//! can measure it. The limit is based on the free space *plus* the space used by the replica's own
+//! files. It therefore doesn't fluctuate as checkpoints come and go, and writes resume as soon as
+//! data is deleted.
 
 use super::health::Health;
 use bytes::BytesMut;

@@ -199,7 +199,10 @@ async fn start(
     let address = config.client.listen.as_ref().unwrap_or(&own.client);
     let listener = listen(address).map_err(|error| {
         let advice = match error.kind() {
-            io::ErrorKind::AddrInUse => "choose another port, or stop the process that is using it",
+            io::ErrorKind::AddrInUse => {
+                "is this replica already running? If not, choose another port, or stop the process \
+                 that is using it"
+            }
             _ => "check this replica's client address",
         };
         anyhow!("cannot listen for clients on {address}: {error}; {advice}")

@@ -6,8 +6,8 @@
 //! replica for reads that bypass the log. Both append exactly one reply, even for malformed input.
 //!
 //! The reply and the cost returned by `apply` must depend only on the state, the command and its
-//! timestamp. Replicas compare their replies, and they must all cut a log entry short at the same
-//! command.
+//! timestamp. Replicas compare their replies to detect divergence. The cost decides where they stop
+//! applying a log entry that is too expensive, and they must all stop at the same command.
 
 use crate::atomic::scripts::is_script;
 use crate::commands::{Failure, Outcome, Run};

@@ -1,5 +1,5 @@
-//! Passive followers on a real device: their votes are completed writes, and no acknowledged write
-//! is lost when leaders are killed.
+//! Tests passive followers on a real device. A completed RDMA write counts as the follower's vote,
+//! and killing leaders must not lose any acknowledged write.
 
 use crate::cluster::Cluster;
 use crate::linearizable::{check_history, operations};

@@ -1,4 +1,5 @@
-//! Power failures of a cluster, with persistent logs and with logs that do not reach the disk.
+//! Cuts the power to a whole cluster, both with persistent logs and with logs that never reach the
+//! disk.
 
 use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;

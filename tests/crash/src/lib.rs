@@ -17,10 +17,10 @@
 //! process sees all writes, although a later power loss can still drop them.
 //!
 //! # Finding a missing flush
-//! Every operation that makes something durable is attributed to its call site. If we suppress a
-//! site so that it persists nothing, the explorer must find an image that recovers to a wrong log.
-//! The tests suppress each site in turn, and check the list of sites against the calls in the
-//! source.
+//! Every operation that makes something durable is attributed to its call site. If we turn one of
+//! those calls into a no-op, the explorer must find a disk image from which recovery returns the
+//! wrong log. The tests suppress each site in turn, and check the list of sites against the calls
+//! in the source.
 //!
 //! # Not covered
 //! The explorer assumes that a storage backend keeps its contract, which is checked by the

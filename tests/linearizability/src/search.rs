@@ -1,18 +1,19 @@
 //! Depth-first search for a linearization of one partition.
 //!
 //! A *configuration* is the set of operations linearized so far and the resulting state. The
-//! *deadline* is the earliest return of an operation that is not linearized yet: only operations
-//! called before it may come next. The partition is linearizable when all returned operations are
-//! linearized. A configuration without a successor is abandoned, and the last step is undone.
+//! *deadline* is the earliest return time among the remaining operations. Only an operation that
+//! was called before the deadline may come next. An *unknown* operation is one that never got a
+//! response. The partition is linearizable when all returned operations are linearized. A
+//! configuration without a successor is abandoned, and the last step is undone.
 //!
 //! The search prunes four kinds of branches:
 //!
 //! - *Visited configurations.* We skip a configuration if we have already reached the same answered
 //!   operations and state using the same unknown operations or a subset of them. Any way to
 //!   complete the new configuration would also have completed the earlier one.
-//! - *A read that matches the state* is linearized at once, without alternatives: an order that
-//!   places it later stays valid when it moves here. This does not hold for a write of the current
-//!   value, which may change the state when placed later.
+//! - *A read that matches the state* is linearized immediately, and we try no alternatives. Any
+//!   valid order that has the read later is still valid with the read moved here. This does not
+//!   hold for a write of the current value, which may change the state when placed later.
 //! - *An unknown operation that does not change the state* is skipped: it may as well never happen.
 //! - *Equal unknown operations* are used in the order of their calls.
 //!

@@ -1,7 +1,8 @@
 //! The job queue workload. If a pop takes effect but its reply never arrives, the job is lost.
 //! `docs/server/queues.md` allows this only for a pop that was sent before its replica noticed a
-//! fault. We therefore let a worker lose one job at a replica. It may lose another only after that
-//! replica has answered some client again, since the replica may merely have been slow.
+//! fault. The check therefore allows each worker to lose one job per replica. If that replica later
+//! answers any client, it may just have been slow, so the worker is allowed to lose another job
+//! there.
 
 use crate::client::{Client, Outcome, Reply};
 use crate::counters::PATIENCE;

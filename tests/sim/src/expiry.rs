@@ -1,6 +1,6 @@
-//! Checks replicated time (rules T3, T4 and T6). It must not follow a minority of wrong clocks, a
-//! key must expire soon after its deadline, and a reset must bring it back when it is ahead of all
-//! clocks.
+//! Checks replicated time (rules T3, T4 and T6). Wrong clocks on a minority of replicas must not
+//! affect it, and a key must expire soon after its deadline. If replicated time gets ahead of all
+//! clocks, a reset must bring it back.
 
 use crate::budget::{index_of, is_majority};
 use crate::random::Random;

@@ -1,5 +1,5 @@
 //! Tracks configurations and votes for the invariant checks. A voter is identified by its node ID
-//! together with its storage incarnation.
+//! together with its storage incarnation, which changes when its disk is replaced.
 
 use crate::checks::Subject;
 use quorate_consensus::{Ballot, Configuration, Incarnation, Member, Paxos, Slot};

@@ -1,5 +1,5 @@
-//! Works out the votes of passive followers from the contents of their rings and the rows that they
-//! sent.
+//! Works out the votes of passive followers, for which a completed write to their ring buffer
+//! counts as a vote. We look at the rings' contents and the status rows that the followers sent.
 
 use crate::budget::node_id;
 use crate::plan::Fault;

@@ -1,5 +1,5 @@
-//! Runs that use the replicas the way a storage service would. The state machine keeps its state on
-//! its own disk, leaders propose through a `Leadership`, and each process tails its log.
+//! Simulates a storage service built on the replicas. The state machine keeps its state on its own
+//! disk, leaders propose through a `Leadership`, and each process tails its log.
 
 use crate::coverage::Row;
 use crate::machine::{Command, Ledger, SimMachine};

@@ -1,9 +1,10 @@
 //! The simulated operator replaces a cluster that has lost its majority. It uses the real `recover`
 //! or `restore` code, following `docs/operating/recovery.md` and `docs/operating/backup.md`.
 //!
-//! The old cluster keeps its disks, ledger and invariants ([`Former`]). The new cluster starts with
-//! a copy of the ledger, truncated to what the command promised to preserve. Its state machines
-//! compare their state with that ledger when they enter the new cluster.
+//! The old cluster keeps its disks, ledger (the simulator's record of applied commands) and
+//! invariants ([`Former`]). The new cluster starts with a copy of the ledger, truncated to what the
+//! command promised to preserve. Its state machines compare their state with that ledger when they
+//! enter the new cluster.
 //!
 //! Old replicas come back while the new ones are running. Sometimes a majority of them does, and
 //! then carries on as a second cluster. Each cluster is checked against its own votes and values,

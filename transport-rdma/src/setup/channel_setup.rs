@@ -432,7 +432,7 @@ impl RdmaTransport {
         let link = self.peers[index].link();
         if link.is_some_and(|link| link.has_requested_grant(region)) {
             let reason = format!(
-                "the peer denied write access to region {region:?}, so the connection is being \
+                "the peer denied write access to region {region}, so the connection is being \
                  reset"
             );
             self.fail(index, &Failure { reason, cause: Cause::Peer });

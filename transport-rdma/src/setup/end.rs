@@ -2,8 +2,9 @@
 //! these calls can block.
 //!
 //! The connection manager does not authenticate anyone. Each end therefore has to prove that it is
-//! the peer from the TCP connection, by sending the nonce that it sent there as its private data.
-//! The acceptor rejects all other requests, and listens only for the duration of one attempt.
+//! the peer from the TCP connection, by repeating the nonce that it sent over TCP in the connection
+//! manager's private data. The acceptor rejects all other requests, and listens only for the
+//! duration of one attempt.
 
 use crate::mailbox;
 use crate::setup::adapter::Adapter;

@@ -1,5 +1,5 @@
-//! The messages that set up RDMA connections and announce grants. They are sent as side messages on
-//! the data channel's TCP connection.
+//! The messages that set up RDMA connections and tell the peer which memory it may write to. They
+//! are sent as side messages on the data channel's TCP connection.
 
 use crate::control::Invitation;
 use crate::regions::Grant;

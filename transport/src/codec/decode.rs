@@ -21,16 +21,22 @@ pub enum DecodeError {
     )]
     TooLong(usize),
     /// The message ends too early.
-    #[error("the peer sent a truncated message; the peer or the connection is faulty")]
+    #[error(
+        "the peer sent a truncated message; if this keeps happening, check the network and that \
+         both replicas run compatible releases"
+    )]
     Truncated,
     /// There are extra bytes after the end of the message.
     #[error(
-        "the peer sent a message with {0} unexpected bytes at the end; the peer or the connection \
-         is faulty"
+        "the peer sent a message with {0} unexpected bytes at the end; if this keeps happening, \
+         check the network and that both replicas run compatible releases"
     )]
     Trailing(usize),
     /// The magic number does not match.
-    #[error("received data that is not a Quorate message; the peer or the connection is faulty")]
+    #[error(
+        "received data that is not a Quorate message; check that the peer's address belongs to a \
+         Quorate replica, and that no proxy alters the traffic"
+    )]
     Magic,
     /// An incompatible release wrote the message.
     #[error(

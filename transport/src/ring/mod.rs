@@ -3,9 +3,10 @@
 //!
 //! The leader owns a ring in each follower ([`crate::RegionId::inbox`]) and appends records with
 //! one-sided writes. The follower polls the ring and validates each record. It frees space by
-//! publishing a *credit* in its row. The credit is the absolute position up to which it has copied
-//! everything, plus the length of its ring. An epoch's first credit therefore tells the writer how
-//! long the ring is, so replicas can use different lengths.
+//! publishing a *credit* in its row, the status block that it writes to the leader. The credit is
+//! the absolute position up to which it has copied everything, plus the length of its ring. The
+//! first credit of an epoch (one connection of the channel) therefore tells the writer how long the
+//! ring is, so replicas can use different lengths.
 //!
 //! # Record format
 //! All numbers are little endian. A record starts at a multiple of [`ALIGNMENT`].

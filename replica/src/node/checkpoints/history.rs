@@ -5,8 +5,8 @@
 //! how far back they reach depends on the load: a busy replica with a small state takes one every
 //! few seconds, and every backup takes another.
 //!
-//! We therefore keep the newest base that is beyond the configured horizon. The log can only be
-//! trimmed by moving on to a later base, so we also keep a few in between.
+//! We therefore keep the newest base that reaches back far enough to cover the configured history.
+//! The log can only be trimmed up to a base, so we also keep a few later bases to move on to.
 
 use crate::options::CheckpointPolicy;
 use quorate_consensus::Slot;

@@ -2,9 +2,9 @@
 //!
 //! The size of that log does not tell us, because a hundred-byte command can take a second. The
 //! replica therefore times the slots that it applies. Reading the clock twice per slot would delay
-//! every commit, and an estimate is good enough, so we only sample short slots. A long slot is
-//! measured for free, because the standby thread keeps running the event loop, and with it the
-//! loop's clock.
+//! every commit, and an estimate is good enough, so we time only a sample of the fast slots. Slow
+//! slots are measured for free, because the standby thread takes over the event loop while they run
+//! and keeps the loop's clock up to date.
 
 use quorate_consensus::{Nanos, Slot};
 

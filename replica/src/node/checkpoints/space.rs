@@ -5,8 +5,9 @@
 //! data.
 //!
 //! The log may therefore only use the reserve when that is unavoidable, and only by a bounded
-//! amount (see [`Stage`]). Elections are not exempt, because each new leader rewrites its window,
-//! and an overloaded cluster can elect many leaders during one checkpoint.
+//! amount (see [`Stage`]). Elections are not exempt, because each new leader writes the recent
+//! entries (its window) to the log again, and an overloaded cluster can elect many leaders during
+//! one checkpoint.
 
 use quorate_consensus::{Nanos, Slot};
 use quorate_pmem_log::{Log, checkpoint_disk_bytes_max};

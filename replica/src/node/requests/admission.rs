@@ -185,7 +185,16 @@ impl Running<'_> {
         }
 
         let slot = self.core.propose_configuration(&change)?;
-        tracing::info!(%slot, ?change, "membership change proposed");
+        let list = |nodes: &[quorate_consensus::NodeId]| {
+            nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+        };
+        tracing::info!(
+            %slot,
+            voters = %list(&change.voters),
+            learners = %list(&change.learners),
+            readmitted = %list(&change.readmit),
+            "membership change proposed"
+        );
         Ok(slot)
     }
 

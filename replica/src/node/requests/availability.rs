@@ -5,7 +5,8 @@
 //! No list of failure causes is ever complete. For example, a wrong MTU lets heartbeats through but
 //! drops commands, and a leader whose followers' disks are stalled can still confirm reads. What
 //! all causes have in common is that the replica's own commands stop completing, so that is what we
-//! measure. A known cause only makes an idle replica send a probe to find out.
+//! measure. If an idle replica notices a possible cause, it only sends a probe to check whether
+//! commands still commit.
 //!
 //! In this module, an "answer" is a command or probe from this replica that was committed and
 //! applied here in time.

@@ -1,12 +1,13 @@
 //! Changes the cluster's command size limit, from any replica (rule S14).
 //!
-//! The limit is only an admission rule, since every replica can transfer and store a command of any
-//! permitted size. It is part of the replicated state so that all replicas give the same answer.
+//! The limit is only checked when a command is admitted, since every replica can transfer and store
+//! a command of any permitted size. It is part of the replicated state so that all replicas give
+//! the same answer.
 //!
-//! The replica that got the request first passes a read barrier, to learn the sequence number of
-//! the newest change. It then keeps sending a [`CommandLimit`] with the next number to the leader,
-//! until its own state has that number. Duplicates have no effect, so the change needs no session,
-//! and a delayed copy cannot undo a later change.
+//! The replica that got the request first does a linearizable read (a read barrier) to learn the
+//! sequence number of the newest change. It then keeps sending a [`CommandLimit`] with the next
+//! number to the leader, until its own state has that number. Duplicates have no effect, so the
+//! change needs no session, and a delayed copy cannot undo a later change.
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;

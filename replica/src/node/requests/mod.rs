@@ -25,16 +25,16 @@
 //! unknown.
 //!
 //! During an outage, a request from this process waits for its whole timeout, because its caller
-//! has no other replica to go to. A relayed request is rejected after 200 ms, so that its client
-//! can fail over.
+//! has no other replica to go to. A request that is relayed for a remote client is rejected after
+//! 200 ms, so that the client can fail over.
 //!
 //! # Why commands have deadlines instead of being cancelled
 //!
 //! Once a command has been sent, we cannot take it back. It may be sitting in a paused leader's
 //! socket, and a cancellation would have to travel the same broken path. A deadline needs no
 //! message, and every replica evaluates it identically from the timestamps in the log (rules S4 and
-//! S15). It costs eight bytes per group, and makes the ordering guarantee between different
-//! sessions depend on a majority's clocks.
+//! S15). Deadlines cost eight bytes per group of commands. They also mean that the ordering
+//! guarantee between different sessions relies on the clocks of a majority of the replicas.
 
 mod admission;
 pub(super) mod availability;

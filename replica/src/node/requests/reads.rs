@@ -5,7 +5,7 @@
 //! round serves all waiting reads.
 //!
 //! Queries run on the same thread that applies commands, and we only know their cost afterwards.
-//! Reads and commands therefore share the thread by time. A [`ReadTask`] ends after a short time
+//! Reads and commands therefore take turns on the thread. A [`ReadTask`] ends after a short time
 //! slice, or after the query that overruns it, and commands then get priority for as long as the
 //! task took. If both sides are saturated, each gets about half of the thread. If one side is idle,
 //! it does not delay the other.

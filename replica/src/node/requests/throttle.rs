@@ -3,26 +3,27 @@
 //! A quorum does not wait for the other replicas. If it writes faster than a peer can catch up,
 //! that peer never becomes useful, and the cluster stays one failure away from an outage. The
 //! leader therefore keeps a token bucket (an `Account`, in bytes) for each such peer. It only
-//! proposes commands while every account is positive or in an unthrottled period (see [`Pace`]).
-//! Accounts are credited in two ways:
+//! proposes commands while each account either has a positive balance or is temporarily exempt from
+//! throttling (see [`Pace`]). Accounts are credited in two ways:
 //!
-//! * While the peer reads from a log, it earns half of what it reads, so its lag shrinks.
+//! * While the peer reads from a log, its account is credited with half of the bytes that it reads,
+//!   so its lag shrinks.
 //! * While the peer fetches or restores a checkpoint, new writes don't slow it down, but it has to
 //!   read them afterwards. We give those writes a budget of four times the checkpoint's size, if
-//!   the log can keep that much. The peer earns a tenth of the remaining budget per second, so the
-//!   budget never runs out completely.
+//!   the log can keep that much. The account is credited with a tenth of the remaining budget per
+//!   second, so the budget never runs out completely.
 //!
 //! Only a peer that reports progress has an account, because a failed peer must not slow anything
 //! down. In addition, no account blocks commands for longer than a fifth of the request timeout. A
-//! peer that reads less than one batch in that time stays behind under load, which is better than a
-//! healthy majority failing its clients.
+//! peer that reads less than one batch in that time stays behind under load, but that is better
+//! than letting requests time out while a majority is healthy.
 //!
 //! # Why we don't throttle for a slow peer
 //!
-//! A peer that was away has a backlog, and throttling once makes it useful again permanently. A
-//! peer that is too slow for the load would fall behind again as soon as the throttling stopped,
-//! and would set the cluster's pace forever. Such a peer has to wait until the load drops. We
-//! recognize it by either of two signs: it fell behind while it was in contact, or it reads less
+//! A peer that was offline only has a backlog, so it stays caught up after we have throttled for it
+//! once. A peer that is too slow for the load would fall behind again as soon as the throttling
+//! stopped, and would set the cluster's pace forever. Such a peer has to wait until the load drops.
+//! We recognize it by either of two signs: it fell behind while it was in contact, or it reads less
 //! than a quarter of what the clients write when they are not throttled.
 
 use crate::node::checkpoints::Checkpoints;

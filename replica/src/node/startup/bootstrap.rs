@@ -4,8 +4,8 @@
 //! An empty directory does not prove that no cluster exists. The replica may have lost its disk,
 //! and all the members in its options may have been replaced since. It therefore never writes a
 //! [`BootstrapRecord`] on its own initiative. Instead it announces itself as fresh, and joins the
-//! cluster in the first record that a peer sends. It only votes there once a configuration lists
-//! its storage incarnation.
+//! cluster described by the first bootstrap record that a peer sends it. It only starts voting once
+//! a configuration lists its storage incarnation (the random number that identifies its disk).
 //!
 //! Only an operator's [`Init`] request creates a cluster. The request is kept in memory until it
 //! times out, and needs all members to be connected and fresh. The member with the lowest ID writes

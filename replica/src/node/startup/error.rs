@@ -17,7 +17,8 @@ pub enum NodeError {
     StateMachine(std::io::Error),
     /// The transport could not allocate memory.
     #[error(
-        "cannot allocate memory for the connections to peers; free up memory, or use smaller rings"
+        "cannot allocate the buffers that receive log entries from peers; free up memory, or lower \
+         `NodeOptions::ring_bytes`"
     )]
     Region(#[from] RegionError),
     /// The log is unreadable.

@@ -72,7 +72,7 @@ pub mod code {
 pub enum AdminError {
     /// The connection could not be opened, or it broke.
     #[error("{0}")]
-    Io(#[source] io::Error),
+    Io(io::Error),
     /// A process accepted the connection but did not reply. It may be slow or frozen.
     #[error("{0}")]
     NoReply(String),
@@ -188,6 +188,9 @@ type Reply = BufReader<Box<dyn Stream>>;
 /// Sends one request to the replica at `address`. `timeout` applies to each read.
 fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
     let mut resolved = address.to_socket_addrs().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput if address.parse::<u16>().is_ok() => io::Error::other(format!(
+            "the address must have the form HOST:PORT; did you mean 127.0.0.1:{address}?"
+        )),
         io::ErrorKind::InvalidInput => io::Error::other("the address must have the form HOST:PORT"),
         _ => error,
     })?;

@@ -620,9 +620,9 @@ fn recovery_source(polls: &[Poll], newest: &Status) -> Option<String> {
     let on_disk = voters.iter().filter(|(_, status)| status.durability != Durability::Volatile);
     let (poll, best) = on_disk.max_by_key(|(_, status)| (status.commit_slot, status.last_slot))?;
     Some(format!(
-        "if the other voters' disks are lost for good, recover from replica {} ({}): it is the most \
-         up-to-date reachable voter (commit slot {}). Pass any other surviving directory with \
-         --merge",
+        "first try to restart the other voters. If their disks are lost for good, recover from \
+         replica {} ({}), which is the most up-to-date reachable voter (commit slot {}): run \
+         `quorate recover` there, and add --merge DIR for any other data directory that survived",
         best.node, poll.address, best.commit_slot
     ))
 }

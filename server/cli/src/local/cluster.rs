@@ -146,7 +146,12 @@ fn check_matches(args: &ClusterArgs, existing: &Manifest, directory: &Path) -> R
 
 fn print_overview(manifest: &Manifest, directory: &Path, cluster: &ClusterProcesses) -> Result<()> {
     let medium = manifest.durability;
-    print(format_args!("data in {}\n", directory.display()));
+    // Without `--dir`, other commands look for the cluster in the default directory.
+    let status = match manifest::directory(None) {
+        Ok(default) if default == directory => String::new(),
+        _ => format!("   (status: quorate status --dir {})", quoted(directory)),
+    };
+    print(format_args!("data in {}{status}\n", directory.display()));
     print(format_args!("replica  clients          peers            metrics          process\n"));
     for replica in &cluster.replicas {
         print(format_args!(

@@ -3,9 +3,9 @@
 //! end handles itself.
 //!
 //! Every request, and every `redis.call` in a script, goes through `resolve` and `Spec::authorize`.
-//! Handlers rely on this and index into the arguments that their arity guarantees. If a subcommand
-//! needs a different handler or different ACL categories than its parent command, it gets its own
-//! `Spec` outside the table.
+//! `resolve` checks the argument count, so handlers can index their arguments without checking. If
+//! a subcommand needs a different handler or different ACL categories than its parent command, it
+//! gets its own `Spec` outside the table.
 
 pub(crate) mod arguments;
 mod client;

@@ -6,8 +6,8 @@
 //! we know that a command was not executed, we close the connection instead of replying. There are
 //! two exceptions:
 //!
-//! - The first command on a connection gets the error. Reconnecting evidently doesn't help, and
-//!   this is also the command that someone using `redis-cli` sends.
+//! - The first command on a connection gets the error. The client has only just connected, so
+//!   reconnecting wouldn't help. This also lets someone using `redis-cli` see the error.
 //! - A command in a pipeline gets the error if the pipeline may already have written something.
 //!   After a disconnect, redis-py and go-redis resend the whole pipeline, including commands that
 //!   were already answered.

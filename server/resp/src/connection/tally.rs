@@ -1,8 +1,8 @@
 //! Records each batch in `INFO commandstats` and the slow log.
 //!
-//! We only time a batch as a whole, so its requests split the time equally. The input buffer is
-//! released before we know that time. While parsing the batch, we therefore pick the request that
-//! the slow log would show and copy it.
+//! We only time a batch as a whole, so its requests split the time equally. By the time we know
+//! whether a batch was slow, its input buffer has been released. We therefore copy the request that
+//! the slow log would show while we are still parsing the batch.
 
 use crate::commands::Spec;
 use crate::session::Session;

@@ -3,8 +3,8 @@
 //! The position has to satisfy two requirements:
 //!
 //! 1. A message that was acknowledged before the request was sent must come before the position,
-//!    even if a lagging replica applies it later. Only the old subscriptions receive such a
-//!    message.
+//!    even if a lagging replica applies it later. Such a message is delivered according to the
+//!    subscriptions from before the change.
 //! 2. Celery sends `SUBSCRIBE` and then, without waiting for the confirmation, reads its key over
 //!    another connection. A message published after that read must come after the position. Redis
 //!    guarantees this because it executes requests in the order they arrive.

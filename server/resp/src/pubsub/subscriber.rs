@@ -1,9 +1,10 @@
 //! One connection's subscriptions.
 //!
-//! The client sees a single stream of messages, ordered by position, with each round's
-//! confirmations (see `rounds.rs`) inserted at that round's position. A subscription collects
-//! messages from the moment it is requested until its unsubscribe is confirmed, but we only send
-//! the messages that fall after the subscribe confirmation.
+//! The client sees a single ordered stream of messages. Subscription changes are handled in groups
+//! called rounds (see `rounds.rs`), and each round's confirmations are inserted into the stream at
+//! the point where the round takes effect. A subscription collects messages from the moment it is
+//! requested until its unsubscribe is confirmed, but we only send the messages that fall after the
+//! subscribe confirmation.
 
 use super::mailbox::{Delivery, Disconnected, Mailbox};
 use super::{Broker, Kind, Request, Round};

@@ -3,8 +3,8 @@
 //! Waiters need no replicated state. When this replica applies a push of N elements, its N oldest
 //! waiters retry their commands and race through the log against the waiters on other replicas.
 //! Each waiter wakes the next one as soon as its own attempt is queued, so they stay in order and
-//! share a commit. A waiter that has been woken also wakes the next one when it goes away, because
-//! there may be elements left.
+//! share a commit. If a woken waiter is dropped, it also wakes the next one, because there may be
+//! elements left.
 
 use super::Broker;
 use bytes::Bytes;

@@ -9,7 +9,7 @@
 //!
 //! The rest of the state is cheap to clone, so `Savepoint` simply keeps a copy. If you add a
 //! replicated field to `Store`, add it to `Savepoint` too. Otherwise, changes that the leader makes
-//! while running scripts ahead would stay in its state, and it would diverge from the other
+//! while running uncommitted scripts would stay in its state, and it would diverge from the other
 //! replicas.
 
 use crate::commands::Outcome;

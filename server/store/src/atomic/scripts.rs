@@ -14,16 +14,16 @@
 //! Job queues clean up in a single script that runs a few commands per job. No fixed time limit is
 //! both long enough for a million jobs and short enough for an endless loop. Unlike an endless
 //! loop, however, a cleanup runs out of data. We therefore extend the limit whenever a command
-//! shrinks the data to a new low. We also extend it for a reply that is longer than any before,
-//! because such scripts start by reading their backlog. A loop that just repeats itself gets
-//! neither extension.
+//! makes the data set smaller than it has been at any point in the script. We also extend it when a
+//! command returns the script's longest reply so far, because such scripts start by reading their
+//! backlog. A loop that just repeats itself gets neither extension.
 //!
 //! # Where a batch ends
 //!
 //! The leader stops running scripts once the batch has used up its work budget, or when a script's
-//! effects don't fit into the batch. The remaining scripts stay unresolved. When the first of them
-//! is applied, it ends the log entry and its sender resubmits it. The others are deferred (rule
-//! S7).
+//! effects don't fit into the batch. The remaining scripts go into the log without having been run.
+//! When a replica reaches the first of them, it stops applying that log entry, and the script's
+//! sender resubmits it. The others are deferred (rule S7).
 //!
 //! # Why effects include a digest
 //!

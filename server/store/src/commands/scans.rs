@@ -2,8 +2,8 @@
 //!
 //! These commands walk the table in hash order, which is the same on all replicas. Determinism
 //! matters even though they are reads, because in a pipeline with a write they go through the log,
-//! and every replica must then compute the same reply and the same work. Expired keys that have not
-//! been removed yet are visited but never returned.
+//! and every replica must then compute the same reply and count the same amount of work. Expired
+//! keys that have not been removed yet are visited but never returned.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use crate::data::collection::Kind;

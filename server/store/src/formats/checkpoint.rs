@@ -4,14 +4,15 @@
 //! running while the image is written. The image depends only on the state. It starts with a
 //! header, followed by frames of about 4 KiB that hold the entries in table order.
 //!
-//! A packed collection is stored like a string, with a flag set in its version.
+//! A small (packed) collection is stored like a string, with a flag set in the entry's version
+//! field.
 //!
-//! Trees come after those entries and are split into pieces. A piece is an entry with version 0.
-//! Its value holds the real version, the kind, the stream counters, and some of the elements or
-//! consumer group records. The scripts, disk limits and subscriptions come first, stored as hashes
-//! whose real version is 0. Only a collection's first piece includes the key and the deadline. If
-//! every piece repeated a long key, the image could be larger than the memory size that the disk
-//! limits are based on.
+//! Large collections (trees) come after those entries and are split into pieces. A piece is an
+//! entry with version 0. Its value holds the real version, the kind, the stream counters, and some
+//! of the elements or consumer group records. The scripts, disk limits and subscriptions come
+//! first, stored as hashes whose real version is 0. Only a collection's first piece includes the
+//! key and the deadline. If every piece repeated a long key, the image could be larger than the
+//! memory size that the disk limits are based on.
 //!
 //! Each additional database is introduced by an empty frame, its number and its key count.
 

@@ -17,10 +17,12 @@
 //! therefore records the protocol version that introduced it, and three rules keep the replicas
 //! consistent:
 //!
-//! 1. The front end rejects any command that is newer than the active protocol version. A command
-//!    can therefore only enter the log after the configuration that activated its version.
+//! 1. The front end rejects any command that is newer than the active protocol version. A new
+//!    command therefore always appears in the log after the configuration entry that activated its
+//!    version.
 //! 2. The leader activates a version once every member supports it (rule V2).
-//! 3. A replica applies nothing after a configuration whose version it does not support (rule V3).
+//! 3. If a configuration activates a version that a replica doesn't support, the replica stops
+//!    applying the log at that point (rule V3).
 //!
 //! To add a command, give it a new code and a protocol version that has not been released yet, and
 //! raise `PROTOCOL_NEWEST` in `quorate-consensus` to that version. Do the same when you make an

@@ -3,13 +3,14 @@
 //! Every replica executes every write on the thread that applies commands, so a large command makes
 //! the others wait, just as in Redis. We don't reject large commands, because a client library
 //! usually cannot split them and would just retry. Instead, we count a command's work while it
-//! runs, and end the log entry once enough work has accumulated (rule S7). Only a runaway command
-//! reaches the hard limit, and an operator can raise that limit in a running cluster.
+//! runs, and once a log entry has used up its budget, we skip or defer its remaining commands (rule
+//! S7). Only a runaway command reaches the hard limit, and an operator can raise that limit in a
+//! running cluster.
 //!
 //! **The constants in this file affect how the log is interpreted.** After the first release,
 //! changing them requires a new protocol version. We count work instead of measuring time because
-//! all replicas must end an entry at the same command. For the same reason, the count may depend on
-//! keys and their hashes but never on the table's pages, which are different on a replica that was
+//! all replicas must stop at the same command. For the same reason, the count may depend on keys
+//! and their hashes but never on the table's pages, which are different on a replica that was
 //! restored from a checkpoint.
 //!
 //! Two costs are not counted exactly. First, `SCAN` reveals the hash order, so a client with write

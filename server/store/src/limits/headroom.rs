@@ -12,7 +12,7 @@
 //! * Most writes add little more than their own arguments. If even that much could exceed the hard
 //!   limit, the write runs under a savepoint so that it can be undone. We avoid the savepoint
 //!   otherwise, because it forces in-place changes to copy the value.
-//! * A write that generates data, whether from other data or from nothing, deducts it from its
+//! * A write that can produce more data than its arguments contain deducts that data from its
 //!   [`Headroom`] as it goes. It therefore fails before it has allocated the memory.
 //!
 //! In builds with debug assertions, which includes all tests, fuzzers and simulations, every write

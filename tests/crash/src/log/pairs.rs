@@ -1,5 +1,5 @@
-//! Corrupts two locations on the same disk. A single fault cannot show what recovery does when data
-//! is lost together with the metadata that would reveal the loss.
+//! Corrupts two locations on the same disk. This tests what recovery does when it loses both some
+//! data and the metadata that would reveal the loss, which a single fault cannot do.
 
 use super::LogSubject;
 use super::flips::{FRESH, check, write_log};

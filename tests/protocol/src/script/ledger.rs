@@ -1,10 +1,9 @@
 //! Checks the protocol's invariants after every event.
 //!
 //! The ledger records everything that the replicas make durable, and works out from that which
-//! values are chosen. Going in slot order, a value is chosen once a quorum of the slot's deciding
-//! configuration has accepted it under a single ballot. The deciding configuration is the newest
-//! one before the slot in that ballot's log (I11). The numbers in method names refer to invariants
-//! I1 to I13.
+//! values are chosen. It goes through the slots in order. A value is chosen once a quorum has
+//! accepted it under the same ballot. The quorum is taken from the last configuration that precedes
+//! the slot in that ballot's log (I11). The numbers in method names refer to invariants I1 to I13.
 
 use quorate_consensus::{
     Ballot, Configuration, Entry, Member, Message, NodeId, Repair, Row, Slot, Value, ValueKind,

@@ -1,5 +1,5 @@
 //! Models write access to memory regions: permanent grants, grants for one epoch of a data channel,
-//! and fences.
+//! and fences. An epoch lasts until the channel reconnects.
 //!
 //! A grant for one epoch (`Transport::grant_for_epoch`) follows this contract:
 //!

@@ -1,8 +1,8 @@
 //! A shard's client, which writes and reads a single key through any host.
 //!
-//! The ledger already orders all writes, so checking linearizability needs no search. A request
-//! only has to take effect in a slot that is at least as new as every reply received before it was
-//! sent.
+//! The ledger already orders all writes, so checking linearizability needs no search. We only check
+//! that each request's slot is at least as high as the slot of every request that completed before
+//! it was sent.
 
 use super::{HOSTS, World};
 use crate::machine::{Action, Command, Ledger, decode_answer};

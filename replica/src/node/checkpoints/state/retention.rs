@@ -1,5 +1,6 @@
-//! Decides how much of the log and how many checkpoints to keep. Restarts, peers that are catching
-//! up and the history all need some, and we keep them as far as disk space allows.
+//! Decides how much of the log and how many checkpoints to keep. They are needed for restarts, for
+//! peers that are catching up and for point-in-time restores. We keep what these need as long as
+//! there is enough disk space.
 
 use super::{Checkpoints, Phase};
 use crate::checkpoint::{Job, READER_TIMEOUT};

@@ -1,5 +1,5 @@
-//! Trims the log by removing entries that are not needed for a restart, a lagging peer or the
-//! history.
+//! Trims the log by removing entries that are not needed for a restart, a lagging peer or a
+//! point-in-time restore.
 //!
 //! # Why a volatile log is trimmed without a checkpoint
 //!
@@ -14,14 +14,14 @@
 //! state includes all trimmed slots and those slots are chosen. If the log no longer goes back to
 //! an existing checkpoint, the replica takes a new one instead of offering the old one.
 //!
-//! We keep the log for peers that are in contact, up to `keep` × `log_bytes` plus the tail. While a
-//! peer is fetching a checkpoint, the limit is the state's size if that is larger. State,
+//! We keep the log for peers that are in contact, up to `keep` × `log_bytes` plus `log_tail_bytes`.
+//! While a peer is fetching a checkpoint, the limit is the state's size if that is larger. State,
 //! checkpoint and log together therefore stay within three times the state's size plus the
 //! configured log size.
 //!
-//! This has two costs. A replica whose state machine has panicked can only give a peer its log. And
-//! the leader throttles writes during a transfer, so that they fit within the limit (see
-//! `throttle.rs`).
+//! This has two costs. A replica whose state machine has panicked can't produce a checkpoint, so it
+//! can only serve peers from its log. And the leader throttles writes during a transfer, so that
+//! they fit within the limit (see `throttle.rs`).
 
 use crate::checkpoint::READER_TIMEOUT;
 use crate::node::parts::{Parts, Running};

@@ -1,16 +1,17 @@
-//! Implements `Leadership`, whose commands either take effect under one leadership or not at all
-//! (rule S11).
+//! Implements `Leadership`, whose commands take effect either during the leader's current term or
+//! not at all (rule S11).
 //!
 //! # Why a leadership is a session
 //!
 //! It is not enough for a former leader to stop forwarding such a command. The command may already
 //! be on its disk, and a later leader may adopt it from there, even after an intermediate leader
-//! has executed other commands (rule P3). The replicated state itself therefore has to refuse it.
+//! has executed other commands (rule P3). The replicated state itself therefore has to reject the
+//! command.
 //!
-//! We put a leadership's commands in a session that the next barrier closes. No later leader
-//! proposes a command until its own barrier is chosen (rule P6), so the log always has a barrier
-//! before any of their commands. And once the command that opens the session is applied, everything
-//! earlier has been applied too.
+//! Every new leader commits a no-op, called the barrier, before it proposes any commands (rule P6).
+//! We put a leadership's commands in their own session, which the next barrier closes. The session
+//! is therefore always closed before a later leader's first command is applied. And once the
+//! command that opens the session is applied, everything earlier has been applied too.
 
 use super::local::LocalSession;
 use crate::client::local_client::Callers;

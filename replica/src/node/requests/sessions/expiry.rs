@@ -1,5 +1,5 @@
-//! Decides when a request fails without a reply, and which deadline its copies carry so that they
-//! expire along with it.
+//! Decides when to fail a request that has had no reply. It also sets the deadline on each copy of
+//! the request that we send, so that the copies expire along with the request.
 
 use crate::client::outcome::Reason;
 use crate::client::request::Terms;

@@ -6,18 +6,19 @@
 //! # Why we probe before resending
 //!
 //! A command without a reply is usually just slow, not lost, and resending it would add load
-//! exactly when there is already too much. The session therefore sends a probe after its commands,
-//! which is an empty group of 40 bytes. If the commands were only slow, they are applied before the
-//! probe. If one was lost, the session table rejects the probe because of the gap, and only then do
-//! we resend.
+//! exactly when there is already too much. The session therefore follows its commands with a probe,
+//! a 40-byte command group with no commands in it. If the commands were only slow, they are applied
+//! before the probe. If one was lost, the session table rejects the probe because of the gap, and
+//! only then do we resend.
 //!
 //! # Why a command expires with its caller
 //!
 //! A command that times out is removed from the session (rule S4). If it was never sent, it is
 //! rejected. Otherwise, copies of it could be anywhere: in a socket, on a paused leader or in a
 //! log. Each copy carries a deadline (rule S15), and the session's next group skips its sequence
-//! number. Until something completes again we only send probes, so an outage only leaves those
-//! commands in doubt that were in flight when it began.
+//! number. After such a timeout we send nothing but probes until something completes again. That
+//! way, the only commands with an unknown outcome are those that were in flight when the outage
+//! began.
 //!
 //! # Why the replica that received a command replies
 //!
