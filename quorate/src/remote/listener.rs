@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The maximum number of client connections to a port. Additional connections are closed after
 /// their handshake.
@@ -414,15 +414,26 @@ async fn announce_changes(
     answers: &Arc<Answers>,
     sender: &UnboundedSender<Answer>,
 ) {
-    while let Some(notification) = notifications.recv().await {
-        match notification {
-            // We read the members from the status, which is updated slightly after the
-            // notification.
-            Notification::Configured { id, .. } if id > announced => sleep(STATUS_DELAY).await,
-            Notification::ClientAddresses
-            | Notification::CommandBytesMax(_)
-            | Notification::Missed(_) => {}
-            _ => continue,
+    // We read the members from the status, which is updated slightly after a `Configured`
+    // notification. Waiting for that must not hold up the other notifications.
+    let mut due: Option<Instant> = None;
+    loop {
+        let delay = async move { sleep_until(due.expect("the branch is enabled")).await };
+        tokio::select! {
+            () = delay, if due.is_some() => due = None,
+            notification = notifications.recv() => match notification {
+                Some(Notification::Configured { id, .. }) if id > announced => {
+                    due = Some(Instant::now() + STATUS_DELAY);
+                    continue;
+                }
+                Some(
+                    Notification::ClientAddresses
+                    | Notification::CommandBytesMax(_)
+                    | Notification::Missed(_),
+                ) => {}
+                Some(_) => continue,
+                None => break,
+            },
         }
         announced = welcome(answers, sender);
     }
