@@ -155,7 +155,7 @@ pub enum OpenError {
     /// The directory is not on persistent memory with DAX.
     #[error(
         "cannot use the 'dax' storage backend in {}, which is on {filesystem} ({why}). 'dax' \
-         requires ext4 or xfs on persistent memory, mounted with -o dax",
+         requires ext4 or xfs on persistent memory, mounted with -o dax. Otherwise, use 'file'",
         directory.display()
     )]
     NotDax {

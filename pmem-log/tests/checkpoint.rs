@@ -470,7 +470,7 @@ fn a_new_log_with_a_checkpoint_is_usable_only_when_it_is_complete() {
     drop(begin());
     let error = open().unwrap_err().to_string();
     assert_eq!(quorate_pmem_log::verify(directory.path()).unwrap_err().to_string(), error);
-    assert!(error.contains("interrupted restore"), "{error}");
+    assert!(error.contains("a restore was interrupted"), "{error}");
     assert!(NewLog::create(options.clone()).is_err());
 
     for name in std::fs::read_dir(directory.path()).unwrap().flatten() {

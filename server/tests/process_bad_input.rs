@@ -437,8 +437,7 @@ fn a_hint_has_its_own_line_and_file_names_stay_intact() {
     let single = Single::new("bad-hint");
     let printed = single.start_error(&single.text().replace("\"file\"", "\"dax\""));
     assert!(
-        printed
-            .contains("\nhint: To switch to the `file` storage backend, set durability = \"file\""),
+        printed.contains("\nhint: To change the backend, set durability = \"file\""),
         "{printed}"
     );
 }

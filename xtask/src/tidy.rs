@@ -107,6 +107,10 @@ mod tests {
     fn long_files_and_wide_comments_are_faults() {
         assert_fault("a/src/b.rs", &"\n".repeat(LINES_MAX + 1), "split it");
         assert_eq!(faults("a/src/b.rs", &"\n".repeat(LINES_MAX)), [""; 0]);
-        assert_fault("a/src/b.rs", &format!("// {}", "word ".repeat(21)), "b.rs:1: more than");
+        assert_fault(
+            "a/src/b.rs",
+            &format!("// {}", "word ".repeat(21)),
+            "b.rs:1: the line is longer",
+        );
     }
 }

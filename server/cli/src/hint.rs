@@ -118,7 +118,7 @@ impl Hint for OpenError {
             }
             Self::OtherMedium { .. } => "The setting is `durability` under [replica]",
             Self::NotDax { .. } | Self::NoBoot { .. } => {
-                "To switch to the `file` storage backend, set durability = \"file\" under \
+                "To change the backend, set durability = \"file\" under \
                  [replica], or run `quorate cluster --durability file`"
             }
             _ => return None,

@@ -185,9 +185,8 @@ impl Running<'_> {
         }
 
         let slot = self.core.propose_configuration(&change)?;
-        let list = |nodes: &[quorate_consensus::NodeId]| {
-            nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
-        };
+        let list =
+            |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         tracing::info!(
             %slot,
             voters = %list(&change.voters),
