@@ -10,8 +10,10 @@ use quorate::{Reason, Replica, Slot, StartError, StateMachine};
 use quorate_rig::machines::Counter;
 use quorate_rig::{loopback_addresses, until};
 use std::io;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Wake, Waker};
 use std::time::{Duration, UNIX_EPOCH};
 
 fn alone() -> Builder {
@@ -96,6 +98,30 @@ async fn a_watch_sees_an_expiry_and_the_log_has_every_call_of_the_state_machine(
     let (stopped, ()) =
         tokio::join!(handle.applied_after(Slot(1 << 40)), async { replica.shutdown().await });
     assert_eq!(stopped, Err(Failure::Rejected(Reason::Stopped)));
+}
+
+/// Polls a watch on the thread that wakes it, and so sees every intermediate state of that thread.
+struct EagerWatch(Mutex<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>);
+
+impl Wake for EagerWatch {
+    fn wake(self: Arc<Self>) {
+        let waker = Waker::from(Arc::clone(&self));
+        let mut context = std::task::Context::from_waker(&waker);
+        self.0.lock().unwrap().take_if(|watch| watch.as_mut().poll(&mut context).is_ready());
+    }
+}
+
+#[tokio::test]
+async fn a_watch_does_not_mistake_a_shutdown_for_an_outage() {
+    let replica = alone().start(Counter::default()).inspect(crate::init).unwrap();
+    let handle = replica.handle().clone();
+    let (sender, outcome) = std::sync::mpsc::channel();
+    let watch = async move { sender.send(handle.applied_after(Slot(1 << 40)).await).unwrap() };
+    Arc::new(EagerWatch(Mutex::new(Some(Box::pin(watch))))).wake();
+
+    replica.shutdown().await;
+    let outcome = outcome.recv_timeout(Duration::from_secs(30)).unwrap();
+    assert_eq!(outcome, Err(Failure::Rejected(Reason::Stopped)));
 }
 
 #[test]

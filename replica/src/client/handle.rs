@@ -340,7 +340,7 @@ impl Handle {
     /// Whether this replica can currently serve requests. Cheaper than [`Handle::status`].
     #[must_use]
     pub fn availability(&self) -> Availability {
-        Availability::ALL[usize::from(self.shared.availability.load(Ordering::Relaxed))]
+        Availability::ALL[usize::from(self.shared.availability.load(Ordering::Acquire))]
     }
 
     /// The timestamp that a batch would have received in this replica's last event loop iteration.
@@ -441,7 +441,10 @@ impl Handle {
                 return Err(Failure::Rejected(Reason::Stopped));
             }
             if self.availability() == Availability::Unavailable {
-                return Err(Failure::Rejected(Reason::Unavailable));
+                // A replica that is shutting down becomes unavailable before it counts as stopped.
+                let is_stopping = self.shared.stopping.load(Ordering::Acquire);
+                let reason = if is_stopping { Reason::Stopped } else { Reason::Unavailable };
+                return Err(Failure::Rejected(reason));
             }
             notified.await;
         }

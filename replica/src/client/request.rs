@@ -407,7 +407,7 @@ impl Shared {
 
     /// Publishes a change in availability to the clients.
     pub(crate) fn publish_availability(&self, availability: Availability) {
-        if self.availability.swap(availability as u8, Ordering::Relaxed) != availability as u8 {
+        if self.availability.swap(availability as u8, Ordering::Release) != availability as u8 {
             self.notify(Notification::Availability(availability));
             self.on_applied.notify_waiters();
         }
