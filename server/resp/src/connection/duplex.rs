@@ -41,6 +41,25 @@ impl Buffer {
         self.consumed += count;
     }
 
+    /// Makes room for a read of up to `wanted` bytes. Growing the buffer copies its contents, so we
+    /// accept a shorter read for as long as there is some space left.
+    fn prepare_read(&mut self, wanted: usize) {
+        let spare = self.bytes.capacity() - self.len();
+        if wanted > BUSY_READ_BYTES.max(spare) {
+            // This is the rest of a large value. The margin lets us read ahead after it.
+            self.bytes.reserve(wanted + IDLE_READ_BYTES);
+        } else if self.is_empty() {
+            // If we have kept a large buffer, start again at its beginning.
+            if !self.bytes.try_reclaim(BUSY_READ_BYTES) {
+                self.bytes.reserve(wanted);
+            }
+        } else if spare < IDLE_READ_BYTES {
+            // Aim for `wanted` bytes in total, which an idle connection may keep. Beyond that size,
+            // `reserve` doubles the capacity.
+            self.bytes.reserve(wanted.saturating_sub(self.len()).max(IDLE_READ_BYTES));
+        }
+    }
+
     /// Frees the consumed part if it is longer than both the rest and `kept_bytes`.
     pub(super) fn compact(&mut self, kept_bytes: usize) {
         if self.consumed > self.len().max(kept_bytes) {
@@ -97,8 +116,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         }
     }
 
-    /// Reserves `bytes` of buffer space and reads once. Never resolves if `bytes` is 0 or after
-    /// EOF. Cancel safe.
+    /// Reads once, expecting about `bytes` bytes. Never resolves if `bytes` is 0 or after EOF.
+    /// Cancel safe.
     pub(super) async fn read(&mut self, bytes: usize) -> io::Result<()> {
         poll_fn(|context| self.poll_read(context, bytes)).await
     }
@@ -107,8 +126,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         if bytes == 0 || self.has_ended {
             return Poll::Pending;
         }
+        self.input.prepare_read(bytes);
         // A buffer left over from earlier reads may have more capacity than we asked for.
-        self.input.bytes.reserve(bytes);
         let mut space = (&mut self.input.bytes).limit(bytes.max(BUSY_READ_BYTES));
         let count = ready!(pin!(self.stream.read_buf(&mut space)).poll(context))?;
         self.has_more_input = count >= IDLE_READ_BYTES;
@@ -138,5 +157,45 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         }
         // A TLS stream buffers its last records until it is flushed.
         Pin::new(&mut self.stream).poll_flush(context).map_ok(|()| Progress::Flushed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncWriteExt, DuplexStream};
+
+    /// Receives `length` bytes, and then reads ahead once, as a connection does.
+    async fn receive(io: &mut Duplex<DuplexStream>, length: usize, is_length_known: bool) {
+        while io.input.len() < length {
+            let missing = if is_length_known { length - io.input.len() } else { 0 };
+            io.read(missing.max(io.next_read_bytes())).await.unwrap();
+        }
+        let mut context = Context::from_waker(std::task::Waker::noop());
+        assert!(io.poll_read(&mut context, io.next_read_bytes()).is_pending());
+    }
+
+    #[tokio::test]
+    async fn short_pipelines_reuse_one_buffer() {
+        let (mut client, server) = tokio::io::duplex(1 << 20);
+        let mut io = Duplex::new(server);
+        let mut first = None;
+        for _ in 0..10 {
+            client.write_all(&[0; 17_000]).await.unwrap();
+            receive(&mut io, 17_000, false).await;
+            // An idle connection would free a larger buffer.
+            assert!(io.input.bytes.capacity() <= BUSY_READ_BYTES);
+            assert_eq!(*first.get_or_insert(io.input.bytes.as_ptr()), io.input.bytes.as_ptr());
+            io.input.advance(17_000);
+        }
+    }
+
+    #[tokio::test]
+    async fn reading_ahead_does_not_reallocate_a_large_value() {
+        let (mut client, server) = tokio::io::duplex(1 << 20);
+        let mut io = Duplex::new(server);
+        client.write_all(&vec![0; 1 << 20]).await.unwrap();
+        receive(&mut io, 1 << 20, true).await;
+        assert!(io.input.bytes.capacity() <= (1 << 20) + IDLE_READ_BYTES);
     }
 }

@@ -479,7 +479,11 @@ where
                 Some(Progress::Wrote | Progress::Read) => stalled = Duration::ZERO,
                 None if stalled + stall_time >= self.settings.write_timeout => {
                     let peer = self.session.client.address();
-                    tracing::warn!(%peer, "disconnected a client that stopped reading its replies");
+                    tracing::warn!(
+                        %peer,
+                        "disconnected a client that stopped reading its replies; check whether \
+                         that client is hung or has lost its network connection"
+                    );
                     return Err(io::ErrorKind::TimedOut.into());
                 }
                 None if is_logged_in
@@ -532,10 +536,19 @@ where
 
         self.account.set(self.held_bytes());
         let is_open = !self.io.has_ended;
-        if self.io.has_more_input && self.session.user().is_some() {
+        if self.io.has_more_input && self.session.user().is_some() && !self.awaits_large_value() {
             self.read_arrived().await?;
         }
         Ok(is_open)
+    }
+
+    /// Whether the input starts with a large value that is still arriving. We parse its header
+    /// before reading further, so that its buffer is allocated once instead of growing in steps.
+    fn awaits_large_value(&self) -> bool {
+        let input = &self.io.input.bytes;
+        let mut parser = Parser::new(self.backend.size_limits().parser_limits());
+        parser.next(&input[..input.len().min(IDLE_READ_BYTES)]).is_ok()
+            && parser.expected_bytes() > input.len() + BUSY_READ_BYTES
     }
 
     /// Releases large buffers before the connection idles.
