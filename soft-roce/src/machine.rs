@@ -267,11 +267,17 @@ fn spawn(command: Command) -> Result<Child> {
     });
 
     let (answer, result) = channel();
-    let orders = spawner.lock().map_err(|_| anyhow::anyhow!("the spawner thread panicked"))?;
-    orders.send((command, answer)).context("the spawner thread has exited")?;
+    let orders = spawner.lock().map_err(|_| {
+        anyhow::anyhow!("the thread that starts QEMU panicked; this is a bug, please report it")
+    })?;
+    orders
+        .send((command, answer))
+        .context("the thread that starts QEMU has exited; this is a bug, please report it")?;
     drop(orders);
 
-    let child = result.recv().context("the spawner thread has exited")?;
+    let child = result
+        .recv()
+        .context("the thread that starts QEMU has exited; this is a bug, please report it")?;
     child.with_context(|| format!("cannot start {EMULATOR}"))
 }
 

@@ -158,7 +158,11 @@ impl RdmaTransport {
 
         transport.watch_device().map_err(BindError::Poll)?;
         if let Some(Err(error)) = transport.adapter().map(Adapter::listen) {
-            tracing::warn!(%error, "RDMA is configured but unavailable, so replication uses TCP for now");
+            tracing::warn!(
+                %error,
+                "RDMA is configured but unavailable, so replication uses TCP for now; check the \
+                 device with `rdma link`"
+            );
         }
         Ok(transport)
     }
@@ -282,7 +286,11 @@ impl RdmaTransport {
 
     /// Releases everything on the device, and closes it.
     fn close_device(&mut self, reason: &str, now: Instant) {
-        tracing::warn!(reason, "lost the RDMA device, so replication uses TCP until it is back");
+        tracing::warn!(
+            reason,
+            "lost the RDMA device, so replication uses TCP until it is back; check `rdma link` \
+             and the kernel log"
+        );
         self.fail_links(reason, |_| true);
         for peer in &mut self.peers {
             peer.registering = None;

@@ -2,20 +2,26 @@
 //!
 //! A transport keeps two channels to each peer. The *data* channel carries one-sided writes into
 //! memory regions that the peer has granted access to. The *control* channel carries messages.
+//!
+//! An *epoch* is the lifetime of one connection on a channel, from [`Event::LinkUp`] to
+//! [`Event::LinkDown`]. Each epoch is identified by a number, its *incarnation*. A *lasting* grant
+//! ([`Transport::grant`]) survives reconnects, whereas a grant from [`Transport::grant_for_epoch`]
+//! ends with its epoch.
+//!
 //! Every transport must follow this contract:
 //!
 //! * **TC1 FIFO or failure.** Operations on one channel take effect in the order in which they were
 //!   posted. After a failure, no later operation takes effect until the channel has reconnected
-//!   with a new incarnation, the number that identifies a connection ([`Event::LinkDown`], then
-//!   [`Event::LinkUp`]). The outcome of operations that were in flight is unknown.
+//!   with a new incarnation ([`Event::LinkDown`], then [`Event::LinkUp`]). The outcome of
+//!   operations that were in flight is unknown.
 //! * **TC2 No atomicity.** While a write is in progress, a reader may see any mixture of old and
 //!   new bytes. If a crash or a fence interrupts the write, that mixture is permanent.
 //! * **TC3 Completion levels.** Each completion states its [`Level`]: the write was accepted by the
 //!   remote end, is visible to its CPU, or is durable.
 //! * **TC4 Fence.** Once [`Transport::revoke`] returns, the peer can no longer change any byte of
-//!   the region under that grant, and every write that the peer sees succeed, even later, is
-//!   already visible in the region. The only exception is a device reset, which
-//!   [`Transport::device_resets`] reports.
+//!   the region under that grant. Every write that succeeds from the peer's point of view is
+//!   already visible in the region by then, even if the peer only learns of the success later. The
+//!   only exception is a device reset, which [`Transport::device_resets`] reports.
 //! * **TC5 Incarnations.** Bytes from an older incarnation are never valid in a newer one. They may
 //!   still arrive late and overwrite newer bytes, so a writer must detect when a record is not
 //!   being consumed.
@@ -114,9 +120,9 @@ pub enum Event {
         /// The message.
         message: Bytes,
     },
-    /// A hint that `peer` wrote to `region`. It arrives with or after the last byte of a write, and
-    /// possibly earlier as well. A transport without hints (verbs) returns `false` from
-    /// [`Transport::hints`].
+    /// A hint that `peer` wrote to `region`. You get one when the last byte of a write arrives or
+    /// afterwards, and you may also get some while the write is still incomplete. A transport
+    /// without hints (verbs) returns `false` from [`Transport::hints`].
     Written {
         /// The writer.
         peer: NodeId,
@@ -272,9 +278,9 @@ pub struct LinkStatus {
     /// What both channels are configured to run over. Empty if the transport has no fallback.
     #[cfg_attr(feature = "serde", serde(deserialize_with = "transport"))]
     pub configured_transport: TransportName,
-    /// Whether the device may be unable to carry the control channel, which is true of most iWARP
-    /// devices. In that case it does not count as a fallback if the control channel uses another
-    /// transport, because there is nothing to fix.
+    /// Whether the control channel may use another transport without counting as a fallback. This
+    /// is set for devices that may be unable to carry the control channel, such as most iWARP
+    /// devices, because the operator has nothing to fix there.
     #[cfg_attr(feature = "serde", serde(default))]
     pub control_may_differ: bool,
     /// Bytes in the send queues.
@@ -371,20 +377,28 @@ pub trait Transport: Send {
 
     /// Allows `peer` to write to `region`, but only during the current epoch of its data channel.
     ///
-    /// The grant is revoked when the epoch ends. Contract TC4 holds before [`Event::LinkDown`] is
-    /// polled, and no write from another epoch is accepted, not even a late one. Once revoked, the
-    /// grant cannot be renewed in the same epoch. Writes in later epochs wait for a new grant.
-    /// Passive followers depend on this (decision 23).
+    /// The current epoch is the one that began with the last [`Event::LinkUp`] that you polled. If
+    /// the channel has gone down since then, this call grants nothing, and the next epoch's writes
+    /// wait for a new grant.
     ///
-    /// If a channel falls back to a transport that only supports lasting grants, the implementation
-    /// may grant the region automatically for that epoch. It does so in the first poll after the
-    /// one that reported the end of the previous epoch, so a caller that reads the region between
-    /// these two polls misses no write.
+    /// The transport revokes the grant when the epoch ends, so the region is already fenced (TC4)
+    /// by the time you poll [`Event::LinkDown`]. The grant never admits a write from another epoch,
+    /// not even one that arrives late. Once revoked, it cannot be renewed in the same epoch, and
+    /// writes in later epochs wait for a new grant. Passive followers depend on this (decision 23).
     ///
-    /// If the peer has a lasting grant for the region, that grant is revoked first, as if by
-    /// [`Transport::revoke`]. "Current epoch" means the epoch of the last polled [`Event::LinkUp`].
-    /// If the channel has gone down since, nothing is granted, and the next epoch's writes wait. A
-    /// later [`Transport::grant`] replaces this grant with a lasting one.
+    /// The two kinds of grant replace each other. If the peer has a lasting grant for the region,
+    /// this call first revokes it, as [`Transport::revoke`] would. A later [`Transport::grant`]
+    /// replaces this grant with a lasting one.
+    ///
+    /// # Automatic grants after a fallback
+    /// A channel may reconnect over a transport that only supports lasting grants, as when RDMA
+    /// falls back to TCP. The implementation may then grant the region for the new epoch without
+    /// being asked. If it does, it follows this order:
+    ///
+    /// 1. A call to [`Transport::poll`] reports that the old epoch has ended.
+    /// 2. The region stays fenced until you poll again. If you read it now, you miss none of the
+    ///    old epoch's writes.
+    /// 3. The next call to `poll` grants the region, and the peer may then overwrite it.
     ///
     /// # Errors
     /// [`RegionError::Missing`] if the region is not registered, and [`RegionError::Fenced`] if the

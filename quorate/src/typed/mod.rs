@@ -219,7 +219,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(invalid(format!(
             "{} bytes are left over after decoding, so the data was probably written with a \
-             different type",
+             different type; check that the writer and the reader use the same type definition",
             rest.len()
         ))),
         Err(error) => Err(invalid(error.to_string())),

@@ -72,8 +72,9 @@ pub enum Command {
     Config(ConfigCommand),
     /// Show the state of a cluster, its problems, and what to do about them.
     ///
-    /// Exits with code 0 if the cluster serves reads and writes and it is safe to stop one replica
-    /// (see --require), with 1 otherwise, and with 2 if the command itself could not run.
+    /// By default, exits with code 0 if the cluster serves reads and writes and it is safe to stop
+    /// one replica, and with 1 otherwise. Use --require to choose a different condition. Exits with
+    /// code 2 if the command itself could not run.
     Status(StatusArgs),
     /// Watch a cluster live: roles, request rates, latencies and problems.
     Top(TopArgs),
@@ -167,20 +168,21 @@ pub struct ClusterArgs {
     /// subdirectory of your user data directory].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// First port: replica N uses PORT + N - 1 for clients, PORT + 99 + N for peers and
-    /// PORT + 199 + N for metrics.
+    /// Client port of replica 1. Each further replica uses the next port. A replica's peer port is
+    /// its client port plus 100, and its metrics port is its client port plus 200.
     #[arg(long, default_value_t = Manifest::BASE_PORT, value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(1..=65_000))]
     pub base_port: u16,
-    /// What an acknowledged write survives: `file` (power failure), `dax` (power failure; needs
-    /// persistent memory), `emulated` (a crash of all processes) or `memory` (the loss of a
-    /// minority of the processes) [default: `file`, or the existing cluster's setting].
+    /// Which failures an acknowledged write survives. With `file` or `dax` (which needs persistent
+    /// memory), it survives a power failure. With `emulated`, it survives a crash of all replica
+    /// processes. With `memory`, it only survives the loss of a minority of them [default: `file`,
+    /// or the existing cluster's setting].
     #[arg(long, value_name = "DURABILITY")]
     pub durability: Option<quorate::options::MediumKind>,
     /// Transport between replicas.
     #[arg(long, value_enum, default_value_t)]
     pub transport: TransportKind,
-    /// How followers vote (unstable).
+    /// How followers acknowledge writes to the leader (unstable).
     #[arg(long, value_enum, default_value_t)]
     pub followers: Followers,
     /// Heartbeat and election timers.
@@ -218,8 +220,8 @@ impl Timers {
 #[derive(Debug, Args)]
 pub struct SetupArgs {
     /// Hosts to add, as names or IPv4 or IPv6 addresses. By default a replica uses port 6379 for
-    /// clients, 7101 for peers and 9101 for metrics. If you give a different PORT, it uses PORT,
-    /// PORT + 100 and PORT + 200.
+    /// clients, 7101 for peers and 9101 for metrics. If you give a different PORT, it uses PORT for
+    /// clients, PORT + 100 for peers and PORT + 200 for metrics.
     #[arg(value_name = "HOST[:PORT]", value_delimiter = ',')]
     pub hosts: Vec<Host>,
     /// Output directory. Keep it safe, because it contains the CA's private key.
@@ -380,9 +382,10 @@ pub struct StatusArgs {
 pub enum Requirement {
     /// Every voter is up and has applied a recent write. Use this during a rolling restart.
     SafeToStop,
-    /// Like `safe-to-stop`, and nothing affects clients, such as a full disk or the memory limit.
+    /// The cluster meets `safe-to-stop` and has no problem that affects clients, such as a full
+    /// disk or data that has reached the memory limit.
     Healthy,
-    /// Like `healthy`, and there are no warnings, such as a certificate that expires soon.
+    /// The cluster meets `healthy` and has no warnings, such as a certificate that expires soon.
     NoWarnings,
 }
 
@@ -580,7 +583,8 @@ pub struct DoctorArgs {
     /// Check the data directory and the RDMA device that this configuration file selects.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Skip each RDMA device's fence test and conformance suite, which take up to a minute.
+    /// Skip the RDMA tests that take up to a minute: each device's conformance suite, and its fence
+    /// test, which checks that revoking a peer's access stops that peer's writes.
     #[arg(long)]
     pub quick: bool,
     /// Check only this RDMA device, and fail unless it is usable.
@@ -609,7 +613,7 @@ pub enum LogCommand {
     Export(LogArgs),
     /// Show what the replica would truncate from the log at its next start, and why.
     TruncateReport(LogArgs),
-    /// Skip the commands in a slot that makes the state machine panic on every start.
+    /// Skip the commands in a slot (a log position) that crashes the state machine on every start.
     ///
     /// The effects of those commands are lost. Stop all replicas first, and skip the slot on every
     /// replica that has it, or their states will diverge. Without --accept-loss this is a dry run.
@@ -656,8 +660,8 @@ pub struct ReplayArgs {
     /// Data directory of a replica, including its checkpoints.
     #[arg(value_name = "DIR")]
     pub directory: PathBuf,
-    /// Last slot to apply, or a timestamp with a time zone, such as 2027-01-31T14:05:00Z [default:
-    /// the last slot known to be committed].
+    /// Replay up to and including this slot (log position), or up to this time. A time must include
+    /// its time zone, as in 2027-01-31T14:05:00Z [default: the last slot known to be committed].
     #[arg(long, value_name = "SLOT|TIME", value_parser = point_in_time::parse_slot_or_time)]
     pub to: Option<Target>,
     /// Stop just before the command at this position, which `quorate log inspect` prints as
@@ -684,8 +688,9 @@ pub struct RecoverArgs {
     /// directory is not modified. Can be repeated.
     #[arg(long, value_name = "DIR")]
     pub merge: Vec<PathBuf>,
-    /// Recover from a learner's directory or a replacement disk, which may be missing any amount of
-    /// data. Use this only if no voter's directory is left.
+    /// Allow recovery from a replica that could not vote, because it was a learner or its disk had
+    /// been replaced. It may be missing any amount of data, so use this only if no voter's
+    /// directory is left.
     #[arg(long)]
     pub from_non_voter: bool,
     /// Proceed despite possible data loss. Pass the cluster ID printed by the dry run.

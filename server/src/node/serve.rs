@@ -104,7 +104,11 @@ fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, "cannot raise the open file limit, so fewer clients may be able to connect");
+        tracing::warn!(
+            %error,
+            "cannot raise the open file limit, so fewer clients may be able to connect; raise it \
+             before starting the replica, with `ulimit -n` or LimitNOFILE in the systemd unit"
+        );
     }
 }
 

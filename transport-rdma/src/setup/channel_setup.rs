@@ -141,7 +141,8 @@ impl RdmaTransport {
         tracing::warn!(
             peer = peer.id.0,
             reason = peer.last_error,
-            "replication to this peer uses TCP instead of RDMA, which is slower"
+            "replication to this peer uses TCP instead of RDMA, which is slower; check the RDMA \
+             devices and the logs on both hosts"
         );
         self.announce(index, events);
     }

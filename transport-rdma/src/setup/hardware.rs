@@ -70,7 +70,11 @@ impl Hardware {
         let (state, last_error) = match Open::new(library, options, pool.as_deref()) {
             Ok(open) => (State::Open(open), String::new()),
             Err(error) if error.is_transient() => {
-                tracing::warn!(%error, "no usable RDMA device, so this replica uses TCP until one appears");
+                tracing::warn!(
+                    %error,
+                    "no usable RDMA device, so this replica uses TCP until one appears; list the \
+                     devices and their state with `rdma link`"
+                );
                 (State::Lost { retry_at: Instant::now() + RETRY_MIN }, error.to_string())
             }
             Err(error) => return Err(error),

@@ -78,7 +78,8 @@ pub enum NodeError {
     /// versa.
     #[error(
         "the data directory belongs to a different kind of state machine ({}); start the replica \
-         with that state machine, or use an empty directory",
+         with that state machine. You can use an empty directory instead, but then the replica \
+         cannot vote in its existing cluster until it is re-added",
         if *is_durable { "an in-memory one" } else { "one with its own storage" }
     )]
     MachineKind {

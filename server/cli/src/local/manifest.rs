@@ -88,8 +88,9 @@ impl Manifest {
     /// When the file cannot be written.
     pub fn write(&self, directory: &Path) -> Result<()> {
         let path = directory.join(Self::FILE_NAME);
-        let text =
-            toml::to_string(self).context("cannot encode the local cluster's settings as TOML")?;
+        let text = toml::to_string(self).context(
+            "cannot encode the local cluster's settings as TOML; this is a bug, please report it",
+        )?;
         fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
     }
 

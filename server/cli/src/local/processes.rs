@@ -96,8 +96,10 @@ impl ClusterProcesses {
                 .with_context(|| format!("cannot create the directory {}", home.display()))?;
 
             let config = home.join("replica.toml");
-            let text = toml::to_string(&manifest.config(directory, node))
-                .context("cannot encode the replica's configuration as TOML")?;
+            let text = toml::to_string(&manifest.config(directory, node)).context(
+                "cannot encode the replica's configuration as TOML; use --dir to choose a \
+                 directory whose path is valid UTF-8",
+            )?;
             fs::write(&config, text)
                 .with_context(|| format!("cannot write {}", config.display()))?;
 

@@ -1,10 +1,10 @@
 //! Limits how large the data set may grow in memory and on disk. Each resource has a soft limit,
 //! and a hard limit somewhat above it. The distance to the nearest hard limit is the headroom.
 //!
-//! At the soft limit, the store rejects commands whose purpose is to add data, as Redis does. This
-//! is a policy rather than a safeguard. Below the soft limit, a command is admitted no matter how
-//! much it then adds. Some commands that add data are also always admitted, because consumers must
-//! be able to drain a full queue.
+//! At the soft limit, the store rejects commands whose purpose is to add data, as Redis does. That
+//! alone does not bound the size of the data, for two reasons. A command that starts below the soft
+//! limit is admitted no matter how much it then adds. And some commands that add data, such as
+//! `XREADGROUP`, are admitted even above it, because consumers must be able to drain a full queue.
 //!
 //! The hard limit is the safeguard. Any write that would grow the state and leave it above the hard
 //! limit fails and has no effect. We check what a write actually adds in one of two ways:
@@ -21,10 +21,17 @@
 //! # Working memory
 //!
 //! A command also needs memory while it runs, for its reply and for temporary copies. A script
-//! additionally needs memory for the interpreter and its effects. This working memory comes out of
-//! the unused headroom. As a result, a queue can fetch a million jobs in one reply if there is
-//! memory for it, a full store still stays within the memory formula in `docs/reference/limits.md`,
-//! and `maxmemory` is the only setting needed for both.
+//! additionally needs memory for the interpreter and its effects. We call this working memory, and
+//! a command borrows it from the space that the data is not using yet:
+//!
+//! ```text
+//! working memory = min(16 MiB + headroom / 5, max_reply_bytes)
+//! ```
+//!
+//! A store with plenty of headroom can therefore return a million jobs in one reply. A full store
+//! gives each command much less, which keeps the process within the total that
+//! `docs/reference/limits.md` tells operators to provide. Operators don't need a separate setting
+//! for working memory, because it follows from `maxmemory` and the disk space.
 
 use super::budget::Budget;
 use super::disks::DISK_LOW;
@@ -57,10 +64,13 @@ const WRITE_BYTES: u64 = 16 << 10;
 /// The worst case is a full list of integers such as -10000, which become six bytes of text.
 const UNPACK_BYTES: u64 = (packed::LEN_MAX * (ELEMENT_OVERHEAD_BYTES + 6)) as u64;
 
-/// A command's working memory is this minimum plus this fraction of the headroom. A script's data
-/// is copied about ten times on its way from the interpreter to the client. The memory formula
-/// reserves three bytes per byte of headroom, which covers those copies.
+/// The working memory that a command gets when there is no headroom left.
 const WORKING_BYTES_MIN: u64 = 16 << 20;
+/// On top of the minimum, a command gets the headroom divided by this number.
+///
+/// A script's data is copied about ten times on its way from the interpreter to the client, so a
+/// fifth of the headroom can grow to about twice the headroom. That fits, because
+/// `docs/reference/limits.md` sets aside three bytes of RAM for each byte that the data may use.
 const WORKING_PART: u64 = 5;
 
 /// A resource that the data set can run out of. The same rules apply to both. They only differ in
@@ -171,8 +181,9 @@ impl Store {
     /// script ahead of the commit.
     ///
     /// A soft limit can drop far below the size of the data, for example when an operator lowers
-    /// `maxmemory` or other files fill a disk. Consumers still need headroom then, so the hard
-    /// limit stays above the data and follows it down.
+    /// `maxmemory` or other files fill a disk. Consumers still need headroom to drain their queues,
+    /// so we only lower the hard limit to the usual margin above the current data. As the data
+    /// shrinks, we keep lowering it until it is the usual margin above the soft limit.
     #[inline]
     pub(crate) fn update_hard_limits(&mut self) {
         for resource in Resource::ALL {
@@ -212,8 +223,8 @@ impl Store {
         })
     }
 
-    /// The next command's working memory in bytes. The limits on its reply, its temporary copies
-    /// and any script are derived from this.
+    /// Returns the next command's working memory in bytes. The limits on its reply, its temporary
+    /// copies and any script are derived from this.
     #[inline]
     pub(crate) fn working_bytes(&self) -> usize {
         let bytes = WORKING_BYTES_MIN + self.headroom().bytes / WORKING_PART;
