@@ -261,8 +261,12 @@ impl Destination {
             Self::Stream(file) => return fill(&mut Output::new(&file, false)),
             Self::File(path) => path,
         };
-        let file =
-            files::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
+        let file = files::create(&path).map_err(|error| {
+            anyhow::anyhow!(
+                "cannot write {}: {error}. Check that its directory exists and is writable",
+                path.display()
+            )
+        })?;
         let filled = fill(&mut Output::new(&file, true)).and_then(|filled| {
             files::finish(&path, &file)?;
             Ok(filled)
@@ -348,6 +352,9 @@ fn fetch_from_any<'a>(
             Err(error) if number < addresses.len() && output.reset() => {
                 tracing::warn!("{error:#}; trying the next replica");
             }
+            Err(error) if error.downcast_ref().is_some_and(admin::AdminError::is_rejection) => {
+                return Err(error);
+            }
             Err(error) if number > 1 && number == addresses.len() && !output.has_failed => {
                 tracing::warn!("{error:#}");
                 bail!(
@@ -367,7 +374,10 @@ fn fetch_from_any<'a>(
 
 /// Writes a backup to `output`, and verifies it.
 fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<Summary> {
-    let reply = admin::backup(address).with_context(|| format!("cannot reach {address}"))?;
+    let reply = admin::backup(address).map_err(|error| {
+        let what = if error.is_rejection() { "cannot back up from" } else { "cannot reach" };
+        anyhow::Error::new(error).context(format!("{what} {address}"))
+    })?;
     let input = Blocks { reply, left: 0, progress: Progress::new("received") };
     let copied = if as_rdb { convert(input, output) } else { copy(input, output) };
     copied.with_context(|| format!("the transfer from {address} failed"))

@@ -263,6 +263,20 @@ fn a_replica_without_its_directory_is_not_ready_and_can_be_backed_up() {
     let verdict = ["quorate_accepts_writes", "quorate_ready", "quorate_safe_to_stop"];
     assert_eq!(verdict.map(|name| value(&page, name)), [1.0, 1.0, 0.0]);
 
+    // Writes continue for as long as a majority can still persist them.
+    let address = cluster.address(1);
+    let set = || {
+        let mut stream = TcpStream::connect(&address).unwrap();
+        stream.write_all(b"SET key value\r\nQUIT\r\n").unwrap();
+        std::io::read_to_string(stream).unwrap_or_default()
+    };
+    cluster.wait("a write", || set().starts_with("+OK").then_some(()));
+    let second = cluster.replica(2).config.replica.directory.clone();
+    fs::rename(&second, second.with_extension("moved")).unwrap();
+    cluster.wait("a rejected write", || set().contains("would not be durable").then_some(()));
+    fs::rename(second.with_extension("moved"), &second).unwrap();
+    cluster.wait("writes to resume", || set().starts_with("+OK").then_some(()));
+
     // Follow the suggested remedy, writing the backup to a pipe.
     fs::create_dir(&directory).unwrap();
     let output = process::quorate(&["backup", &cluster.address(1), "-"]);

@@ -112,7 +112,7 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
         assert!(early.contains("from the beginning of the log"), "{early}");
         assert_eq!(early.lines().filter(|line| line.starts_with("    ")).count(), 20, "{early}");
         let printed = error_of(&["replay", directory, "--to", "1000000"]);
-        assert!(printed.contains("slot 1000000 is not known to be committed"), "{printed}");
+        assert!(printed.contains("slot 1000000 is past the end of this log"), "{printed}");
         assert!(before == contents(Path::new(directory)), "{directory} was changed");
     }
     // Export as of a slot that is certainly committed in the log.

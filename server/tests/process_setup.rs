@@ -429,16 +429,47 @@ fn a_replica_with_an_expired_ca_serves_but_reports_it() {
 
 #[test]
 #[ignore = "slow"]
-fn a_users_file_that_no_longer_loads_is_a_warning() {
+fn a_users_file_that_no_longer_loads_makes_a_restart_unsafe() {
     let mut cluster = Generated::new(1);
     cluster.serve(1);
     cluster.succeed("init");
     let users = read(&cluster.file(1, "users"));
     replace(&cluster.file(1, "users"), "nonsense\n");
-    cluster.wait_for_status(true, "this replica would fail to restart");
+    cluster.wait_for_status(false, "this replica would fail to restart");
+    cluster.assert_serves_but_is_unsafe();
     replace(&cluster.file(1, "users"), &users);
     let has_no_warning = || cluster.run("status --require no-warnings").status.success();
     wait("the end of the warning", PATIENCE, || has_no_warning().then_some(()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_overwritten_secret_makes_a_restart_unsafe_but_an_added_one_does_not() {
+    let cluster = Generated::start();
+    let file = cluster.file(1, "secret");
+    let (old, new) = (read(&file), "5".repeat(64));
+    replace(&file, &new);
+    cluster.wait_for_status(false, "its secret file no longer contains");
+    cluster.assert_serves_but_is_unsafe();
+    replace(&file, &format!("{old}\n{new}"));
+    cluster.wait_until_healthy();
+}
+
+#[test]
+#[ignore = "slow"]
+fn common_mistakes_get_a_next_step() {
+    let cluster = Generated::start();
+    cluster.fail("status redis://localhost:1", "HOST:PORT, not a URL");
+    cluster.fail("serve --config cluster", "such as DIR/replica.toml");
+    cluster.fail("member promote 9", "`quorate member list`");
+    cluster.fail("backup nowhere/file", "directory exists and is writable");
+
+    let login = format!("app:{}", read(&cluster.shared("app.password")).trim());
+    for line in ["backup file", &format!("checkpoint {}", cluster.host(1))] {
+        let printed = text(&cluster.command(line).env("QUORATE_AUTH", &login).output().unwrap());
+        assert!(printed.contains("Log in as an administrator"), "{printed}");
+        assert!(!printed.contains("majority is down"), "{printed}");
+    }
 }
 
 #[test]

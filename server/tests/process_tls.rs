@@ -237,7 +237,7 @@ fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
     plaintext.write_all(b"PING\r\n").unwrap();
     let mut reply = String::new();
     plaintext.read_to_string(&mut reply).unwrap();
-    assert_eq!(reply, "-ERR this port requires TLS\r\n");
+    assert!(reply.starts_with("-ERR this port requires TLS. Enable it"), "{reply}");
     wait("a warning", PATIENCE, || {
         cluster.replicas[0].logged().contains("the client sent plaintext").then_some(())
     });

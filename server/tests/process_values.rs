@@ -44,7 +44,8 @@ fn value_above_the_limit_is_rejected_as_redis_does() {
         let rejected = client.call(&[b"SET", b"key", &vec![b'v'; LIMIT + 1]]);
         match rejected {
             Outcome::Reply(Reply::Error(text)) => {
-                assert_eq!(text, "ERR Protocol error: invalid bulk length");
+                assert!(text.starts_with("ERR Protocol error: invalid bulk length"), "{text}");
+                assert!(text.contains(&format!("exceeds {LIMIT} bytes")), "{text}");
             }
             // The server closes before it has read everything, and the reset can drop the error
             // reply.

@@ -489,8 +489,13 @@ impl Config {
     /// # Errors
     /// If the file is unreadable, or as [`Config::parse`] and [`Config::check`].
     pub fn read(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path)
-            .with_context(|| format!("cannot read the configuration file {}", path.display()))?;
+        let text = std::fs::read_to_string(path).map_err(|error| {
+            anyhow::anyhow!(
+                "cannot read the configuration file {}: {error}. Use --config with a file that \
+                 this user can read, such as DIR/replica.toml",
+                path.display()
+            )
+        })?;
         if toml::from_str::<crate::local::manifest::Manifest>(&text).is_ok() {
             bail!(
                 "{} belongs to `quorate cluster`, and is not a replica's configuration file. To \

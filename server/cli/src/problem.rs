@@ -129,6 +129,7 @@ impl ServerProblem {
             | Self::VoterCutOff { .. }
             | Self::VoterUnhealthy { .. } => false,
             Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => false,
+            Self::RestartWouldFail { .. } => false,
             // It takes three voters to survive the loss of one.
             Self::RecoveryUnfinished { voters, .. } => *voters >= 3,
             Self::CertificateExpires { seconds_left, .. } => *seconds_left >= 0,
@@ -136,7 +137,6 @@ impl ServerProblem {
             | Self::HardLimitExceeded { .. }
             | Self::DiskLow { .. }
             | Self::DiskTooSmall { .. }
-            | Self::RestartWouldFail { .. }
             | Self::MaxmemoryTooHigh { .. }
             | Self::MaxmemoryDiffers { .. }
             | Self::UsersDiffer { .. } => true,
@@ -162,7 +162,7 @@ impl ServerProblem {
     pub fn is_latent(&self) -> bool {
         match self {
             Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => true,
-            Self::RecoveryUnfinished { .. } => true,
+            Self::RestartWouldFail { .. } | Self::RecoveryUnfinished { .. } => true,
             // Replicas still accept an expired CA, and clients have their own copy of it.
             Self::CertificateExpires { key, .. } => key.ends_with(".tls_ca"),
             _ => false,

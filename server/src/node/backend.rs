@@ -294,6 +294,12 @@ impl Backend for ReplicaBackend {
         if !self.knows_settings() {
             Box::pin(self.catch_up()).await?;
         }
+        if self.health.lacks_durable_majority.load(Ordering::Relaxed) {
+            let reason = "this replica's log files were deleted and too few other replicas are \
+                          healthy, so the write would not be durable. Do not restart any replica; \
+                          run `quorate status`";
+            return Err(SubmitError::Rejected(reason.into()));
+        }
         if commands.len() > call_bytes_max(self.health.disk_limit.load(Ordering::Relaxed)) {
             return Err(SubmitError::DiskLow);
         }

@@ -19,7 +19,7 @@ pub struct Drift {
     /// The members in the file that have never been voters since this process started. This way we
     /// don't report a member that an operator removes later.
     awaited: Mutex<Vec<NodeId>>,
-    /// Why the users or the secret could not be loaded at the last attempt.
+    /// What was wrong with the users file or the secret file at the last check.
     pub(super) file_error: Mutex<Option<String>>,
 }
 

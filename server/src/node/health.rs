@@ -18,7 +18,7 @@ use quorate_resp::users::Users;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -56,6 +56,9 @@ pub struct Health {
     pub(crate) checked: Checked,
     /// The data directory's device and inode at startup.
     directory_id: Option<(u64, u64)>,
+    /// Whether this replica's log was deleted, and the healthy voters are not a majority. A write
+    /// could then commit without being durable, because writes to a deleted file still succeed.
+    pub(super) lacks_durable_majority: AtomicBool,
     pub(super) checks: Mutex<Checks>,
     /// The loop's iteration count in the newest status, and when that status was first seen.
     newest_status: Mutex<(u64, Instant)>,
@@ -76,6 +79,7 @@ impl Health {
             keyspace,
             checked,
             directory_id,
+            lacks_durable_majority: AtomicBool::new(false),
             checks: Mutex::default(),
             newest_status: Mutex::new((0, Instant::now())),
             limit_settings: Mutex::default(),
@@ -112,6 +116,9 @@ impl Health {
         let (status, _) = self.replica_status();
         let mut problems = Vec::from_iter(status.problem.clone().map(ServerProblem::Replica));
         problems.extend(self.own_problems(&status));
+        let is_gone = problems.iter().any(|it| matches!(it, ServerProblem::DirectoryGone { .. }));
+        self.lacks_durable_majority
+            .store(is_gone && !has_sound_majority(&status), Ordering::Relaxed);
 
         let tag = self.users_tag() | flags(&status, &problems);
         // Only set the tag if it changed, because that wakes a quiescent replica.
@@ -246,6 +253,13 @@ fn flags(status: &Status, problems: &[ServerProblem]) -> u32 {
         && problems.iter().all(ServerProblem::is_warning);
     let is_connected = other_voters(status).all(|node| connected_peer(status, node).is_some());
     (if is_sound { SOUND } else { 0 }) | if is_connected { CONNECTED } else { 0 }
+}
+
+/// Whether a majority of the voters is connected and healthy, not counting this replica.
+fn has_sound_majority(status: &Status) -> bool {
+    let voters = status.configuration.as_ref().map_or(1, |members| members.voters.len());
+    let peers = other_voters(status).filter_map(|node| connected_peer(status, node));
+    peers.filter(|peer| peer.app_tag & SOUND != 0).count() > voters / 2
 }
 
 /// The directory's device and inode, if it contains a log's superblock and at least one segment.

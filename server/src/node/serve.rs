@@ -234,11 +234,13 @@ async fn start(
         drift: Drift::new(config),
     };
     checked.certificates.ports.extend(client_certificates);
-    let replica = start_replica(config, machine, settings.event_loop.clone(), &mut checked)?;
+    let secret = config.replica.secret_file.as_deref().map(read_secret).transpose()?;
+    let replica =
+        start_replica(config, secret.clone(), machine, settings.event_loop.clone(), &mut checked)?;
     let handle = replica.handle();
     tokio::spawn(checked.certificates.clone().test_reloads(handle.clone(), config.members.clone()));
     let health = Health::new(handle.clone(), keyspace, checked);
-    tokio::spawn(watch_credentials(config.clone(), Arc::clone(&health)));
+    tokio::spawn(watch_credentials(config.clone(), secret, Arc::clone(&health)));
     started.get_or_init(|| Monitored {
         health: Arc::clone(&health),
         statistics: Arc::clone(statistics),
@@ -338,6 +340,7 @@ fn listen_over_rdma(_config: &ClientConfig) -> Result<Option<Box<dyn resp::Strea
 
 fn start_replica(
     config: &Config,
+    secret: Option<Secret>,
     machine: KvMachine,
     event_loop: Option<Arc<EventLoop>>,
     checked: &mut Checked,
@@ -350,8 +353,8 @@ fn start_replica(
     if let Some(event_loop) = event_loop {
         builder = builder.front_end(event_loop.front_end());
     }
-    if let Some(file) = &config.replica.secret_file {
-        builder = builder.secret(read_secret(file)?);
+    if let Some(secret) = secret {
+        builder = builder.secret(secret);
     }
     if config.replica.trusted_network {
         builder = builder.trusted_network();
@@ -377,27 +380,38 @@ pub fn check_files(config: &Config) -> Result<()> {
     permissions::check_keys_are_private(config)
 }
 
-fn check_credentials(config: &Config) -> Result<()> {
+/// Checks that the users file and the secret file load, and returns the secret.
+fn check_credentials(config: &Config) -> Result<Option<Secret>> {
     users(config)?;
-    config.replica.secret_file.as_deref().map(read_secret).transpose().map(drop)
+    config.replica.secret_file.as_deref().map(read_secret).transpose()
 }
 
-/// Periodically checks that the users file and the secret still load. Otherwise the operator would
-/// only find out at the next restart.
-async fn watch_credentials(config: Config, health: Arc<Health>) {
+/// Periodically checks that the users file and the secret file are still usable. Otherwise the
+/// operator would only find out at the next restart. `in_use` is the secret that we started with.
+async fn watch_credentials(config: Config, in_use: Option<Secret>, health: Arc<Health>) {
     const INTERVAL: Duration = Duration::from_secs(2);
     let has_files = config.client.users.is_some() || config.replica.secret_file.is_some();
     let config = Arc::new(config);
     while has_files && !health.replica.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
         let config = Arc::clone(&config);
-        let checked = tokio::task::spawn_blocking(move || check_credentials(&config).is_err());
-        // Use a generic message, because the real error may quote the users file, and problems can
-        // be read without logging in.
-        let error =
-            "its users file or secret cannot be loaded; run `quorate config check` on its host";
-        let has_failed = checked.await.unwrap_or(false);
-        *health.checked.drift.file_error.lock() = has_failed.then(|| error.into());
+        let checked = tokio::task::spawn_blocking(move || check_credentials(&config));
+        let Ok(checked) = checked.await else { return };
+        let has_peers = || !health.replica.status().peers.is_empty();
+        let error = match (checked, &in_use) {
+            // Use a generic message, because the real error may quote the users file, and problems
+            // can be read without logging in.
+            (Err(_), _) => Some(
+                "its users file or secret cannot be loaded; run `quorate config check` on its host",
+            ),
+            (Ok(Some(secret)), Some(in_use)) if !secret.overlaps(in_use) && has_peers() => Some(
+                "its secret file no longer contains the secret that is in use, so its peers would \
+                 reject it. Put the old secret back on a separate line, or restart all replicas \
+                 at once with the new one",
+            ),
+            _ => None,
+        };
+        *health.checked.drift.file_error.lock() = error.map(String::from);
     }
 }
 

@@ -93,6 +93,10 @@ fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
     let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
     match error {
         ReplayError::NoSuchCommand { .. } => error.into(),
+        ReplayError::NotChosen { asked, chosen, accepted } if asked > accepted => anyhow!(
+            "slot {asked} is past the end of this log, whose last committed slot is {chosen}. \
+             Find the position with `quorate log inspect`, or try another replica's directory"
+        ),
         _ if is_running => {
             anyhow!(
                 "{error}. The replica is running and changing its log, which may be the cause: \

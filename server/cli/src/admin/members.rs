@@ -291,8 +291,8 @@ impl Client {
                 ),
                 Some(Address { node, peer, .. }) if peer.is_empty() => {
                     bail!(
-                        "replica {node} is not a member yet, so its peer address (HOST:PORT) is \
-                         needed: see `quorate member add --help`"
+                        "replica {node} is not a member. Check the ID with `quorate member list`, \
+                         or add it with its peer address: see `quorate member add --help`"
                     );
                 }
                 _ => {}

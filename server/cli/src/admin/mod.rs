@@ -82,9 +82,14 @@ pub enum AdminError {
     /// The replica does not accept the login.
     #[error(
         "the replica refused the login: check the user and password in {LOGIN_VARIABLE} or, if \
-         that is not set, in client.admin_login_file"
+         that is not set, in client.admin_login_file. The format is USER:PASSWORD"
     )]
     WrongLogin,
+    /// The user is not allowed to run the command. Holds the replica's error message.
+    #[error(
+        "{0}. Log in as an administrator: set {LOGIN_VARIABLE}=USER:PASSWORD to a user with +@admin"
+    )]
+    NoPermission(String),
     /// The login file that the configuration refers to cannot be read.
     #[error(
         "cannot read the login from {}: {error}. Run this command as the file's owner, or set \
@@ -187,6 +192,9 @@ type Reply = BufReader<Box<dyn Stream>>;
 
 /// Sends one request to the replica at `address`. `timeout` applies to each read.
 fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
+    if address.contains("://") {
+        return Err(io::Error::other("the address must have the form HOST:PORT, not a URL").into());
+    }
     let mut resolved = address.to_socket_addrs().map_err(|error| match error.kind() {
         io::ErrorKind::InvalidInput if address.parse::<u16>().is_ok() => io::Error::other(format!(
             "the address must have the form HOST:PORT; did you mean 127.0.0.1:{address}?"
@@ -235,6 +243,9 @@ fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
     }
     if line.starts_with("-WRONGPASS") {
         return Err(AdminError::WrongLogin);
+    }
+    if line.starts_with("-NOPERM") {
+        return Err(AdminError::NoPermission(escape(line[1..].trim_end())));
     }
     if line.starts_with(TLS_REQUIRED) {
         return Err(AdminError::NoTls);
@@ -320,7 +331,11 @@ pub fn begin_time_reset(address: &str) -> Result<(), AdminError> {
 pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
     // Fetch the status first, because that gives a clear error if a login or TLS is missing.
     required_status(address)?;
-    request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)
+    let mut reply = request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)?;
+    if reply.fill_buf()?.starts_with(b"-NOPERM") {
+        read_line(&mut reply)?;
+    }
+    Ok(reply)
 }
 
 /// Tells the replica at `address` that its backup was stored, for the last-success metric.

@@ -31,8 +31,12 @@ impl ClusterDirectory {
         let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
         let created = path.ancestors().take_while(is_missing).map(Path::to_owned).collect();
         let open = || fs::create_dir_all(&path).and_then(|()| File::open(&path));
-        let lock =
-            open().with_context(|| format!("cannot create the directory {}", path.display()))?;
+        let lock = open().map_err(|error| {
+            anyhow::anyhow!(
+                "cannot create the directory {}: {error}. Choose a writable location with --dir",
+                path.display()
+            )
+        })?;
 
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => bail!(

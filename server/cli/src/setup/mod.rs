@@ -474,7 +474,12 @@ fn random_line(bytes: usize) -> Result<String> {
 
 fn create_directory(path: &Path) -> Result<()> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.with_context(|| format!("cannot create the directory {}", path.display()))
+    created.map_err(|error| {
+        anyhow::anyhow!(
+            "cannot create the directory {}: {error}. Choose a writable location with --dir",
+            path.display()
+        )
+    })
 }
 
 fn read(path: &Path) -> Result<Option<String>> {

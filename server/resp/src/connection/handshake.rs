@@ -66,7 +66,8 @@ impl Tls {
                 return Ok(Accepted::Plaintext(stream));
             }
             warn(statistics, &stream, "this port requires TLS, but the client sent plaintext");
-            reject(&mut stream, &format!("{TLS_REQUIRED}\r\n")).await?;
+            let advice = "Enable it in your client, as in `redis-cli --tls --cacert ca.crt`";
+            reject(&mut stream, &format!("{TLS_REQUIRED}. {advice}\r\n")).await?;
             return Err(io::ErrorKind::InvalidData.into());
         }
 

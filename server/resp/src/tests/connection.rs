@@ -202,7 +202,7 @@ async fn protocol_violation_closes_the_connection_after_an_error() {
     for (input, error) in [
         ("*1\r\n:", "expected '$', got ':'"),
         ("*99999999\r\n", "invalid multibulk length"),
-        ("*1\r\n$99999999\r\n", "invalid bulk length"),
+        ("*1\r\n$-9\r\n", "invalid bulk length"),
         ("set 'a\r\n", "unbalanced quotes in request"),
     ] {
         let mut c = Client::connect(&backend);

@@ -36,6 +36,11 @@ pub enum ProtocolError {
     InvalidArrayLength,
     #[error("invalid bulk length")]
     InvalidBulkLength,
+    #[error(
+        "invalid bulk length: an argument exceeds {0} bytes. Split it, or raise \
+         proto-max-bulk-len with CONFIG SET"
+    )]
+    ArgumentTooLong(usize),
     #[error("too big mbulk count string")]
     ArrayLengthTooLong,
     #[error("too big bulk count string")]
@@ -179,8 +184,10 @@ impl Parser {
 
                     let length = parse_integer(&text[1..])
                         .and_then(|length| usize::try_from(length).ok())
-                        .filter(|length| *length <= self.limits.max_bulk_bytes)
                         .ok_or(ProtocolError::InvalidBulkLength)?;
+                    if length > self.limits.max_bulk_bytes {
+                        return Err(ProtocolError::ArgumentTooLong(self.limits.max_bulk_bytes));
+                    }
                     let end = after.saturating_add(length).saturating_add(2);
                     if end > self.limits.max_request_bytes {
                         return Err(ProtocolError::RequestTooLong(self.limits.max_request_bytes));
@@ -425,7 +432,7 @@ mod tests {
         check_error("*1048577\r\n", ProtocolError::InvalidArrayLength);
         check_error("*1\r\n:1\r\n", ProtocolError::ExpectedBulk(':'));
         check_error("*1\r\n$-1\r\n", ProtocolError::InvalidBulkLength);
-        check_error("*1\r\n$1001\r\n", ProtocolError::InvalidBulkLength);
+        check_error("*1\r\n$1001\r\n", ProtocolError::ArgumentTooLong(1000));
         check_error("*1\r\n$18446744073709551617\r\n", ProtocolError::InvalidBulkLength);
         check_error("*1\r\n$1\r\nab\r\n", ProtocolError::ExpectedLineEnd);
         check_error("set \"a\r\n", ProtocolError::UnbalancedQuotes);
