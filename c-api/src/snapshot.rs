@@ -33,7 +33,8 @@ impl Directory {
             if !Path::new(&name).components().all(|part| matches!(part, Component::Normal(_))) {
                 return Err(io::Error::other(format!(
                     "the snapshot contains the unsafe path {name:?}, which could escape its \
-                     directory; the backup or the peer that sent it cannot be trusted"
+                     directory; the backup or the peer that sent it cannot be trusted. Use \
+                     another backup, or check that peer for tampering"
                 )));
             }
             let path = self.0.join(&name);
@@ -79,7 +80,8 @@ impl Snapshot for Directory {
     fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
         if !self.0.is_dir() {
             return Err(io::Error::other(
-                "the `snapshot` callback reported success, but did not create its directory",
+                "the `snapshot` callback reported success, but did not create its directory: it \
+                 must create `directory` with a copy of the last commit",
             ));
         }
         let mut files = Vec::new();

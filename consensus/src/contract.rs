@@ -99,7 +99,7 @@ macro_rules! requires {
                 $text,
                 " (required by rule ",
                 stringify!($rule),
-                ")"
+                "); please report it"
             )
         );
     }};
@@ -113,7 +113,7 @@ macro_rules! requires {
                     $text,
                     " (required by rule ",
                     stringify!($rule),
-                    ")"
+                    "); please report it"
                 )
             );
         }
@@ -132,7 +132,7 @@ macro_rules! ensures {
                 $text,
                 " (ensured by rule ",
                 stringify!($rule),
-                ")"
+                "); please report it"
             )
         );
     }};
@@ -146,7 +146,7 @@ macro_rules! ensures {
                     $text,
                     " (ensured by rule ",
                     stringify!($rule),
-                    ")"
+                    "); please report it"
                 )
             );
         }
@@ -166,7 +166,7 @@ macro_rules! invariant {
                     $text,
                     " (an invariant of rule ",
                     stringify!($rule),
-                    ")"
+                    "); please report it"
                 )
             );
         }

@@ -53,7 +53,7 @@ impl SharedMemory {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "cannot map a shared memory file that could be truncated: it lacks the \
-                 F_SEAL_SHRINK seal",
+                 F_SEAL_SHRINK seal. Create it with memfd_create and add that seal",
             ));
         }
         let map = MmapRaw::map_raw(file)?;

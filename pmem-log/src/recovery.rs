@@ -136,7 +136,8 @@ fn lost_by_reboot(medium: &dyn Medium, superblock: &Superblock) -> bool {
         tracing::warn!(
             ?directory,
             "the machine was restarted since this log was created, and its storage backend does \
-             not survive a reboot, so recent writes may be missing"
+             not survive a reboot, so recent writes may be missing. See the replica's status for \
+             what to do"
         );
     }
     lost_by_reboot

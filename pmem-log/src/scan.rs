@@ -136,7 +136,10 @@ pub(crate) fn scan(
         scanner.report_gap(end, "the newest segment is missing, truncated or replaced");
     }
     let what = match superblock.watermark_lost {
-        true => "the watermark is corrupt, so acknowledged records may be missing from here on",
+        true => {
+            "the marker for the end of the log (the watermark) is corrupt, so acknowledged records \
+             may be missing from here on"
+        }
         false => "records that had been written to disk are missing",
     };
     scanner.report_gap(superblock.durable, what);

@@ -185,11 +185,14 @@ impl<'a> Replays<'a> {
     }
 }
 
-const STATES_DIFFER: &str = "not deterministic: the states of two replicas differ after this step";
+const STATES_DIFFER: &str = "not deterministic: the states of two replicas differ after this \
+                             step; check for hash map iteration order, clocks, random numbers, \
+                             and state that checkpoints omit";
 
 fn replies_differ(there: &[u8], here: &[u8]) -> String {
     format!(
-        "not deterministic: one replica replied \"{}\", another \"{}\"",
+        "not deterministic: one replica replied \"{}\", another \"{}\"; check for hash map \
+         iteration order, clocks, random numbers, and state that checkpoints omit",
         there.escape_ascii(),
         here.escape_ascii()
     )

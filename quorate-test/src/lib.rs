@@ -207,8 +207,8 @@ impl Simulation {
         command: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Command + Send + Sync + 'static,
         query: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Query + Send + Sync + 'static,
     ) -> Self {
-        let encoded =
-            "cannot encode a generated request, because postcard does not support its type";
+        let encoded = "cannot encode a generated request, because postcard does not support its \
+                       type: avoid `serde(flatten)` and sequences of unknown length";
         // Generated commands contain no secrets, and a failure report needs their contents.
         let show = |bytes: &[u8]| match Typed::<M>::decode_command(bytes) {
             Some(command) => format!("{command:?}"),
@@ -425,7 +425,10 @@ impl Simulation {
 
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
             return outcome.map_err(|problem| match hosts.describe_reads() {
-                Some(reads) => format!("{problem}\nThe state machine has read {reads}."),
+                Some(reads) => format!(
+                    "{problem}\nThe state machine has read {reads}. Such values differ between \
+                     replicas, so they must not affect the state or the replies."
+                ),
                 None => problem,
             });
         }

@@ -383,7 +383,7 @@ fn a_panic_at_one_variable_does_not_hide_another() {
     }
     let violation = simulation(VariableWithValidatedSetting).check([0]).unwrap_err();
     assert!(violation.problem.contains(REPLY), "{violation}");
-    assert!(violation.problem.ends_with("has read the environment variable LEASES_MAX."));
+    assert!(violation.problem.contains("has read the environment variable LEASES_MAX. "));
 }
 
 #[test]

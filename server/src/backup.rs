@@ -116,8 +116,9 @@ pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let (address, summary) =
         fetched.with_context(|| format!("no backup was written to {}", args.file.display()))?;
     if let Err(error) = admin::confirm_backup(address) {
-        tracing::warn!(%error, "the backup is complete, but {address} could not be told, so its last-backup metric \
-             was not updated");
+        tracing::warn!(%error, "the backup is complete, but {address} could not be told, so its \
+             last-backup metric was not updated. The backup is usable, so you can ignore an alert \
+             about its age");
     }
     let seconds = started.elapsed().as_secs_f64();
     // The backup is complete, whether or not this can be printed.

@@ -63,7 +63,8 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
         matches!(cli.command, Command::Doctor(_) | Command::BenchAgent) && cli.log == "info";
     logging::start(if quiet { "error" } else { &cli.log }, cli.log_format)?;
     if let Some(error) = allocator_error {
-        tracing::warn!(%error, "cannot tune the memory allocator; expect occasional latency spikes");
+        tracing::warn!(%error, "cannot tune the memory allocator; expect occasional latency \
+             spikes. Check that /proc is mounted and that no sandbox blocks system calls");
     }
     match &cli.command {
         Command::Cluster(args) => cluster::run(args, &cli.log),

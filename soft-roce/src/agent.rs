@@ -97,7 +97,10 @@ fn open_port() -> Result<File> {
             }
         }
         if Instant::now() > deadline {
-            bail!("cannot find the serial port that connects this guest to the host");
+            bail!(
+                "cannot find the serial port that connects this guest to the host. Set \
+                 QUORATE_KERNEL to another kernel, and report a bug if that does not help"
+            );
         }
         std::thread::park_timeout(Duration::from_millis(10));
     }
@@ -106,12 +109,16 @@ fn open_port() -> Result<File> {
 fn set_up(host: u16) -> Result<Ready> {
     let setup = fs::read(Path::new(SHARE).join(SETUP))
         .context("cannot read the guest's configuration from the shared directory")?;
-    let setup: Setup =
-        serde_json::from_slice(&setup).context("the guest's configuration is invalid")?;
+    let setup: Setup = serde_json::from_slice(&setup).context(
+        "the guest's configuration is invalid (rebuild quorate-soft-roce, and report a bug if \
+         that does not help)",
+    )?;
 
     // RDMA pins memory.
     let unlimited = Rlimit { current: None, maximum: None };
-    setrlimit(Resource::Memlock, unlimited).context("cannot raise the locked memory limit")?;
+    setrlimit(Resource::Memlock, unlimited).context(
+        "cannot raise the locked memory limit in the guest (this is a bug, please report it)",
+    )?;
 
     tool("ip", &["link", "set", "lo", "up"])?;
     let own = address(host);
@@ -165,7 +172,10 @@ fn netdev(mac: &str) -> Result<String> {
             return Ok(entry.file_name().to_string_lossy().into_owned());
         }
     }
-    bail!("no network interface in the guest has the MAC address {mac}")
+    bail!(
+        "no network interface in the guest has the MAC address {mac}. Set QUORATE_KERNEL to \
+         another kernel, and report a bug if that does not help"
+    )
 }
 
 fn interface(netdev: &str, address: &str) -> Result<()> {
@@ -203,7 +213,10 @@ fn pmem(kept: bool) -> Result<()> {
     let deadline = Instant::now() + DEVICE_TIMEOUT;
     while !fs::exists(DEVICE)? {
         if Instant::now() > deadline {
-            bail!("timed out waiting for {DEVICE} to appear");
+            bail!(
+                "timed out waiting for {DEVICE} to appear. Retry when the host is less busy, or \
+                 set QUORATE_KERNEL to another kernel"
+            );
         }
         std::thread::park_timeout(Duration::from_millis(20));
     }
@@ -237,12 +250,15 @@ type Groups = Arc<Mutex<BTreeMap<u32, Pid>>>;
 fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
     let groups = Groups::default();
     loop {
-        let Frame { kind, id, payload } =
-            wire::read(&mut input).context("lost the control channel to the host")?;
+        let Frame { kind, id, payload } = wire::read(&mut input).context(
+            "lost the connection to quorate-soft-roce on the host, so this guest will power off",
+        )?;
         match kind {
             Kind::Run => {
-                let program = serde_json::from_slice(&payload)
-                    .context("the host sent an invalid request to run a program")?;
+                let program = serde_json::from_slice(&payload).context(
+                    "the host sent an invalid request to run a program (this is a bug, please \
+                     report it)",
+                )?;
                 start(program, host, id, output, &groups);
             }
             Kind::Signal => {
@@ -263,7 +279,10 @@ fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
                 rustix::fs::sync();
                 rustix::system::reboot(rustix::system::RebootCommand::PowerOff)?;
             }
-            _ => bail!("the host sent an unexpected frame on the control channel"),
+            _ => bail!(
+                "the host sent an unexpected frame on the control channel; this is a bug, please \
+                 report it"
+            ),
         }
     }
 }

@@ -74,7 +74,7 @@ impl Guest {
                 break stream;
             }
             if !alive() || Instant::now() > deadline {
-                bail!("the virtual machine never connected to the control channel");
+                bail!("QEMU exited or timed out before it connected to quorate-soft-roce");
             }
             std::thread::park_timeout(Duration::from_millis(10));
         };
@@ -106,7 +106,10 @@ impl Guest {
                     bail!("the virtual machine exited before it finished booting");
                 }
                 Err(RecvTimeoutError::Timeout) if Instant::now() > deadline => {
-                    bail!("timed out waiting for the virtual machine to boot");
+                    bail!(
+                        "timed out waiting for the virtual machine to boot. Retry when this host \
+                         is less busy"
+                    );
                 }
                 Err(RecvTimeoutError::Timeout) => {}
             }
@@ -116,8 +119,9 @@ impl Guest {
         if kind != Kind::Ready {
             bail!("setting up the virtual machine failed: {}", String::from_utf8_lossy(&payload));
         }
-        let ready = serde_json::from_slice(&payload)
-            .context("the virtual machine sent an invalid ready message")?;
+        let ready = serde_json::from_slice(&payload).context(
+            "the virtual machine sent an invalid ready message (this is a bug, please report it)",
+        )?;
 
         stream.set_write_timeout(Some(Duration::from_secs(120)))?;
         let channel = Arc::new(Mutex::new(stream));
@@ -138,7 +142,7 @@ impl Guest {
     pub(crate) fn power_off(&self) -> Result<()> {
         let mut channel = self.channel.lock();
         wire::write(&mut *channel, Kind::PowerOff, 0, &[])
-            .context("the virtual machine is no longer running")
+            .context("cannot send a request to the virtual machine; check that it is still running")
     }
 }
 
@@ -149,7 +153,8 @@ fn forward_events(reader: &mut UnixStream, programs: &Programs) {
             Kind::Stderr => Event::Stderr(payload),
             Kind::Exit => Event::Exit(serde_json::from_slice(&payload).unwrap_or_else(|error| {
                 Status::NotStarted(format!(
-                    "cannot parse the exit status sent by the guest: {error}"
+                    "cannot parse the exit status sent by the guest (this is a bug, please report \
+                     it): {error}"
                 ))
             })),
             _ => continue,
@@ -181,7 +186,7 @@ impl Running {
     fn send(&self, kind: Kind, payload: &[u8]) -> Result<()> {
         let mut channel = self.channel.lock();
         wire::write(&mut *channel, kind, self.id, payload)
-            .context("the virtual machine is no longer running")
+            .context("cannot send a request to the virtual machine; check that it is still running")
     }
 
     /// Sends a signal to the program's process group.
@@ -200,9 +205,10 @@ impl Running {
         match self.events.recv_timeout(limit) {
             Ok(event) => Ok(Some(event)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
-            Err(RecvTimeoutError::Disconnected) => {
-                Err(anyhow!("the virtual machine is no longer running"))
-            }
+            Err(RecvTimeoutError::Disconnected) => Err(anyhow!(
+                "the virtual machine is no longer running. If you did not stop it, check whether \
+                 it ran out of memory (see `run --memory`) or QEMU was killed"
+            )),
         }
     }
 

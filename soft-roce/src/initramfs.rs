@@ -61,8 +61,9 @@ pub(crate) fn build(script: &str, modules: &[PathBuf], target: &Path) -> Result<
         fs::create_dir_all(tree.join(root))?;
     }
 
-    fs::copy(&busybox, tree.join("bin/busybox"))
-        .context("cannot copy busybox into the initramfs")?;
+    fs::copy(&busybox, tree.join("bin/busybox")).context(
+        "cannot copy busybox into the initramfs (check that TMPDIR is writable and has free space)",
+    )?;
     fs::set_permissions(tree.join("bin/busybox"), fs::Permissions::from_mode(0o755))?;
     fs::write(tree.join("init"), script)?;
     fs::set_permissions(tree.join("init"), fs::Permissions::from_mode(0o755))?;
@@ -80,8 +81,13 @@ pub(crate) fn build(script: &str, modules: &[PathBuf], target: &Path) -> Result<
 /// Copies a module and decompresses it, because BusyBox loads only uncompressed modules. Returns
 /// the file name.
 fn copy_module(module: &Path, root: &Path) -> Result<String> {
-    let name =
-        module.file_name().context("a kernel module's path has no file name")?.to_string_lossy();
+    let name = module
+        .file_name()
+        .context(
+            "a kernel module's path has no file name. Regenerate the kernel's modules.dep with \
+             `depmod`, or set QUORATE_KERNEL to another kernel",
+        )?
+        .to_string_lossy();
     let compression = match name.rsplit_once('.') {
         Some((_, "ko")) => None,
         Some((plain, "xz")) => Some((plain, "xz")),
@@ -94,8 +100,13 @@ fn copy_module(module: &Path, root: &Path) -> Result<String> {
     };
 
     let Some((plain, program)) = compression else {
-        fs::copy(module, root.join(&*name))
-            .with_context(|| format!("cannot copy {}", module.display()))?;
+        fs::copy(module, root.join(&*name)).with_context(|| {
+            format!(
+                "cannot copy the kernel module {} (check that it is readable, and that TMPDIR has \
+                 free space)",
+                module.display()
+            )
+        })?;
         return Ok(name.into_owned());
     };
 
@@ -109,7 +120,11 @@ fn copy_module(module: &Path, root: &Path) -> Result<String> {
         })?
         .success()
     {
-        bail!("{program} cannot decompress {}", module.display());
+        bail!(
+            "{program} cannot decompress {}. Check that TMPDIR has free space, or set \
+             QUORATE_KERNEL to another kernel",
+            module.display()
+        );
     }
     Ok(plain.to_owned())
 }
@@ -117,7 +132,12 @@ fn copy_module(module: &Path, root: &Path) -> Result<String> {
 /// Writes `tree` as a cpio archive in the `newc` format, which the kernel requires
 /// (Documentation/driver-api/early-userspace).
 fn archive(busybox: &Path, tree: &Path, target: &Path) -> Result<()> {
-    let out = File::create(target).with_context(|| format!("cannot write {}", target.display()))?;
+    let out = File::create(target).with_context(|| {
+        format!(
+            "cannot write {} (check that TMPDIR is writable and has free space)",
+            target.display()
+        )
+    })?;
     let status = Command::new(busybox)
         .args(["sh", "-c", "find . | \"$0\" cpio -o -H newc"])
         .arg(busybox)
@@ -126,10 +146,14 @@ fn archive(busybox: &Path, tree: &Path, target: &Path) -> Result<()> {
         .stdout(out)
         .stderr(Stdio::null())
         .status()
-        .context("cannot run busybox")?;
+        .context("cannot run busybox (check that the busybox in PATH is executable)")?;
 
     if !status.success() {
-        bail!("busybox cannot write {}", target.display());
+        bail!(
+            "busybox cannot write {}. Check that TMPDIR has free space, and that `busybox --list` \
+             includes cpio",
+            target.display()
+        );
     }
     // Ignore errors, because the enclosing temporary directory will be removed anyway.
     let _ = fs::remove_dir_all(tree);

@@ -88,19 +88,22 @@ fn named(path: &Path) -> Result<Kernel> {
     let kernel = if path.is_dir() {
         kernels_in(&path).into_iter().next().context(
             "the directory has no readable boot/vmlinuz-RELEASE with a matching \
-                 lib/modules/RELEASE",
+             lib/modules/RELEASE. Set QUORATE_KERNEL to a kernel image or an unpacked kernel \
+             package",
         )?
     } else {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let by_name = name.strip_prefix("vmlinux-").map(String::from);
-        let release =
-            release_of(&fs::read(&path)?).or(by_name).context("the file is not a kernel image")?;
+        let release = release_of(&fs::read(&path)?).or(by_name).context(
+            "the file is not a kernel image. Use a vmlinuz file, or the directory of an unpacked \
+             kernel package",
+        )?;
         let places = path.ancestors().flat_map(|root| MODULE_DIRECTORIES.map(|it| root.join(it)));
         let modules = places.map(|it| it.join(&release)).find(|it| it.is_dir());
         let modules = modules.with_context(|| {
             format!(
                 "cannot find the kernel's modules: no parent directory of the image contains \
-                 lib/modules/{release}"
+                 lib/modules/{release}. Install or unpack them in one of those directories"
             )
         })?;
         Kernel { image: path, modules }
@@ -167,7 +170,9 @@ pub fn fetch() -> Result<()> {
         programs::run(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
     }
 
-    let kernel = named(&tree).context("the downloaded kernel package is not usable")?;
+    let kernel = named(&tree).context(
+        "the downloaded kernel package is not usable (set QUORATE_KERNEL to use another kernel)",
+    )?;
     let uncompressed = tree.join(format!("boot/vmlinux-{}", kernel.release()));
     if let Err(error) = unpack_image(&kernel.image, &uncompressed) {
         eprintln!(
@@ -301,7 +306,13 @@ impl Kernel {
     pub fn modules(&self, wanted: &[&str]) -> Result<Vec<PathBuf>> {
         let read = |name: &str| {
             let path = self.modules.join(name);
-            fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+            fs::read_to_string(&path).with_context(|| {
+                format!(
+                    "cannot read {} (reinstall this kernel's modules, or set QUORATE_KERNEL to \
+                     another kernel)",
+                    path.display()
+                )
+            })
         };
         let order = load_order(&read("modules.dep")?, &read("modules.builtin")?, wanted)?;
         Ok(order.into_iter().map(|name| self.modules.join(name)).collect())

@@ -177,7 +177,10 @@ impl Builder {
             );
         }
 
-        let kernel = found.kernel.context("there is no kernel to boot. Set QUORATE_KERNEL")?;
+        let kernel = found.kernel.context(
+            "there is no kernel to boot. Set QUORATE_KERNEL to a kernel image or an unpacked \
+             kernel package",
+        )?;
         let accelerator = match self.accelerator {
             Some(accelerator) => accelerator,
             None => machine::accelerator(&kernel)?,
@@ -250,8 +253,13 @@ impl Builder {
             modules.to_str().context("the path to the kernel modules is not valid UTF-8")?,
         )?;
 
-        let agent = fs::canonicalize(&self.agent)
-            .with_context(|| format!("cannot find {}", self.agent.display()))?;
+        let agent = fs::canonicalize(&self.agent).with_context(|| {
+            format!(
+                "cannot find the quorate-soft-roce binary at {} (build it with `cargo build -p \
+                 quorate-soft-roce`)",
+                self.agent.display()
+            )
+        })?;
         let agent = agent
             .to_str()
             .context("the path to the quorate-soft-roce binary is not valid UTF-8")?
@@ -365,8 +373,15 @@ impl Lab {
 
         let deadline = Instant::now() + BOOT_TIMEOUT;
         for (host, listener) in hosts.iter().zip(listeners) {
-            self.await_boot(host, listener, deadline)
-                .with_context(|| format!("host {}:\n{}", host.number, host.console_end()))?;
+            self.await_boot(host, listener, deadline).with_context(|| {
+                format!(
+                    "host {}: the virtual machine did not start. Look for the reason in its \
+                     console output below, and run `quorate-soft-roce check` to verify the \
+                     requirements.\n{}\nError",
+                    host.number,
+                    host.console_end()
+                )
+            })?;
         }
         Ok(())
     }
@@ -377,7 +392,10 @@ impl Lab {
             let signal = host.machine().as_mut().and_then(Machine::fatal_signal);
             let Some(signal) = signal else { return Err(error) };
             if retries == BOOT_RETRIES {
-                return Err(error.context(format!("the emulator was killed by signal {signal}")));
+                return Err(error.context(format!(
+                    "the emulator was killed by signal {signal} (check `dmesg` on this host for a \
+                     QEMU crash or an out-of-memory kill)"
+                )));
             }
             retries += 1;
             listener = host.power_on(&self.shared, self.switch.as_ref())?;
@@ -469,8 +487,10 @@ impl Host {
     fn power_on(&self, shared: &Shared, switch: Option<&Switch>) -> Result<UnixListener> {
         // Left by the previous boot.
         let _ = fs::remove_file(&self.control);
-        let listener = UnixListener::bind(&self.control)
-            .context("cannot create the control channel's socket")?;
+        let listener = UnixListener::bind(&self.control).context(
+            "cannot create the socket that controls the virtual machine (check that TMPDIR is \
+             writable, and that its path is short enough for a Unix socket)",
+        )?;
         let network = switch.map(|switch| switch.sockets(self.number));
         if let Some((own, _)) = &network {
             let _ = fs::remove_file(own);
@@ -562,7 +582,9 @@ impl Host {
     }
 
     fn up(&self) -> Result<Arc<Guest>> {
-        self.guest().clone().with_context(|| format!("host {} is powered off", self.number))
+        self.guest()
+            .clone()
+            .with_context(|| format!("host {} is powered off: restart it first", self.number))
     }
 
     /// Starts a program.
@@ -605,7 +627,7 @@ impl Host {
     /// # Errors
     /// Fails if the host is powered off.
     pub fn pause(&self) -> Result<()> {
-        self.machine().as_mut().context("the host is powered off")?.pause(true)
+        self.machine().as_mut().context("the host is powered off: restart it first")?.pause(true)
     }
 
     /// Resumes the machine.
@@ -613,7 +635,7 @@ impl Host {
     /// # Errors
     /// Fails if the host is powered off.
     pub fn resume(&self) -> Result<()> {
-        self.machine().as_mut().context("the host is powered off")?.pause(false)
+        self.machine().as_mut().context("the host is powered off: restart it first")?.pause(false)
     }
 
     /// Brings the interface to the other hosts up or down, as if its cable were plugged in or

@@ -238,8 +238,12 @@ fn escaped(path: &Path) -> Result<String> {
 fn bound_command(program: &str) -> Result<Command> {
     let setpriv = programs::locate("setpriv")
         .context("cannot find `setpriv`. Install the util-linux package")?;
-    let program =
-        programs::locate(program).with_context(|| format!("{program} is not installed"))?;
+    let program = programs::locate(program).with_context(|| {
+        format!(
+            "{program} is not installed. Run `quorate-soft-roce check` to see which packages you \
+             need"
+        )
+    })?;
     let mut command = Command::new(setpriv);
     command.args(["--pdeathsig", "KILL", "--"]).arg(program).process_group(0);
     Ok(command)
@@ -278,7 +282,11 @@ fn spawn(command: Command) -> Result<Child> {
     let child = result
         .recv()
         .context("the thread that starts QEMU has exited; this is a bug, please report it")?;
-    child.with_context(|| format!("cannot start {EMULATOR}"))
+    child.with_context(|| {
+        format!(
+            "cannot start {EMULATOR} (run `quorate-soft-roce check` to verify the requirements)"
+        )
+    })
 }
 
 /// The listen backlog for a forwarded port.
@@ -302,9 +310,11 @@ impl Machine {
     /// Pauses or resumes the machine.
     pub(crate) fn pause(&mut self, pause: bool) -> Result<()> {
         let process = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        let process = process.context("invalid process ID")?;
+        let process =
+            process.context("QEMU has an invalid process ID; this is a bug, please report it")?;
         let signal = if pause { Signal::STOP } else { Signal::CONT };
-        kill_process(process, signal).context("cannot pause or resume the emulator")?;
+        kill_process(process, signal)
+            .context("cannot pause or resume the emulator (check that QEMU is still running)")?;
         self.paused = pause;
         Ok(())
     }
@@ -314,7 +324,10 @@ impl Machine {
     /// On a busy machine, clients would then be waiting for the host instead of the guest.
     pub(crate) fn raise_backlog(&self, ports: &[u16]) -> Result<()> {
         let process = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        let process = pidfd_open(process.context("invalid process ID")?, PidfdFlags::empty())?;
+        let process = pidfd_open(
+            process.context("QEMU has an invalid process ID; this is a bug, please report it")?,
+            PidfdFlags::empty(),
+        )?;
 
         for entry in std::fs::read_dir(format!("/proc/{}/fd", self.child.id()))? {
             let entry = entry?;
@@ -426,7 +439,10 @@ fn probe(kernel: &Kernel) -> Result<bool> {
 /// Creates a sparse disk image with an ext4 file system.
 pub(crate) fn make_disk(file: &Path, mebibytes: u32) -> Result<()> {
     if file.exists() {
-        bail!("{} already exists", file.display());
+        bail!(
+            "the new disk image {} already exists; this is a bug, please report it",
+            file.display()
+        );
     }
     std::fs::File::create(file)?.set_len(u64::from(mebibytes) << 20)?;
     let mke2fs = programs::locate("mke2fs")

@@ -67,7 +67,8 @@ fn here(args: &RunArgs) -> Result<ExitCode> {
     };
     log(args, &format!("using {device} on this kernel"));
 
-    let (program, arguments) = args.command.split_first().context("no command was given")?;
+    let (program, arguments) =
+        args.command.split_first().context("no command was given: put it after `--`")?;
     let mut command = Command::new(program);
     command.args(arguments).env("QUORATE_RDMA_DEVICE", &device);
     if let Some(temporary) = &temporary {
@@ -113,8 +114,9 @@ fn log(args: &RunArgs, message: &str) {
 pub(crate) fn catch_interrupts() -> Result<Arc<AtomicBool>> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&interrupted);
-    ctrlc::set_handler(move || seen.store(true, Ordering::Relaxed))
-        .context("cannot install a handler for Ctrl-C")?;
+    ctrlc::set_handler(move || seen.store(true, Ordering::Relaxed)).context(
+        "cannot install a handler for Ctrl-C (check the limits on threads and open files)",
+    )?;
     Ok(interrupted)
 }
 
@@ -152,8 +154,9 @@ fn in_machines(args: &RunArgs) -> Result<ExitCode> {
 
 /// Boots the machines. Returns `None` if interrupted.
 fn boot(args: &RunArgs, interrupted: &AtomicBool) -> Result<Option<Lab>> {
-    let own = std::env::current_exe()
-        .context("cannot determine the path of the quorate-soft-roce binary")?;
+    let own = std::env::current_exe().context(
+        "cannot determine the path of the quorate-soft-roce binary (check that /proc is mounted)",
+    )?;
     let mut builder = Builder::new(own)
         .hosts(args.hosts)
         .memory_mebibytes(args.memory)
@@ -171,7 +174,7 @@ fn boot(args: &RunArgs, interrupted: &AtomicBool) -> Result<Option<Lab>> {
 
     if let Some(root) = &args.results {
         std::fs::create_dir_all(root)
-            .with_context(|| format!("cannot create {}", root.display()))?;
+            .with_context(|| format!("cannot create the --results directory {}", root.display()))?;
         builder = builder.results(std::fs::canonicalize(root)?);
     }
 
@@ -253,8 +256,10 @@ fn follow(args: &RunArgs, lab: &Lab, interrupted: &AtomicBool) -> Result<u8> {
 }
 
 fn program(args: &RunArgs, lab: &Lab, number: u16) -> Result<Program> {
-    let (name, arguments) = args.command.split_first().context("no command was given")?;
-    let directory = std::env::current_dir().context("cannot determine the current directory")?;
+    let (name, arguments) =
+        args.command.split_first().context("no command was given: put it after `--`")?;
+    let directory = std::env::current_dir()
+        .context("cannot determine the current directory (change to a directory that exists)")?;
     let directory =
         directory.to_str().context("the path of the current directory is not valid UTF-8")?;
     let ready = lab.host(number).ready()?;
@@ -338,7 +343,7 @@ impl Lines {
     fn write(&mut self, out: &mut impl Write, piece: &[u8]) -> Result<()> {
         if self.prefix.is_empty() {
             out.write_all(piece)?;
-            return out.flush().context("cannot write to standard output");
+            return out.flush().context("cannot forward the program's output");
         }
         self.held.extend(piece);
         while let Some(end) = self.held.iter().position(|byte| *byte == b'\n') {
@@ -349,7 +354,7 @@ impl Lines {
         if self.held.len() > LINE_BYTES_MAX {
             self.end(out)?;
         }
-        out.flush().context("cannot write to standard output")
+        out.flush().context("cannot forward the program's output")
     }
 
     fn end(&mut self, out: &mut impl Write) -> Result<()> {

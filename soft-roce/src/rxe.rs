@@ -25,7 +25,11 @@ pub struct Device {
 
 /// Runs a system program and returns its output.
 pub(crate) fn tool(name: &str, arguments: &[&str]) -> Result<String> {
-    let path = locate(name).with_context(|| format!("{name} is not installed"))?;
+    let path = locate(name).with_context(|| {
+        format!(
+            "{name} is not installed. Run `quorate-soft-roce check` to see which packages you need"
+        )
+    })?;
     run(Command::new(path).args(arguments))
 }
 
@@ -38,8 +42,12 @@ pub fn create(name: &str, netdev: &str, address: Ipv4Addr) -> Result<Device> {
     for module in MODULES {
         // A module that is loaded or built in has this directory.
         if !fs::exists(format!("/sys/module/{module}"))? {
-            tool("modprobe", &[module])
-                .with_context(|| format!("cannot load the kernel module {module}"))?;
+            tool("modprobe", &[module]).with_context(|| {
+                format!(
+                    "cannot load the kernel module {module} (install it, or use a kernel that has \
+                     it)"
+                )
+            })?;
         }
     }
 
@@ -59,7 +67,7 @@ pub fn create(name: &str, netdev: &str, address: Ipv4Addr) -> Result<Device> {
         if Instant::now() > deadline {
             bail!(
                 "timed out after {DEVICE_TIMEOUT:?} waiting for {name} to have an active port \
-                 with a GID for {address}"
+                 with a GID for {address}. Check `rdma link` and `dmesg` for the reason"
             );
         }
         std::thread::park_timeout(Duration::from_millis(20));
@@ -120,7 +128,9 @@ impl Temporary {
             bail!("creating an RDMA device requires root. Run as root, or use `--in vm`");
         }
 
-        tool("modprobe", &["rdma_rxe"]).context("this kernel does not support Soft-RoCE")?;
+        tool("modprobe", &["rdma_rxe"]).context(
+            "this kernel does not support Soft-RoCE (use `--in vm` to run in a virtual machine)",
+        )?;
         let address = Ipv4Addr::new(10, 77, 255, 1);
         up(TEMPORARY_NETDEV, address)?;
 

@@ -136,8 +136,13 @@ impl Switch {
         let mut ports = Vec::new();
         for host in 1..=hosts {
             let (machine, own) = sockets(root, host);
-            let socket = UnixDatagram::bind(&own)
-                .with_context(|| format!("cannot create the socket {}", own.display()))?;
+            let socket = UnixDatagram::bind(&own).with_context(|| {
+                format!(
+                    "cannot create the socket {} (check that TMPDIR is writable, and that its \
+                     path is short enough for a Unix socket)",
+                    own.display()
+                )
+            })?;
             socket.set_nonblocking(true)?;
             ports.push(Port { host, socket, machine });
         }

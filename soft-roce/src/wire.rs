@@ -180,7 +180,10 @@ pub struct Frame {
 /// The channel is broken, or the payload is too long.
 pub fn write(out: &mut impl Write, kind: Kind, id: u32, payload: &[u8]) -> io::Result<()> {
     if payload.len() > FRAME_BYTES_MAX {
-        return Err(io::Error::other("a control channel frame's payload exceeds 4 MiB"));
+        return Err(io::Error::other(
+            "a control channel frame's payload exceeds 4 MiB: shorten the command's arguments or \
+             environment",
+        ));
     }
 
     let mut bytes = Vec::with_capacity(9 + payload.len());
@@ -203,7 +206,9 @@ pub fn read(input: &mut impl Read) -> io::Result<Frame> {
     let id = word(1);
     let length = word(5) as usize;
     let kind = if length <= FRAME_BYTES_MAX { Kind::from_byte(head[0]) } else { None };
-    let kind = kind.ok_or_else(|| io::Error::other("invalid frame on the control channel"))?;
+    let kind = kind.ok_or_else(|| {
+        io::Error::other("invalid frame on the control channel; this is a bug, please report it")
+    })?;
 
     let mut payload = vec![0; length];
     input.read_exact(&mut payload)?;

@@ -164,7 +164,7 @@ fn device(
     if let Err(error) = crate::stream::probe::run(library, name) {
         found.bad(format!(
             "{error}. Replicas would send only log entries over RDMA, and all other messages over \
-             TCP"
+             TCP, which works but is slower. To avoid that, use another device"
         ));
         found.failed.push(name.to_owned());
     }

@@ -204,7 +204,7 @@ impl RdmaTransport {
         {
             let reason =
                 "closed the RDMA connection on purpose, because that was the only way to revoke \
-                 the peer's write access"
+                 the peer's write access. It reconnects automatically"
                     .into();
             self.fail(index, &Failure { reason, cause: Cause::Peer });
         }

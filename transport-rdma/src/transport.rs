@@ -232,8 +232,8 @@ impl RdmaTransport {
                     self.on_pair_failed(number, reason, Cause::Request);
                 }
                 AsyncEvent::RequestRejected(number) => {
-                    let reason = "this host's RDMA device rejected a request from the peer, which may have \
-                         lost its write access";
+                    let reason = "this host's RDMA device rejected a request from the peer, which \
+                                  may have lost its write access. The link will reconnect";
                     self.on_pair_failed(number, reason, Cause::Peer);
                 }
                 AsyncEvent::PortDown(port) => {
@@ -245,8 +245,8 @@ impl RdmaTransport {
                 }
                 AsyncEvent::CompletionQueueOverrun => {
                     let reason = format!(
-                        "a completion queue on RDMA device {device} overflowed, so its \
-                         connections are being reset"
+                        "a completion queue on RDMA device {device} overflowed, so its connections \
+                         are being reset. If this keeps happening, please report it"
                     );
                     self.fail_links(&reason, |_| true);
                 }
@@ -321,8 +321,10 @@ impl RdmaTransport {
             return;
         }
         if let Err(error) = self.watch_device() {
-            tracing::warn!(%error, "cannot watch the reopened RDMA device for events, so it was closed again and \
-                 replication stays on TCP for now");
+            tracing::warn!(%error,
+                "cannot watch the reopened RDMA device for events, so it was closed again and \
+                 replication stays on TCP for now; check `rdma link` and the kernel log"
+            );
             self.hardware.close(&self.reaper, now);
             return;
         }

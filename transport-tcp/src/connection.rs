@@ -218,7 +218,10 @@ impl Connection {
                 self.blocked = !drained;
             }
             Err(error) => {
-                self.broken = Some(format!("connection lost: {error}"));
+                self.broken = Some(format!(
+                    "connection lost: {error}. If it does not reconnect, check the peer's log and \
+                     the network"
+                ));
                 self.readable = true;
             }
         }

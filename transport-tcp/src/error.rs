@@ -65,7 +65,8 @@ pub(crate) enum LinkError {
     WrongAddress { found: NodeId, id: NodeId },
     #[error(
         "replica {id} sent a handshake reply that does not match this connection, which indicates \
-         a faulty proxy or a bug"
+         a faulty proxy or a bug. Check any proxy between the replicas, and if there is none, \
+         please report this"
     )]
     UnexpectedReply { id: NodeId },
     #[error(
@@ -87,7 +88,10 @@ pub(crate) enum LinkError {
          firewall blocks the port"
     )]
     Timeout { address: String },
-    #[error("cannot connect to {address}: {error}")]
+    #[error(
+        "cannot connect to {address}: {error}. Check that the peer is running and that its address \
+         is correct"
+    )]
     Connect { address: String, error: io::Error },
     #[error("connection lost during the handshake: {}", explain(.0))]
     Lost(io::Error),
@@ -99,7 +103,7 @@ pub(crate) enum LinkError {
     Closed,
     #[error(
         "an incoming connection did not complete the handshake in time; it may come from a port \
-         scanner or a misconfigured client"
+         scanner or a misconfigured client. No action is needed if all replicas are connected"
     )]
     NoGreeting,
     #[error(

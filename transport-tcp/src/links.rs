@@ -180,7 +180,10 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.record_rejection(&format!("cannot accept connections: {error}"));
+                    self.record_rejection(&format!(
+                        "cannot accept connections: {error}. Check the limit on open files \
+                         (`ulimit -n`) and the free memory"
+                    ));
                     self.acceptor.paused_until = Some(now + ACCEPT_PAUSE);
                     return;
                 }
@@ -196,7 +199,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             self.acceptor.pending.swap_remove(oldest.map_or(0, |(index, _)| index));
             self.record_rejection(
                 "too many incoming connections are waiting in their handshake, so the oldest was \
-                 dropped; something other than a replica may be connecting to the peer port",
+                 dropped; something other than a replica may be connecting to the peer port. \
+                 Restrict that port to the replicas with a firewall",
             );
         }
         let token = tokens::of_accepted(self.acceptor.accepted);

@@ -22,9 +22,9 @@ const OWN_MEMORY_BYTES: usize = MESSAGE_CHUNK_BYTES / 4;
 /// Why a connection was closed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReceiveError {
-    #[error("the peer closed the connection")]
+    #[error("the peer closed the connection. If it does not reconnect, check that it is running")]
     Closed,
-    #[error("connection lost: {0}")]
+    #[error("connection lost: {0}. If it does not reconnect, check the peer's log and the network")]
     Broken(#[from] io::Error),
     #[error(transparent)]
     Header(#[from] HeaderError),
@@ -32,22 +32,22 @@ pub(crate) enum ReceiveError {
     Refused(#[from] WriteRefused),
     #[error(
         "protocol violation: a frame of type {0:?} does not belong on this connection, which \
-         indicates a faulty peer"
+         indicates a faulty peer. Check that both replicas run compatible releases"
     )]
     WrongChannel(Kind),
     #[error(
-        "protocol violation: the frame length is {length} bytes, but the limit is {limit}. The \
-         peer is faulty or runs an incompatible release"
+        "protocol violation: the frame length is {length} bytes, but the limit is {limit}. Check \
+         that both replicas run compatible releases"
     )]
     TooLong { length: usize, limit: usize },
     #[error(
         "protocol violation: expected frame {expected}, but received frame {got}, which indicates \
-         a faulty peer or proxy"
+         a faulty peer or proxy. If this keeps happening, please report it"
     )]
     Sequence { got: u64, expected: u64 },
     #[error(
         "protocol violation: received an acknowledgement of write {ack}, but only {sent} were \
-         sent, which indicates a faulty peer"
+         sent, which indicates a faulty peer. If this keeps happening, please report it"
     )]
     InvalidAck { ack: u64, sent: u64 },
     #[error("closed by the peer: {0}")]

@@ -228,7 +228,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     pub fn set_peer_address(&mut self, peer: NodeId, address: &str) -> Result<(), BindError> {
         let unknown = || {
             BindError::Options(format!(
-                "cannot set the address of replica {peer}, because it is not a peer"
+                "cannot set the address of replica {peer}, because it is not a peer. Add it with \
+                 `add_peer` first"
             ))
         };
         let index = self.peer_index(peer).ok_or_else(unknown)?;
@@ -484,7 +485,13 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
                 let connection = &self.peers[index].channel(channel).connection;
                 let peer_cluster = connection.as_ref().map_or(0, |connection| connection.cluster);
                 if cluster != 0 && peer_cluster != 0 && peer_cluster != cluster {
-                    self.drop_channel(index, channel, "the peer belongs to another cluster", true);
+                    self.drop_channel(
+                        index,
+                        channel,
+                        "the peer belongs to another cluster: check the member addresses and data \
+                         directories",
+                        true,
+                    );
                 }
             }
         }

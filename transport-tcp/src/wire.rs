@@ -62,11 +62,14 @@ pub(crate) enum HelloError {
     )]
     Obsolete(u16),
     #[error(
-        "checksum mismatch in the handshake, which indicates corruption on the network or a \
-         faulty peer"
+        "checksum mismatch in the handshake, which indicates corruption on the network or a faulty \
+         peer. If this keeps happening, check the network between the hosts"
     )]
     Checksum,
-    #[error("malformed handshake message, which indicates a faulty peer")]
+    #[error(
+        "malformed handshake message, which indicates a faulty peer. Check that both replicas run \
+         compatible releases"
+    )]
     Malformed,
 }
 
@@ -175,7 +178,7 @@ pub(crate) struct Header {
 pub(crate) enum HeaderError {
     #[error(
         "invalid frame header: the stream has lost its framing, which indicates corruption on the \
-         network or a faulty peer"
+         network or a faulty peer. If this keeps happening, check the network between the hosts"
     )]
     Magic,
     #[error(
@@ -185,12 +188,13 @@ pub(crate) enum HeaderError {
     Version(u8),
     #[error(
         "corrupt frame header: the checksum does not match, so the frame was altered on the \
-         network or belongs to another connection"
+         network or belongs to another connection. If this keeps happening, check the network \
+         between the hosts"
     )]
     Checksum,
     #[error(
-        "protocol violation: unknown frame type {0}. The peer is faulty or runs an incompatible \
-         release"
+        "protocol violation: unknown frame type {0}. Check that both replicas run compatible \
+         releases"
     )]
     Kind(u8),
 }

@@ -200,10 +200,16 @@ pub enum PostError {
     #[error("the send queue to replica {0} is full; retry when it has drained")]
     Full(NodeId),
     /// The replica is not a peer.
-    #[error("cannot send to replica {0}, because it is not one of this transport's peers")]
+    #[error(
+        "cannot send to replica {0}, because it is not one of this transport's peers; add it with \
+         `add_peer` first"
+    )]
     Unknown(NodeId),
     /// The operation is too large for the transport.
-    #[error("cannot send {length} bytes in one operation; this transport's limit is {limit} bytes")]
+    #[error(
+        "cannot send {length} bytes in one operation; this transport's limit is {limit} bytes, so \
+         split the data into smaller operations"
+    )]
     TooLarge {
         /// The requested size.
         length: usize,
@@ -227,8 +233,9 @@ pub enum RegionError {
     /// This transport, or the one that the channel currently runs over, only supports grants that
     /// outlast the channel.
     #[error(
-        "cannot grant replica {1} access to memory region {0} for one connection only, because \
-         the transport in use only supports access that survives a reconnect"
+        "cannot grant replica {1} access to memory region {0} for one connection only, because the \
+         transport in use only supports access that survives a reconnect; use `grant` instead, or \
+         an RDMA connection"
     )]
     Lasting(RegionId, NodeId),
     /// A grant for one epoch was revoked, and cannot be renewed in the same epoch.

@@ -13,7 +13,11 @@ use std::time::{Duration, Instant};
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum MeasureError {
-    #[error("timed out after {limit:?} waiting for {what} ({})", .last_error)]
+    #[error(
+        "timed out after {limit:?} waiting for {what} ({}); check that the other end is running \
+         and reachable",
+        .last_error
+    )]
     Timeout { what: String, limit: Duration, last_error: String },
     #[error(
         "the connection fell back to TCP, so the measurement would not show the requested \

@@ -103,26 +103,25 @@ pub enum WriteRefused {
     /// The region does not exist.
     #[error(
         "rejected the peer's write to memory region {0}, because that region does not exist on \
-         this replica"
+         this replica; if this keeps happening, check that both replicas run compatible releases"
     )]
     Missing(RegionId),
     /// The peer has no grant for the region.
     #[error(
-        "rejected the peer's write to memory region {0}, because its write access was revoked \
-         or never granted"
+        "rejected the peer's write to memory region {0}, because its write access was revoked or \
+         never granted; if this keeps happening, please report it"
     )]
     NotGranted(RegionId),
     /// The memory is external. Only [`RegionTable::land`] can write to it.
     #[error(
         "region {0} is external memory and cannot be written in place; this is a bug in the \
-         transport"
+         transport, please report it"
     )]
     Lent(RegionId),
     /// The range is not inside the region.
     #[error(
-        "rejected the peer's write of {length} bytes at offset {offset} of memory region \
-         {region}, which only has {size} bytes; the peer is faulty or assumes another buffer \
-         size"
+        "rejected the peer's write of {length} bytes at offset {offset} of memory region {region}, \
+         which only has {size} bytes; check that both replicas run compatible releases"
     )]
     OutOfRange {
         /// The region.

@@ -138,7 +138,7 @@ impl fmt::Display for Status {
             0 => "success",
             1 => {
                 "local length error: the request is larger than the RDMA device's maximum message \
-                 size"
+                 size. This is a bug in Quorate or the driver, so please report it"
             }
             2 => {
                 "local queue pair error: this host's RDMA device could not process the request. \
@@ -146,14 +146,24 @@ impl fmt::Display for Status {
             }
             4 => {
                 "local protection error: the request refers to memory that is not registered with \
-                 the RDMA device, which points to a bug in the driver or in Quorate"
+                 the RDMA device, which points to a bug in the driver or in Quorate. Please report \
+                 it"
             }
-            5 => "the request was flushed because the connection's queue pair had already failed",
-            8 => "local access error: this host's RDMA device denied access to local memory",
-            9 => "remote invalid request: the peer's queue pair does not allow this request",
+            5 => {
+                "the request was flushed because the connection's queue pair had already failed. \
+                 Look for an earlier error in the logs on both hosts"
+            }
+            8 => {
+                "local access error: this host's RDMA device denied access to local memory. Check \
+                 `dmesg` for driver errors"
+            }
+            9 => {
+                "remote invalid request: the peer's queue pair does not allow this request. Check \
+                 the peer's log"
+            }
             10 => {
-                "remote access error: the peer has not granted write access to this memory, or \
-                 has revoked it (fencing)"
+                "remote access error: the peer has not granted write access to this memory, or has \
+                 revoked it (fencing). With passive followers, this is normal after a leader change"
             }
             11 => {
                 "remote operation error: the peer's RDMA device failed to process the request. \
@@ -163,8 +173,14 @@ impl fmt::Display for Status {
                 "no response from the peer's device. Check that its RDMA port is up, that UDP \
                  port 4791 (RoCE v2) is open, and that the switches support the hosts' MTU"
             }
-            13 => "receiver not ready: the peer had no receive buffer posted for the request",
-            21 => "timed out waiting for a response from the peer's RDMA device",
+            13 => {
+                "receiver not ready: the peer had no receive buffer posted for the request. Check \
+                 whether the peer is paused or overloaded"
+            }
+            21 => {
+                "timed out waiting for a response from the peer's RDMA device. Check that the \
+                 peer's host and the network are up"
+            }
             _ => {
                 return write!(
                     f,

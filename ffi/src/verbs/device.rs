@@ -402,11 +402,18 @@ fn describe(event: &sys::ibv_async_event) -> AsyncEvent {
     use sys::ibv_event_type as t;
     let failure: Option<fn(u32) -> AsyncEvent> = match event.event_type {
         t::IBV_EVENT_QP_FATAL => Some(|pair| {
-            AsyncEvent::QueuePair(pair, "the RDMA device reported a fatal error on the queue pair")
+            AsyncEvent::QueuePair(
+                pair,
+                "the RDMA device reported a fatal error on the queue pair. Check `dmesg` for \
+                 driver errors",
+            )
         }),
-        t::IBV_EVENT_PATH_MIG_ERR => {
-            Some(|pair| AsyncEvent::QueuePair(pair, "path migration failed"))
-        }
+        t::IBV_EVENT_PATH_MIG_ERR => Some(|pair| {
+            AsyncEvent::QueuePair(
+                pair,
+                "the RDMA device could not switch to an alternate network path. Check the network",
+            )
+        }),
         t::IBV_EVENT_QP_REQ_ERR | t::IBV_EVENT_QP_ACCESS_ERR => Some(AsyncEvent::RequestRejected),
         _ => None,
     };

@@ -368,7 +368,11 @@ async fn greet(Accepted { stream, peer, local }: Accepted, port: Arc<Port>, spaw
         Err(error) => {
             let total = port.refused.fetch_add(1, Ordering::Relaxed) + 1;
             if total.is_power_of_two() {
-                tracing::warn!(%peer, %error, total, "rejected a client connection because its handshake failed");
+                tracing::warn!(
+                    %peer, %error, total,
+                    "rejected a client connection because its handshake failed; if this is one of \
+                     your clients, check its port, secret and TLS settings"
+                );
             }
         }
     }

@@ -133,7 +133,10 @@ impl ClientState {
             sought: None,
             is_moving: false,
             command_bytes_max: usize::MAX,
-            last_error: Reason::Remote("no replica is reachable".into()),
+            last_error: Reason::Remote(
+                "no replica is reachable: check the addresses, and that the replicas are running"
+                    .into(),
+            ),
             received_at: Nanos(0),
             waited: Nanos(0),
             response_timeout: RetryTimeout::new(nanos(options.response_timeout)),

@@ -39,7 +39,13 @@ impl StreamPort {
             EndpointOptions { descriptors_max: descriptors_for_clients(), ..Default::default() };
         let acceptor = Endpoint::start(library, options)
             .and_then(|endpoint| endpoint.listen((ip, 0).into()).map_err(io::Error::other))
-            .inspect_err(|error| tracing::warn!(%error, "cannot open the RDMA port for clients, so they will use TCP"));
+            .inspect_err(|error| {
+                tracing::warn!(
+                    %error,
+                    "cannot open the RDMA port for clients, so they will use TCP; check the RDMA \
+                     device with `ibv_devinfo`, then restart the replica"
+                );
+            });
         Some(Self {
             acceptor: acceptor.ok()?,
             token: quorate_transport_tcp::nonce().ok()?,
@@ -94,7 +100,15 @@ impl Dialer {
             })
         };
         let dialer = device.verbs().map_err(io::Error::other).and_then(start);
-        dialer.inspect_err(|error| tracing::warn!(%error, "cannot set up RDMA or shared memory, so this client will use TCP")).ok()
+        dialer
+            .inspect_err(|error| {
+                tracing::warn!(
+                    %error,
+                    "cannot set up RDMA or shared memory, so this client will use TCP; check the \
+                     RDMA device (`ibv_devinfo`) or the shared memory file"
+                );
+            })
+            .ok()
     }
 
     /// Retries until a stream completes its handshake. Returns the stream and its transport's name.

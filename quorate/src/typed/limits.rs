@@ -43,7 +43,10 @@ impl<'a> Budget<'a> {
 
     fn descend<E: Error>(self) -> Result<Self, E> {
         let depth = self.depth.checked_sub(1).ok_or_else(|| {
-            E::custom("the encoded command or query is nested more deeply than the decoder allows")
+            E::custom(
+                "the encoded command or query is nested more deeply than the decoder allows: use \
+                 a flatter type",
+            )
         })?;
         Ok(Self { depth, ..self })
     }
@@ -146,8 +149,8 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
         let values = self.budget.values;
         values.set(values.get().checked_sub(1).ok_or_else(|| {
             D::Error::custom(
-                "the encoded command or query contains more values than the decoder allows for its \
-             size",
+                "the encoded command or query contains more values than the decoder allows for \
+                 its size: avoid large collections of zero-sized values",
             )
         })?);
         self.inner.deserialize(self.budget.limit(input))

@@ -60,7 +60,8 @@ impl Contents {
             )),
             (Self::Marker, true) => Err(malformed(
                 "this checkpoint cannot be restored, because it only records a log position; the \
-                 state itself is in the application's own storage",
+                 state itself is in the application's own storage. Start the replica with that \
+                 storage",
             )),
         }
     }
@@ -317,7 +318,10 @@ pub(crate) fn read_head(image: &mut dyn Read) -> io::Result<Head> {
     let all = [Contents::View, Contents::Marker, Contents::Files];
     let contents = all.into_iter().find(|contents| *contents.magic() == magic);
     let contents = contents.ok_or_else(|| {
-        malformed("the checkpoint's format is unknown: it is corrupt, or from another version")
+        malformed(
+            "the checkpoint's format is unknown: it is corrupt, or from another version. Try the \
+             version that wrote it",
+        )
     })?;
     let (tag, section) = read_section(image)?;
     let head = (tag == HEAD).then(|| Head::decode(section, contents)).flatten();

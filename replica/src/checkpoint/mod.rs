@@ -316,7 +316,11 @@ impl CheckpointSteps {
             }
             // The next job tries again.
             Err(error) => {
-                tracing::error!(%error, "cannot start the checkpoint thread; retrying later")
+                tracing::error!(
+                    %error,
+                    "cannot start the checkpoint thread; retrying later. Check the process's \
+                     thread and memory limits"
+                )
             }
         }
     }

@@ -125,7 +125,8 @@ impl Worker {
                 return tracing::error!(
                     %error,
                     "cannot compute a checksum of the state, so this check for divergence between \
-                     the replicas is skipped"
+                     the replicas is skipped. If this keeps happening, check the state machine's \
+                     checkpoint code"
                 );
             }
         };
@@ -635,7 +636,8 @@ impl Worker {
                     tracing::error!(
                         %slot, %error,
                         "the state machine cannot restore this checkpoint; trying an older one, if \
-                         there is any"
+                         there is any. Check that all replicas run compatible versions of the \
+                         state machine"
                     );
                     self.store.mark_corrupt(slot);
                     result = Err(io::Error::other(format!(

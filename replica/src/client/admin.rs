@@ -20,7 +20,10 @@ pub enum BackupError {
     #[error("cannot take a backup from this replica: {0}")]
     Replica(#[from] Failure),
     /// Writing to the destination failed.
-    #[error("cannot write the backup to its destination: {0}")]
+    #[error(
+        "cannot write the backup to its destination: {0}. Check that it is writable and has enough \
+         space, then retry"
+    )]
     Write(#[from] io::Error),
 }
 

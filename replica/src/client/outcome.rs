@@ -112,7 +112,7 @@ pub enum Reason {
     /// The [`crate::Leadership`] has ended.
     #[error(
         "the command was only valid while this replica remained the leader, and that leadership \
-         has ended"
+         has ended; check whether it is still needed, and if so, propose it on the current leader"
     )]
     EpochEnded,
     /// The requested slots have been trimmed from this replica's log.
@@ -163,8 +163,9 @@ pub enum Reason {
     Stopped,
     /// The session was closed while the request was in flight.
     #[error(
-        "this replica's session was closed while the request was in flight; new requests use a \
-         new session"
+        "the session that deduplicates retries was closed while the request was in flight. New \
+         requests use a new session. If this one's outcome is unknown, retry it only if it is \
+         safe to execute twice"
     )]
     SessionClosed,
     /// The request was executed, but its reply is not available. Either the reply is too large for
@@ -175,7 +176,10 @@ pub enum Reason {
     )]
     ReplyDropped,
     /// [`crate::StateMachine::checkpoint`] returned `None`.
-    #[error("the state machine does not support checkpoints, or declined to take one right now")]
+    #[error(
+        "the state machine does not support checkpoints, or declined to take one right now; \
+         implement `checkpoint` and `restore` for it, or try again later if it has them"
+    )]
     NoCheckpoints,
     /// The checkpoint could not be written.
     #[error("the checkpoint failed: {0}")]
@@ -190,12 +194,17 @@ pub enum Reason {
     )]
     Restoring,
     /// The request is not a sequence of complete items, or not exactly one complete command group.
-    #[error("malformed request: expected a sequence of complete, length-prefixed items")]
+    #[error(
+        "malformed request: expected a sequence of complete, length-prefixed items. Check that the \
+         request has at least one command, and that its item count and lengths match its bytes"
+    )]
     Malformed,
     /// The request or its reply could not be decoded as the expected type.
     #[error(
-        "cannot decode the request or its reply: either the client and the replicas use different \
-         types, or the replicas have not activated this command yet"
+        "cannot decode the request or its reply: the client and the replicas use different types, \
+         the request is nested too deeply, or the replicas have not activated this command yet. \
+         Check the types; for a new command, upgrade every replica and then activate the new \
+         version"
     )]
     Undecodable,
     /// The given member is offline, or does not support the version being activated.

@@ -84,7 +84,8 @@ impl Links {
                 // A promise without the fence could lose a vote that was counted.
                 Err(error) => panic!(
                     "cannot revoke replica {owner}'s write access to its replication buffer on \
-                     this replica, so it is not safe to continue: {error}"
+                     this replica, so it is not safe to continue: {error}. Restart this replica, \
+                     and report a bug if it happens again"
                 ),
             }
 
@@ -120,7 +121,9 @@ impl Links {
             if let Err(gap) = core.on_accept(now, peer, &mut self.accept) {
                 tracing::warn!(
                     %peer, %gap,
-                    "some of the last log entries that the peer sent were lost in transit"
+                    "some of the last log entries that the peer sent were lost in transit; this \
+                     replica will catch up automatically. If this keeps happening, check the \
+                     network"
                 );
             }
 

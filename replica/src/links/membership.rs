@@ -75,7 +75,7 @@ impl Links {
                 tracing::error!(
                     %peer, %error,
                     "cannot revoke a removed member's write access to its replication buffer on \
-                     this replica"
+                     this replica; make sure that the removed replica is shut down"
                 );
             }
             self.close_ring(Some(core), peer, now);

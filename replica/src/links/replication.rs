@@ -103,7 +103,11 @@ impl Links {
         self.serve_fences(core, now);
 
         if records_lost {
-            tracing::warn!(%peer, "log entries from this peer were lost in transit; reconnecting");
+            tracing::warn!(
+                %peer,
+                "log entries from this peer were lost in transit; reconnecting. If this keeps \
+                 happening, check the network"
+            );
             self.transport.reset(peer, "log entries were sent but never arrived");
         }
         true
@@ -134,7 +138,11 @@ impl Links {
                         | ShipError::Post(PostError::Full(_) | PostError::Down(_)),
                     ) => break,
                     Err(error) => {
-                        tracing::error!(%peer, %error, "cannot send a log record to the peer");
+                        tracing::error!(
+                            %peer, %error,
+                            "cannot send a log record to the peer; if this keeps happening, please \
+                             report it as a bug"
+                        );
                         break;
                     }
                 }

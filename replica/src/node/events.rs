@@ -105,7 +105,8 @@ impl Running<'_> {
                 tracing::info!(%ballot, "elected leader");
                 self.parts.metrics.counters.elections_won += 1;
                 self.parts.clients.end_transfer(Err(
-                    "this replica won the next election itself, so it is still the leader",
+                    "this replica won the next election itself, so it is still the leader; check \
+                     the other replica, then retry",
                 ));
                 Some(Notification::Leading(ballot))
             }
@@ -120,7 +121,10 @@ impl Running<'_> {
                 Some(Notification::Following(ballot))
             }
             Notice::Leaderless => {
-                tracing::warn!("no leader");
+                tracing::warn!(
+                    "no leader is known. This is normal during an election; if it lasts, check \
+                     that a majority of the voters are running and connected"
+                );
                 Some(Notification::Leaderless)
             }
             Notice::Campaigning(ballot) => {
@@ -132,7 +136,11 @@ impl Running<'_> {
                 Some(Notification::Transferring(to))
             }
             Notice::TransferFailed(to) => {
-                tracing::warn!(%to, "the leadership transfer timed out, so this replica is still the leader");
+                tracing::warn!(
+                    %to,
+                    "the leadership transfer timed out, so this replica is still the leader; check \
+                     the target replica, then retry"
+                );
                 let reason = "the other replica did not take over in time; check it, then retry";
                 self.parts.clients.end_transfer(Err(reason));
                 Some(Notification::TransferFailed(to))

@@ -425,7 +425,8 @@ impl Node {
                 Err(error) => {
                     tracing::warn!(
                         %peer, %error,
-                        "received an invalid control message; resetting the connection"
+                        "received an invalid control message; resetting the connection. If this \
+                         keeps happening, check that both replicas run compatible releases"
                     );
                     links
                         .transport

@@ -33,7 +33,7 @@ pub enum RecoverError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// A log could not be read or written.
-    #[error("{}: {source}", directory.display())]
+    #[error("{}: {source}. Check the disk and its free space", directory.display())]
     Log {
         /// The log's directory.
         directory: PathBuf,
@@ -41,7 +41,10 @@ pub enum RecoverError {
         source: LogError,
     },
     /// The checkpoint store is unreadable.
-    #[error("{}: cannot read the checkpoints: {source}", directory.display())]
+    #[error(
+        "{}: cannot read the checkpoints: {source}. Check the disk and the file permissions",
+        directory.display()
+    )]
     Checkpoints {
         /// The store's directory.
         directory: PathBuf,

@@ -31,10 +31,15 @@ pub enum ReplayError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// A slot is unreadable.
-    #[error("the replay stopped: {0}")]
+    #[error(
+        "the replay stopped: {0}. Replay to an earlier slot, or use another replica's directory"
+    )]
     Log(#[from] LogError),
     /// The checkpoint store is unreadable.
-    #[error("cannot read the checkpoints in the data directory: {0}")]
+    #[error(
+        "cannot read the checkpoints in the data directory: {0}. Check the disk and the file \
+         permissions"
+    )]
     Checkpoints(#[source] io::Error),
     /// The slot activates a newer protocol version.
     #[error(
@@ -43,10 +48,16 @@ pub enum ReplayError {
     )]
     Protocol(Slot),
     /// The replica was never a member of a cluster.
-    #[error("there is nothing to replay: this replica has never been part of a cluster")]
+    #[error(
+        "there is nothing to replay: this replica has never been part of a cluster; check the \
+         path, or use another replica's directory"
+    )]
     NotBootstrapped,
     /// The state machine returned an error.
-    #[error("the state machine failed at slot {slot}: {source}")]
+    #[error(
+        "the state machine failed at slot {slot}: {source}. Replay to an earlier slot to see the \
+         state before the failure"
+    )]
     StateMachine {
         /// The slot that was being applied.
         slot: Slot,
@@ -80,7 +91,8 @@ pub enum ReplayError {
     /// A slot below the requested one is missing.
     #[error(
         "cannot replay to slot {asked}: slot {missing} is neither in the log nor in a checkpoint \
-         at or below slot {asked} ({why}). Reachable slots: {reachable}"
+         at or below slot {asked} ({why}). Choose another slot, or use another replica's \
+         directory. Reachable slots: {reachable}"
     )]
     Missing {
         /// The requested slot.
@@ -120,7 +132,10 @@ pub enum ReplayError {
         reachable: String,
     },
     /// The state machine rejected a valid checkpoint.
-    #[error("the state machine cannot restore the checkpoint at slot {slot}: {source}")]
+    #[error(
+        "the state machine cannot restore the checkpoint at slot {slot}: {source}. Replay with the \
+         state machine and version that wrote it"
+    )]
     Restore {
         /// The checkpoint's slot.
         slot: Slot,
@@ -503,7 +518,7 @@ impl<M: AnyStateMachine> Replay<M> {
     pub fn backup(&self, out: impl Write) -> io::Result<()> {
         if self.applied == Slot::ZERO {
             return Err(io::Error::other(
-                "there is nothing to back up: no slot has been applied yet",
+                "there is nothing to back up: no slot has been applied yet; replay to a later slot",
             ));
         }
         let view = self.state.machine.methods().checkpoint();

@@ -50,7 +50,10 @@ pub enum RestoreError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The checkpoint store cannot be created.
-    #[error("cannot set up checkpoint storage in the data directory: {0}")]
+    #[error(
+        "cannot set up checkpoint storage in the data directory: {0}. Check the disk and the file \
+         permissions"
+    )]
     Store(#[source] io::Error),
     /// The state could not be written.
     #[error(transparent)]

@@ -113,13 +113,15 @@ pub enum Problem {
     )]
     StateMissing { stored: Slot, log_first: Slot },
     #[error(
-        "the state machine has been executing {subject} for {seconds} s; other requests wait \
-         until it finishes"
+        "the state machine has been executing {subject} for {seconds} s; other requests wait until \
+         it finishes. If it never does, look for a blocking call or an endless loop in the state \
+         machine"
     )]
     StateMachineSlow { subject: String, seconds: u64 },
     #[error(
         "the front end (the code that serves client connections) has blocked the replica's thread \
-         for {seconds} s; no commands run until it returns"
+         for {seconds} s; no commands run until it returns. Look for a blocking call or a long \
+         loop in that code"
     )]
     FrontEndSlow { seconds: u64 },
     #[error("this replica is restoring its state from a checkpoint; reads wait until that is done")]
@@ -131,7 +133,8 @@ pub enum Problem {
     RestoreFailed { cause: String },
     #[error(
         "the last checkpoint failed ({cause}). The replica retries automatically, but the log \
-         keeps growing until a checkpoint succeeds"
+         keeps growing until a checkpoint succeeds. If it keeps failing, check the disk and the \
+         state machine's checkpoint code"
     )]
     CheckpointFailed { cause: String },
 
@@ -202,7 +205,7 @@ pub enum Problem {
     #[error(
         "leader leases are suspended for a few seconds because this host's or a peer's clock \
          drifted by more than clock_drift_ppm. Reads still work, but need a quorum round trip in \
-         the meantime"
+         the meantime. If this keeps happening, check the hosts' clocks"
     )]
     LeasesSuspended,
     #[error(

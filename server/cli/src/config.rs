@@ -491,7 +491,7 @@ impl Config {
     pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path).map_err(|error| {
             anyhow::anyhow!(
-                "cannot read the configuration file {}: {error}. Use --config with a file that \
+                "cannot read the configuration file {}: {error}. Give the path of a file that \
                  this user can read, such as DIR/replica.toml",
                 path.display()
             )

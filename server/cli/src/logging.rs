@@ -85,7 +85,8 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
         if lost > 0 {
             let _ = writeln!(
                 output,
-                "{lost} log lines were dropped because standard error could not keep up"
+                "{lost} log lines were dropped because standard error could not keep up; check \
+                 the process or disk that receives it, or log less with --log"
             );
         }
     }
@@ -95,10 +96,12 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
 /// an empty directive as the level `error`, and a space as part of a module name.
 fn parse_filter(filter: &str) -> Result<Targets> {
     let directives: Vec<_> = filter.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
-    directives
-        .join(",")
-        .parse()
-        .map_err(|error| anyhow!("invalid filter in --log {filter}: {error}"))
+    directives.join(",").parse().map_err(|error| {
+        anyhow!(
+            "invalid filter in --log {filter}: {error}. Use a level such as `debug`, or a filter \
+             such as `quorate=debug,info`"
+        )
+    })
 }
 
 /// Starts logging to standard error.
@@ -107,7 +110,9 @@ fn parse_filter(filter: &str) -> Result<Targets> {
 /// When the filter is malformed, or the system cannot create a thread.
 pub fn start(filter: &str, format: LogFormat) -> Result<()> {
     let targets = parse_filter(filter)?;
-    let queue = Queue::start(io::stderr()).context("cannot start the logging thread")?;
+    let queue = Queue::start(io::stderr()).context(
+        "cannot start the logging thread (check the limits on threads and memory with `ulimit -a`)",
+    )?;
     let queue = QUEUE.get_or_init(|| queue).clone();
     std::panic::set_hook(Box::new(report_panic));
 

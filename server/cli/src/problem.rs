@@ -72,7 +72,8 @@ pub enum ServerProblem {
     MemoryFull { bytes: u64 },
     #[error(
         "the command {command} keeps exceeding a hard limit, so a client may be stuck retrying \
-         it. The last error was \"{error}\""
+         it. The last error was \"{error}\". Split the work into smaller commands, or raise the \
+         limit with `CONFIG SET`"
     )]
     HardLimitExceeded { command: String, error: String },
     #[error(

@@ -250,7 +250,10 @@ pub enum SubmitError {
     #[error("ERR rejected, nothing was executed: {0}")]
     Rejected(String),
     /// The outcome is unknown: the commands may have been executed, or may be executed later.
-    #[error("UNKNOWN outcome, the command may or may not take effect: {0}")]
+    #[error(
+        "UNKNOWN outcome, the command may or may not take effect: {0}. Only retry it if running \
+         it twice is harmless"
+    )]
     Unknown(String),
     /// The replica is not part of a cluster yet; nothing was executed.
     #[error(

@@ -154,7 +154,8 @@ pub(crate) struct Machine {
 }
 
 fn internal(error: Error) -> Aborted {
-    format!("ERR the Lua interpreter failed: {error}").into()
+    format!("ERR the Lua interpreter failed: {error}. If this persists, please report it as a bug")
+        .into()
 }
 
 impl Machine {

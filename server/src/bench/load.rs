@@ -25,7 +25,10 @@ fn closed_loop(leader: &Handle, load: Load, polls: bool) -> Result<Sample> {
     while let Some((proposed_at, pending)) = in_flight.pop_front() {
         let outcome = if polls { pending.spin_wait(TIMEOUT) } else { pending.wait() };
         let now = Instant::now();
-        outcome.context("a benchmark command failed")?;
+        outcome.context(
+            "a benchmark command failed (check the network between the hosts, or raise \
+             --election-timeout)",
+        )?;
         latencies.saturating_record((now - proposed_at).as_nanos() as u64);
         if now - start < load.time {
             in_flight.push_back(propose());

@@ -141,7 +141,11 @@ impl Running {
         for peer in &status.peers {
             let (link, reason) = (&peer.link, &peer.link.last_error);
             let name = format!("the link from host {} to host {}", status.node, peer.node);
-            ensure!(link.fallbacks == 0, "{name} fell back to TCP: {reason}");
+            ensure!(
+                link.fallbacks == 0,
+                "{name} fell back to TCP: {reason}. Run `quorate doctor` on both hosts, and check \
+                 the RDMA network"
+            );
             if !link.data_up || !link.control_up {
                 obstacle = Some(format!("{name} is down: {reason}"));
             } else if leads && self.setup.mode == Mode::PassiveRdma && !peer.passive {

@@ -39,7 +39,8 @@ impl Pauses {
         if now > self.tick_due.load(Ordering::Relaxed) {
             tracing::warn!(
                 "this process was paused for several seconds; dropping buffered writes from \
-                 clients that have disconnected in the meantime"
+                 clients that have disconnected in the meantime. If this recurs, check the host \
+                 for swapping, CPU starvation or VM pauses"
             );
             self.aftermath_until.store(now + AFTERMATH_MS, Ordering::Relaxed);
         }

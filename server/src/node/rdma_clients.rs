@@ -38,9 +38,10 @@ pub(crate) fn listen(address: &str, config: &ClientConfig) -> Result<Box<dyn Str
     );
 
     let addresses = quorate::sockets::listen_addresses(address)?;
-    let address = *addresses
-        .first()
-        .context("the host name in client.listen_rdma does not resolve to any address")?;
+    let address = *addresses.first().context(
+        "the host name in client.listen_rdma does not resolve to any address; check its spelling \
+         and DNS",
+    )?;
     let acceptor = Endpoint::start(&Library::load()?, options)?.listen(address)?;
     Ok(Box::new(RdmaListener(acceptor)))
 }

@@ -69,7 +69,10 @@ pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
         .on_thread_start(quorate_ffi::thread::avoid_dedicated_cores)
         .enable_all()
         .build()
-        .context("cannot start the client threads")?;
+        .context(
+            "cannot start the client threads (check the limits on threads and open files with \
+             `ulimit -a`)",
+        )?;
     let ran = runtime.block_on(run(&config, threads, stop_with_stdin));
     // A thread may still read from standard input.
     runtime.shutdown_background();
@@ -164,7 +167,8 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
     let stop = async {
         tokio::select! {
             _ = stop => {}
-            () = handle.stopped() => tracing::error!("the replica's thread exited unexpectedly; shutting down"),
+            () = handle.stopped() => tracing::error!("the replica's thread exited unexpectedly; \
+                 shutting down. See the log output above for the reason, then restart the replica"),
         }
         signaled_at = Instant::now();
         notify_supervisor(NotifyState::Stopping);
@@ -257,7 +261,8 @@ async fn start(
     );
     if status.durability == quorate::options::Durability::Volatile {
         tracing::warn!(
-            "durability is `memory`, so this replica loses all its data when the process exits"
+            "durability is `memory`, so this replica loses all its data when the process exits. \
+             To keep data on disk, use durability `file`"
         );
     }
     Ok((listener, replica, health))

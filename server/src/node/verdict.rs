@@ -151,7 +151,11 @@ fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: boo
     } else if commits.fold(status.commit_slot, Slot::max) < slot {
         Some(Problem::NoCommit { seconds }.with_hint())
     } else if !status.votes {
-        Some("this replica is a learner, so it does not vote".into())
+        Some(
+            "this replica is a learner, so it does not vote. To make it a voter, run `quorate \
+             member promote ID`"
+                .into(),
+        )
     } else if status.applied_slot.min(status.durable_slot) < slot {
         Some(ServerProblem::VoterBehind { node: status.node, slot }.with_hint())
     } else {

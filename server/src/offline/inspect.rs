@@ -102,8 +102,13 @@ fn find(
 ) -> Result<u64> {
     out.write(|out| writeln!(out, "{:<16} {:<24}  command", "position", "time"));
     let recovered = log.recovered();
-    let replaced_below =
-        log.checkpoints().context("cannot list the checkpoints in the data directory")?.log_from();
+    let replaced_below = log
+        .checkpoints()
+        .context(
+            "cannot list the checkpoints in the data directory (check its permissions and the \
+             disk)",
+        )?
+        .log_from();
     let mut next = recovered.first_slot.max(recovered.valid_from).max(replaced_below);
     let mut decoder = Decoder::new(start.unwrap_or_default());
     let (mut entries, mut matches) = (Vec::new(), 0);

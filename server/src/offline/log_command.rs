@@ -42,10 +42,15 @@ pub fn run(command: &LogCommand) -> Result<ExitCode> {
 /// gap between a checkpoint and the start of the log.
 fn verify_checkpoints(directory: &Path) -> Result<bool> {
     let log = LogReader::open(directory)?;
-    let store = log.checkpoints().context("cannot list the checkpoints in the data directory")?;
+    let store = log.checkpoints().context(
+        "cannot list the checkpoints in the data directory (check its permissions and the disk)",
+    )?;
     let mut problems = Vec::new();
     for slot in store.corrupted() {
-        problems.push(format!("CORRUPT: the certificate of the checkpoint at slot {slot}"));
+        problems.push(format!(
+            "CORRUPT: the certificate of the checkpoint at slot {slot} (its metadata file) is \
+             invalid, so that checkpoint cannot be used. Check the disk"
+        ));
     }
 
     let mut covered = Slot::ZERO;

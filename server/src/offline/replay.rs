@@ -147,8 +147,9 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
              with the next write. If the cluster is running, run `quorate status`, which commits \
              a no-op write, and then run this command again\n";
     } else if is_late && applied == chosen {
-        text += "warning: this replica's committed log ends before the requested time. If the replica \
-             was stopped or lagging at that time, later writes are missing\n";
+        text += "warning: this replica's committed log ends before the requested time. If the \
+             replica was stopped or lagging at that time, later writes are missing: try another \
+             replica's directory\n";
     }
     text
 }

@@ -48,7 +48,10 @@ pub struct Recorded {
 
 /// A command produced more events than can be buffered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a command produced more pub/sub events than can be buffered, so they were dropped")]
+#[error(
+    "a command produced more pub/sub events than can be buffered, so they were dropped. Publish \
+     less data, or change fewer keys, in one command or transaction"
+)]
 pub struct TooManyEvents;
 
 /// The events since the last call to [`Store::take_events`], and which kinds of events to record.

@@ -89,7 +89,12 @@ impl<'a> Cluster<'a> {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(File::create(self.file(node, "log"))?);
-        self.running.insert(node, command.spawn().context("cannot start the `quorate` server")?);
+        self.running.insert(
+            node,
+            command.spawn().context(
+                "cannot start the `quorate` server (use --server to choose another binary)",
+            )?,
+        );
         Ok(())
     }
 

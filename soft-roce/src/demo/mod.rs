@@ -47,8 +47,8 @@ pub(crate) fn run(args: &DemoArgs) -> Result<ExitCode> {
     let can_pin = geteuid().is_root() || memlock.is_none_or(|limit| limit >= PINNED_BYTES);
     let device = match (args.place, rxe::existing()) {
         (Location::Here, device) => Some(device.context(
-            "this kernel has no active Soft-RoCE device. Create one, or use `--in vm` to run the \
-             demo in a virtual machine",
+            "this kernel has no active Soft-RoCE device. Create one with `sudo rdma link add rxe0 \
+             type rxe netdev INTERFACE`, or use `--in vm` to run the demo in a virtual machine",
         )?),
         (Location::Auto, Some(device)) if !can_pin => {
             println!(
@@ -75,7 +75,11 @@ pub(crate) fn run(args: &DemoArgs) -> Result<ExitCode> {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) if interrupted.load(Ordering::Relaxed) => ExitCode::from(INTERRUPTED),
         Err(error) => {
-            eprintln!("The demo FAILED: {error:#}");
+            eprintln!(
+                "The demo FAILED: {error:#}\nUnless this points to a problem with your setup, \
+                 such as an overloaded host, please report it as a bug and include the output \
+                 above."
+            );
             ExitCode::FAILURE
         }
     })
@@ -241,7 +245,8 @@ fn tcp_bytes(ports: [u16; 3]) -> Result<u64> {
     ensure!(
         bytes > 0,
         "cannot measure TCP traffic, because `ss` reports no byte counters for the replicas' \
-         connections"
+         connections. Check that iproute2 and the kernel are recent enough for `ss -ti` to show \
+         `bytes_sent`"
     );
     Ok(bytes)
 }

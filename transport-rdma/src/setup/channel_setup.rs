@@ -434,7 +434,7 @@ impl RdmaTransport {
         if link.is_some_and(|link| link.has_requested_grant(region)) {
             let reason = format!(
                 "the peer denied write access to region {region}, so the connection is being \
-                 reset"
+                 reset. If this keeps happening, check the peer's log"
             );
             self.fail(index, &Failure { reason, cause: Cause::Peer });
         }

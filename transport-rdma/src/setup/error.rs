@@ -17,7 +17,7 @@ pub(crate) enum SetupError {
     Post(PostFailure),
     #[error(
         "the RDMA driver does not support inline data, so the connection is being set up again \
-         without it"
+         without it. No action is needed"
     )]
     Inline,
     #[error("timed out connecting the RDMA device to itself. Check `dmesg` for driver errors")]

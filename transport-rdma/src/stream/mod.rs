@@ -47,7 +47,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StreamError {
     /// The connection was closed. A read reports this as EOF.
-    #[error("the RDMA connection is closed")]
+    #[error("the RDMA connection is closed. Reconnect to continue")]
     Closed,
     /// The peer violated the protocol.
     #[error(transparent)]

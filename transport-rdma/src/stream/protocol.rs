@@ -57,35 +57,40 @@ pub enum Violation {
     /// A control message had this length, in bytes, which is wrong.
     #[error(
         "the peer violated the RDMA stream protocol: it sent a control message of {0} bytes \
-         instead of 32"
+         instead of 32. This is a bug in the peer's software, so please report it"
     )]
     MessageLength(usize),
     /// A control message had this unknown opcode.
     #[error(
         "the peer violated the RDMA stream protocol: it sent a control message with the unknown \
-         opcode {0}"
+         opcode {0}. This is a bug in the peer's software, so please report it"
     )]
     Opcode(u16),
     /// The peer tried to enable these features.
-    #[error("the peer asked for optional RDMA stream features ({0:#x}), but Quorate supports none")]
+    #[error(
+        "the peer asked for optional RDMA stream features ({0:#x}), but Quorate supports none. \
+         Turn them off in the peer, or connect over TCP"
+    )]
     Features(u64),
     /// The peer announced this invalid buffer.
     #[error(
         "the peer violated the RDMA stream protocol: it announced a buffer that is empty or \
-         extends past the end of the address space ({0:?})"
+         extends past the end of the address space ({0:?}). This is a bug in the peer's software, \
+         so please report it"
     )]
     Buffer(Buffer),
     /// The peer announced a new buffer too early, so writes in flight could belong to either
     /// buffer.
     #[error(
-        "the peer violated the RDMA stream protocol: it announced a new buffer before the \
-         previous one was full"
+        "the peer violated the RDMA stream protocol: it announced a new buffer before the previous \
+         one was full. This is a bug in the peer's software, so please report it"
     )]
     EarlyBuffer,
     /// The peer reported writing more bytes than fit in the buffer.
     #[error(
         "the peer violated the RDMA stream protocol: it reported writing {length} bytes, but the \
-         buffer had only {remaining} bytes left"
+         buffer had only {remaining} bytes left. This is a bug in the peer's software, so please \
+         report it"
     )]
     Overflow {
         /// The number of bytes reported in the immediate data.

@@ -229,8 +229,10 @@ impl Supervisor {
                 None | Some(Ok(None)) => return,
                 Some(Ok(Some(request))) => request,
                 Some(Err(error)) => {
-                    tracing::warn!(%error, "an RDMA listener lost its device, and will listen again when the device \
-                         is back");
+                    tracing::warn!(%error,
+                        "an RDMA listener lost its device, and will listen again when the device \
+                         is back; check `rdma link` and the kernel log"
+                    );
                     port.listener = None;
                     return;
                 }

@@ -16,8 +16,8 @@ use quorate_consensus::{
 pub enum DecodeError {
     /// The message is longer than [`MESSAGE_BYTES_MAX`].
     #[error(
-        "the peer sent a message of {0} bytes, but the limit is {MESSAGE_BYTES_MAX}; the peer is \
-         faulty"
+        "the peer sent a message of {0} bytes, but the limit is {MESSAGE_BYTES_MAX}; check that \
+         both replicas run compatible releases"
     )]
     TooLong(usize),
     /// The message ends too early.
@@ -46,7 +46,8 @@ pub enum DecodeError {
     Version(u8),
     /// The message type is unknown.
     #[error(
-        "the peer sent the unknown message type {0}; it may be running an incompatible release"
+        "the peer sent the unknown message type {0}; check that both replicas run compatible \
+         releases"
     )]
     Kind(u8),
     /// The message is corrupt.
@@ -63,7 +64,8 @@ pub enum DecodeError {
     ValueChecksum(Slot),
     /// A field has an invalid value.
     #[error(
-        "the peer sent a malformed message ({0}); it is faulty or running an incompatible release"
+        "the peer sent a malformed message ({0}); check that both replicas run compatible \
+         releases, and if they do, report this as a bug"
     )]
     Malformed(&'static str),
 }

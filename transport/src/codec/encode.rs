@@ -10,7 +10,7 @@ use quorate_consensus::{Ballot, Entry, MemberChange, Message, Origin, Run};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "cannot send a message of {length} bytes, because the limit is {MESSAGE_BYTES_MAX}; this is a \
-     bug in the sender, which must put fewer entries into each message"
+     bug, please report it"
 )]
 pub struct EncodeError {
     /// The length of the message.

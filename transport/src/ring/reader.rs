@@ -57,8 +57,8 @@ pub enum RingError {
     },
     /// The checksum is valid but the contents are not, which means that the writer has a bug.
     #[error(
-        "replication record {sequence} at ring position {position} is malformed ({what}); the \
-         peer is faulty or running an incompatible release"
+        "replication record {sequence} at ring position {position} is malformed ({what}); check \
+         that both replicas run compatible releases, and if they do, report this as a bug"
     )]
     Malformed {
         /// Channel sequence of the record.

@@ -80,7 +80,7 @@ pub enum ShipError {
     /// The value is larger than any replica accepts.
     #[error(
         "a value of {length} bytes is too large to replicate (the limit is {VALUE_BYTES_MAX} \
-         bytes)"
+         bytes); split it into smaller values"
     )]
     TooLarge {
         /// The size of the value.

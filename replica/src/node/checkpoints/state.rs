@@ -523,7 +523,8 @@ impl Checkpoints {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "the checkpoint failed and will be retried; earlier checkpoints are intact"
+                    "the checkpoint failed and will be retried; earlier checkpoints are intact. If \
+                     it keeps failing, check the disk and the state machine's checkpoint code"
                 );
                 self.totals.failed += 1;
                 self.error = Some(error.to_string());

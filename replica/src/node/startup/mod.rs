@@ -167,7 +167,8 @@ impl Parts {
             tracing::warn!(
                 %first,
                 "this replica's log may be missing membership changes from before the given slot, \
-                 so it is waiting for a snapshot from a peer"
+                 so it is waiting for a snapshot from a peer. Make sure that the other replicas \
+                 are running"
             );
             core.on_membership_history_lost(first);
         }

@@ -34,7 +34,9 @@ pub fn take(addresses: &[String], timeout: Duration) -> Result<Vec<Status>> {
         let status = request(address, admin::required_status)?;
         if !status.checkpoints.supported {
             bail!(
-                "the replica at {address} runs a state machine that does not support checkpoints"
+                "the replica at {address} runs a state machine that does not support checkpoints. \
+                 `quorate serve` always supports them, so check the address, and report a bug if \
+                 it is correct"
             );
         }
         request(address, admin::begin_checkpoint)?;
@@ -54,7 +56,11 @@ fn wait(address: &str, before: &Status, deadline: Instant) -> Result<Status> {
             return Ok(status.into());
         }
         if checkpoints.failed > before.checkpoints.failed {
-            bail!("the checkpoint failed on {address}: {}", checkpoints.error);
+            bail!(
+                "the checkpoint failed on {address}: {}. Check that replica's disk and log \
+                 output, then run this command again",
+                checkpoints.error
+            );
         }
         if Instant::now() >= deadline {
             bail!(

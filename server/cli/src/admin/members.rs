@@ -152,7 +152,10 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
         }));
     }
     if peer.last_contact_ms.is_none_or(|age| age > SILENCE_MAX_MS) {
-        return Ok(Some(format!("replica {node} is connected but not responding")));
+        return Ok(Some(format!(
+            "replica {node} is connected but not responding; check whether it is hung or its host \
+             is overloaded"
+        )));
     }
     if peer.supported_protocol < leader.protocol {
         bail!(

@@ -117,7 +117,10 @@ pub enum AdminError {
     /// The TLS connection could not be set up, for this reason.
     #[error("{0}")]
     Tls(String),
-    /// The replica replied with an error, or the peer is not a compatible replica.
+    /// The replica declined the request, for this reason.
+    #[error("{0}")]
+    Declined(String),
+    /// The reply makes no sense, probably because the peer is not a compatible replica.
     #[error("unexpected reply: {0}")]
     Reply(String),
 }
@@ -126,7 +129,7 @@ impl AdminError {
     /// Whether a replica is running, but does not accept this client.
     #[must_use]
     pub fn is_rejection(&self) -> bool {
-        !matches!(self, Self::Io(_) | Self::NoReply(_) | Self::Reply(_))
+        !matches!(self, Self::Io(_) | Self::NoReply(_) | Self::Declined(_) | Self::Reply(_))
     }
 }
 
@@ -276,7 +279,8 @@ fn request_ok(address: &str, words: &[&str], timeout: Duration) -> Result<(), Ad
     if line.starts_with('+') {
         return Ok(());
     }
-    Err(AdminError::Reply(line.trim_start_matches("-ERR ").to_owned()))
+    let reason = line.strip_prefix("-ERR ").map(str::to_owned);
+    Err(reason.map_or(AdminError::Reply(line), AdminError::Declined))
 }
 
 /// Asks the leader at `address` to transfer leadership to `to`, or to the most suitable follower if

@@ -43,7 +43,7 @@ pub fn run(cluster: &ClusterAddressArgs) -> Result<ExitCode> {
             && asked.replace(leader.ballot) != Some(leader.ballot)
         {
             admin::begin_time_reset(address).with_context(|| {
-                format!("replica {} at {address} rejected the time reset", leader.node)
+                format!("cannot reset the time through replica {} at {address}", leader.node)
             })?;
         }
         std::thread::sleep(POLL_INTERVAL);

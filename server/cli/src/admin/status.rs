@@ -387,7 +387,8 @@ fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
             ..
         }) if !is_led(polls) => format!(
             "replica {node} ({}) lost its voting state and cannot be re-added until the cluster \
-             has a leader",
+             has a leader. Bring the other voters back first; `quorate status` then shows how to \
+             re-add it",
             poll.address
         ),
         Ok(status) => reason(poll, status),

@@ -37,7 +37,7 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         return Ok(ExitCode::from(1));
     }
     if let Err(error) = admin::transfer(&address, args.to) {
-        bail!("replica {old} at {address} rejected the transfer: {error}");
+        bail!("cannot transfer leadership from replica {old} at {address}: {error}");
     }
 
     let is_done = |leader: u16| args.to.map_or(leader != old, |to| leader == to);
@@ -61,10 +61,14 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+    let outcome = match leader(&addresses) {
+        Some((_, current)) if current == old => format!("replica {old} is still the leader"),
+        Some((_, current)) => format!("replica {current} is now the leader"),
+        None => "none of the reachable replicas is the leader".to_owned(),
+    };
     eprintln!(
-        "leadership transfer timed out, and replica {old} is still the leader. The target may be \
-         unreachable, lagging, unable to vote or not eligible to lead: check `quorate status` and \
-         the leader's log output"
+        "leadership transfer timed out, and {outcome}. The target may be unreachable, lagging, \
+         unable to vote or not eligible to lead: check `quorate status` and the leader's log output"
     );
     Ok(ExitCode::from(1))
 }

@@ -126,10 +126,10 @@ fn check_writable(directory: &Path) -> Result<()> {
     let directory = std::path::absolute(directory)?;
     let existing =
         directory.ancestors().find(|it| it.symlink_metadata().is_ok()).unwrap_or(&directory);
-    ensure!(existing.is_dir(), "{} is not a directory", existing.display());
+    ensure!(existing.is_dir(), "{} is not a directory: choose another path", existing.display());
     ensure!(
         existing != directory || existing.read_dir()?.next().is_none(),
-        "the report directory already contains files"
+        "the report directory already contains files: choose a new or empty directory"
     );
     Ok(rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)?)
 }
@@ -186,7 +186,10 @@ impl Run<'_> {
                     self.report.checks.push(Check { title: format!("Host {number}"), text });
                 }
                 Err(reason) => {
-                    self.problem(format!("host {number} cannot use RDMA: {reason}"))?;
+                    self.problem(format!(
+                        "host {number} cannot use RDMA: {reason}. Only TCP is measured; run \
+                         `quorate doctor` on that host for details"
+                    ))?;
                     modes.retain(|mode| *mode == Mode::Tcp);
                 }
             }
@@ -247,7 +250,10 @@ impl Run<'_> {
         )?;
         if mode != Mode::Tcp && states.iter().any(|state| state.sends_messages_over_tcp) {
             self.problem(
-                "on this iWARP device, only log replication uses RDMA; elections use TCP".into(),
+                "on this iWARP device, only log replication uses RDMA; elections use TCP. Most \
+                 iWARP devices have this limitation: use RoCE or InfiniBand to measure failover \
+                 over RDMA"
+                    .into(),
             )?;
         }
 
@@ -319,7 +325,8 @@ fn wait_until_connected(agents: &mut [Agent]) -> Result<Vec<State>> {
         }
         if Instant::now() >= deadline {
             bail!(
-                "the benchmark cluster is still not ready after {START_TIMEOUT:?}: {}",
+                "the benchmark cluster is still not ready after {START_TIMEOUT:?}: {}. Check the \
+                 network and any firewall between the hosts, or raise --election-timeout",
                 obstacle.unwrap_or("the connections between its replicas are not stable")
             );
         }

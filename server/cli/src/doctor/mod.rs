@@ -93,15 +93,20 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
     if let Some(wanted) = selected.as_deref().or(wanted.map(TransportKind::name))
         && !transports.iter().any(|it| it == wanted || it.starts_with(&format!("{wanted} on ")))
     {
-        found.bad(&format!("transport {wanted} is not usable, so replicas would fall back to TCP"));
+        found.bad(&format!(
+            "transport {wanted} is not usable, so replicas would fall back to TCP: fix the \
+             problems listed above, or choose a transport that is listed below"
+        ));
         is_sound = false;
     }
 
     if let Some(durability) = config.map(|config| config.replica.durability.to_string())
         && !media.contains(&durability)
     {
-        found
-            .bad(&format!("durability {durability} is not usable, so the replica would not start"));
+        found.bad(&format!(
+            "durability {durability} is not usable, so the replica would not start: fix the \
+             problem listed above, or set replica.durability to a value that is listed below"
+        ));
         is_sound = false;
     }
 
@@ -109,7 +114,10 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
         Ok(device) => {
             found.good(&format!("passive followers: supported by {device}, with durability memory"))
         }
-        Err(reason) => found.bad(&format!("passive followers: not supported: {reason}")),
+        Err(reason) => found.bad(&format!(
+            "passive followers: not supported: {reason}. This only matters if you set followers = \
+             \"passive\" under [unstable]"
+        )),
     }
     let followers = if passive.is_ok() { "active, passive" } else { "active" };
     found.line(format!(
@@ -234,9 +242,10 @@ fn selection(file: &Path, config: &Config, found: &mut Findings) -> Result<Optio
         let selected = quorate_transport_rdma::diagnosis::selection(&options);
         match &selected {
             Ok(selected) => found.good(&format!("{name}: selects {selected}")),
-            Err(error) => {
-                found.bad(&format!("{name}: no RDMA device matches this configuration: {error}"))
-            }
+            Err(error) => found.bad(&format!(
+                "{name}: no RDMA device matches this configuration: {error}. Compare the file's \
+                 [rdma] section and peer address with the devices listed above"
+            )),
         }
         let device = selected.as_ref().ok().and_then(|text| text.split(' ').next());
         return Ok(Some(format!("rdma on {}", device.unwrap_or("the configured device"))));

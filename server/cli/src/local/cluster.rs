@@ -41,8 +41,10 @@ pub fn run(args: &ClusterArgs, log_filter: &str) -> Result<ExitCode> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&interrupted);
     let on_signal = move || flag.store(true, Ordering::Release);
-    quorate_ffi::thread::keeping_hangup_ignored(|| ctrlc::set_handler(on_signal))
-        .context("cannot install a handler for Ctrl-C")?;
+    quorate_ffi::thread::keeping_hangup_ignored(|| ctrlc::set_handler(on_signal)).context(
+        "cannot install a handler for Ctrl-C (check the limits on threads and open files with \
+         `ulimit -a`)",
+    )?;
 
     let directory = ClusterDirectory::lock(manifest::directory(args.dir.as_deref())?)?;
     run_in(&directory, args, log_filter, &interrupted).inspect_err(|_| directory.discard())
@@ -87,7 +89,9 @@ fn run_in(
         }
         if !display.update(&manifest, &mut cluster) {
             display.check_started(&cluster)?;
-            print(format_args!("all replicas have failed\n"));
+            print(format_args!(
+                "all replicas have failed: see the messages above, then run this command again\n"
+            ));
             return Ok(ExitCode::FAILURE);
         }
         std::thread::sleep(RENEW_INTERVAL);

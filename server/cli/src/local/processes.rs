@@ -28,21 +28,26 @@ pub struct ReplicaProcess {
 impl ReplicaProcess {
     /// Runs this binary's `serve` command, with its output redirected to `log`.
     fn spawn(node: u16, config: PathBuf, log: PathBuf, log_filter: &str) -> Result<Self> {
-        let binary = std::env::current_exe().context("cannot find the path of this binary")?;
+        let binary = std::env::current_exe()
+            .context("cannot find the path of this binary (check that /proc is mounted)")?;
         let output = File::options().create(true).append(true).open(&log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
         let child = Command::new(binary)
             .args(["--log", log_filter, "serve", "--stop-with-stdin", "--config"])
             .arg(&config)
             .stdin(Stdio::piped())
-            .stdout(
-                output
-                    .try_clone()
-                    .context("cannot redirect the replica's output to its log file")?,
-            )
+            .stdout(output.try_clone().context(
+                "cannot redirect the replica's output to its log file (check the limit on open \
+                 files with `ulimit -n`)",
+            )?)
             .stderr(output)
             .spawn()
-            .with_context(|| format!("cannot start replica {node}"))?;
+            .with_context(|| {
+                format!(
+                    "cannot start replica {node} (check that this binary still exists, and the \
+                     limits in `ulimit -a`)"
+                )
+            })?;
         Ok(Self { node, config, log, child, exit: None })
     }
 

@@ -78,7 +78,12 @@ impl Roster {
     fn read(directory: &Path) -> Result<Option<Self>> {
         let path = directory.join(ROSTER);
         let parsed = read(&path)?.map(|text| toml::from_str(&text)).transpose();
-        parsed.with_context(|| format!("cannot parse {}", path.display()))
+        parsed.with_context(|| {
+            format!(
+                "cannot parse {} (undo any manual edits, or restore it from a backup)",
+                path.display()
+            )
+        })
     }
 
     /// Applies the command line, and returns the new members.
@@ -95,7 +100,8 @@ impl Roster {
             let was_member = count != self.members.len() || args.host_directory(host).is_dir();
             ensure!(
                 was_member,
-                "cannot remove {host}, because it is not listed in {}",
+                "cannot remove {host}, because it is not listed in {}: give the host and port as \
+                 they appear in that file",
                 args.dir.join(ROSTER).display()
             );
         }
@@ -361,7 +367,12 @@ fn write_host(
     let is_current = |text: &str| Config::parse(text).map(|config| config.members == wanted);
     if !is_current(&settings).unwrap_or(false) {
         let text = without_members(&settings) + &roster.tables();
-        is_current(&text).with_context(|| format!("cannot update {}", path.display()))?;
+        is_current(&text).with_context(|| {
+            format!(
+                "cannot update {} (correct this error in the file, then run this command again)",
+                path.display()
+            )
+        })?;
         note(CONFIG, write(&path, &text, PUBLIC)?);
     }
     Ok(changed)
@@ -461,8 +472,13 @@ fn new_key() -> Result<String> {
 }
 
 fn read_key(path: &Path) -> Result<KeyPair> {
-    KeyPair::from_pem(&read_existing(path)?)
-        .with_context(|| format!("{} is not a private key in PKCS #8 format", path.display()))
+    KeyPair::from_pem(&read_existing(path)?).with_context(|| {
+        format!(
+            "{} is not a private key in PKCS #8 format (restore the file that `quorate setup` \
+             created from a backup)",
+            path.display()
+        )
+    })
 }
 
 /// A line with this many random bytes in hexadecimal.
@@ -504,7 +520,8 @@ fn copy(source: &Path, text: &str, target: &Path, mode: u32) -> Result<bool> {
     if read(target)?.is_some_and(|old| old != text) && modified(target)? > modified(source)? {
         let [target, source] = [target, source].map(Path::display);
         eprintln!(
-            "warning: did not overwrite {target}, because it differs from {source} and is newer"
+            "warning: did not overwrite {target}, because it differs from {source} and is newer. \
+             Make your change in {source} instead, and run this command again"
         );
         return Ok(false);
     }

@@ -33,7 +33,8 @@ pub(super) fn config_set(args: Args<'_>) -> Parsed<'_> {
     }
     if is(args.at(2), "maxmemory") {
         let bytes = memory_bytes(args.at(3));
-        let bytes = bytes.ok_or("ERR CONFIG SET failed - argument must be a memory value")?;
+        let bytes =
+            bytes.ok_or("ERR CONFIG SET failed - argument must be a memory value, such as 4gb")?;
         return Ok(Command::Configure(Setting::MemoryMax(bytes)));
     }
 

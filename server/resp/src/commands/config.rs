@@ -53,7 +53,9 @@ pub(super) fn run(
     } else if sets_max_bulk_bytes(args) {
         match super::arguments::memory_bytes(args.at(3)) {
             Some(bytes) => return Some(NextAction::Operate(Deferred::MaxBulkBytes(bytes))),
-            None => writer.error("ERR CONFIG SET failed - argument must be a memory value"),
+            None => {
+                writer.error("ERR CONFIG SET failed - argument must be a memory value, such as 8mb")
+            }
         }
     } else {
         match set(session, args.from(2), backend) {

@@ -119,7 +119,8 @@ impl Session {
         tracing::warn!(
             peer = %self.client.address(),
             "disconnected a subscriber that would otherwise miss messages. Either the client \
-             reads too slowly, or this replica is lagging or unavailable"
+             reads too slowly, or this replica is lagging or unavailable. The client must \
+             reconnect and subscribe again"
         );
         io::ErrorKind::TimedOut.into()
     }
@@ -138,7 +139,7 @@ impl Session {
             tracing::warn!(
                 peer = %self.client.address(),
                 "disconnected a subscriber because its user no longer has permission for its \
-                 subscriptions"
+                 subscriptions. If that is unintended, check the user with ACL GETUSER"
             );
             return Err(io::ErrorKind::PermissionDenied.into());
         }

@@ -249,7 +249,8 @@ impl Session {
                 tracing::warn!(
                     peer = %self.client.address(),
                     "closed a connection that sent an HTTP request to the Redis port. Either a \
-                     client uses the wrong port, or a web page is trying to write to the database"
+                     client uses the wrong port, or a web page is trying to write to the database. \
+                     Check what is running at the peer's address"
                 );
             }
             return Flow::Then(NextAction::CLOSE);
@@ -601,7 +602,8 @@ impl Session {
         let watches = std::mem::take(&mut self.watches);
         let users = transaction.user.as_deref().zip(self.login.user.as_deref());
         if !users.is_some_and(|(before, now)| before.permissions == now.permissions) {
-            let text = "EXECABORT Transaction discarded because permissions have changed.";
+            let text = "EXECABORT Transaction discarded because permissions have changed. Your \
+                        user or its ACL rules changed after MULTI, so send the transaction again.";
             return self.answer(batch, |w| w.error(text));
         }
         if transaction.aborted {

@@ -76,8 +76,12 @@ pub fn secure(
     let name = handshake::server_name(address)
         .map_err(|error| HandshakeError::Rejected(error.to_string()))?;
 
-    let mut connection = ClientConnection::new(Arc::new(config), name)
-        .map_err(|error| HandshakeError::Rejected(format!("cannot start TLS: {error}")))?;
+    let mut connection = ClientConnection::new(Arc::new(config), name).map_err(|error| {
+        HandshakeError::Rejected(format!(
+            "cannot start TLS: {error}. This happened in the local TLS library, before the \
+             handshake began. If it persists, please report it as a bug"
+        ))
+    })?;
     while connection.is_handshaking() {
         connection.complete_io(&mut stream).map_err(|error| handshake_error(&error, files))?;
     }
@@ -91,7 +95,8 @@ fn handshake_error(error: &io::Error, files: &ClientFiles) -> HandshakeError {
         // takes to be a request.
         return HandshakeError::NoReply(format!(
             "no reply to the TLS handshake. Either the replica is hung, or it does not use TLS \
-             although {CA_VARIABLE} or the configuration says that it does"
+             although {CA_VARIABLE} or the configuration says that it does. Check that it \
+             responds, and that it has client.tls_certificate set"
         ));
     }
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());

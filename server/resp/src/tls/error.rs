@@ -15,7 +15,11 @@ pub enum TlsError {
     NoCertificate { path: PathBuf },
     #[error("{path} contains no valid private key. It must be a PEM file without a passphrase")]
     NoKey { path: PathBuf },
-    #[error("{} contains an invalid CA certificate: {error}", .path.display())]
+    #[error(
+        "{} contains an invalid CA certificate: {error}. Replace it with the CA's X.509 \
+         certificate in PEM format",
+        .path.display()
+    )]
     InvalidCa { path: PathBuf, error: rustls::Error },
     #[error("a certificate in {file} has expired. Renew it")]
     Expired { file: PathBuf },

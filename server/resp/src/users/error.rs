@@ -37,7 +37,11 @@ pub enum UsersError {
     InvalidName,
     #[error("invalid ACL rule '{shown}…': {error}")]
     Rule { shown: String, error: RuleError },
-    #[error("cannot write the users file {}: {error}", .file.display())]
+    #[error(
+        "cannot write the users file {}: {error}. Check that its directory is writable and has \
+         free space, then run ACL SAVE again",
+        .file.display()
+    )]
     Write { file: PathBuf, error: io::Error },
 }
 

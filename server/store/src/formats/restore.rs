@@ -39,7 +39,8 @@ pub enum CheckpointError {
     /// The data is not an image, or has a different format version.
     #[error(
         "the checkpoint does not hold a key-value store in a format that this version can read. \
-         It was written by another Quorate version or another application"
+         It was written by another Quorate version or another application. Use the version \
+         or application that wrote it"
     )]
     WrongFormat,
     /// A truncated or inconsistent image.
@@ -49,7 +50,10 @@ pub enum CheckpointError {
     )]
     Corrupt(&'static str),
     /// An I/O error.
-    #[error("cannot read the key-value data in the checkpoint: {0}")]
+    #[error(
+        "cannot read the key-value data in the checkpoint: {0}. Check the disk, or the backup \
+         file if you are restoring one"
+    )]
     Unreadable(String),
 }
 

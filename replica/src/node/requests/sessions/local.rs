@@ -563,7 +563,7 @@ impl LocalSession {
     pub(crate) fn on_closed(&mut self, callers: &mut Callers) {
         tracing::warn!(
             "the cluster closed the session that this replica uses to deduplicate its requests; \
-             opening a new one"
+             opening a new one. No action is needed, but requests that were in flight may fail"
         );
         self.abandon(&Reason::SessionClosed, callers);
         let next = Self::new(next_id(self.id), self.owner, self.request_timeout);

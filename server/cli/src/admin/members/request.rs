@@ -25,12 +25,14 @@ pub fn parse(text: &str) -> Result<MemberChange> {
 }
 
 fn node(text: &str) -> Result<NodeId> {
-    text.parse().map(NodeId).map_err(|_| anyhow!("expected a number, got `{text}`"))
+    text.parse()
+        .map(NodeId)
+        .map_err(|_| anyhow!("expected a replica ID from 0 to 65535, got `{text}`"))
 }
 
 fn address(text: &str) -> Result<Address> {
     let [number, peer, client] = text.split('@').collect::<Vec<_>>()[..] else {
-        bail!("expected NODE@PEER@CLIENT, got `{text}`");
+        bail!("expected NODE@PEER@CLIENT, got `{text}`: use `quorate member` to change members");
     };
     let has_port = |at: &str| at.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
     if let Some(wrong) = [peer, client].iter().find(|at| !at.is_empty() && !has_port(at)) {

@@ -88,7 +88,7 @@ pub enum Error {
     #[error("the RDB file is corrupt (checksum mismatch). Save or copy it again")]
     Checksum,
     /// The store doesn't support this record, but we were able to skip it.
-    #[error("{0} is not supported")]
+    #[error("{0} is not supported. Leave it out of the data that you import")]
     Unsupported(String),
     /// The store doesn't support this record and we cannot tell where it ends, so nothing after it
     /// can be read.
@@ -98,10 +98,16 @@ pub enum Error {
     )]
     Unreadable(String),
     /// Decoding the value would exceed one command's work limit.
-    #[error("the value is too large to decode within command-time-limit")]
+    #[error(
+        "the value is too large to decode within command-time-limit. Raise that limit with CONFIG \
+         SET"
+    )]
     TooMuchWork,
     /// The data exceeds the memory limit.
-    #[error("the data set does not fit within the memory limit")]
+    #[error(
+        "the data set does not fit within the memory limit. Raise `memory_max` under [limits] in \
+         the configuration"
+    )]
     TooLarge,
     /// An I/O error.
     #[error(transparent)]
