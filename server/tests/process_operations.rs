@@ -242,12 +242,18 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
         }
     });
     assert!(rejected.contains("Too many open files"), "{rejected}");
+    // Give the periodic checks of the log and the secret time to run into the shortage.
+    std::thread::sleep(Duration::from_millis(2_500));
 
     limit(100);
     drop(idle);
     cluster.wait("a write", || writer.words("SET after yes").is_ok().then_some(()));
     cluster
         .wait("a healthy replica", || cluster.report(1).filter(|report| report.problem.is_none()));
+    let logged = cluster.replica(1).logged();
+    for false_alarm in ["removed or replaced", "would fail to restart"] {
+        assert!(!logged.contains(false_alarm), "{logged}");
+    }
 }
 
 /// Runs `quorate cluster` in `directory` until it exits.

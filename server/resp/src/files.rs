@@ -4,10 +4,18 @@
 //! rename it into place. After a crash, the path has either the old contents or the new ones, never
 //! a partial file. `ACL SAVE` and the server's backups are written this way.
 
+use rustix::io::Errno;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+/// Whether a file could not be opened because the process or the host is out of file descriptors or
+/// memory. A health check can't conclude anything about the file from such an error.
+#[must_use]
+pub fn is_shortage(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+}
 
 /// Returns the temporary path that is used while `path` is being written.
 pub fn unfinished(path: &Path) -> PathBuf {

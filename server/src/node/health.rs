@@ -15,6 +15,8 @@ use quorate_machine::Keyspace;
 use quorate_resp::Statistics;
 use quorate_resp::pubsub::Broker;
 use quorate_resp::users::Users;
+use std::io;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,6 +58,7 @@ pub struct Health {
     pub(crate) checked: Checked,
     /// The data directory's device and inode at startup.
     directory_id: Option<(u64, u64)>,
+    was_log_gone: AtomicBool,
     /// Whether this replica's log was deleted, and the healthy voters are not a majority. A write
     /// could then commit without being durable, because writes to a deleted file still succeed.
     pub(super) lacks_durable_majority: AtomicBool,
@@ -73,12 +76,13 @@ impl Health {
     /// Creates the health monitor for the server that embeds `replica`.
     #[must_use]
     pub fn new(replica: Handle, keyspace: Arc<Keyspace>, checked: Checked) -> Arc<Self> {
-        let directory_id = checked.directory.as_deref().and_then(log_directory_id);
+        let directory_id = checked.directory.as_deref().and_then(|it| log_directory_id(it).ok()?);
         Arc::new(Self {
             replica,
             keyspace,
             checked,
             directory_id,
+            was_log_gone: AtomicBool::new(false),
             lacks_durable_majority: AtomicBool::new(false),
             checks: Mutex::default(),
             newest_status: Mutex::new((0, Instant::now())),
@@ -163,11 +167,23 @@ impl Health {
         Some(peers.find(|peer| !peer.outdated && !same.contains(&(peer.app_tag & !FLAGS)))?.node)
     }
 
+    /// Whether the log was removed or replaced since startup. If the directory can't be read, for
+    /// example because we are out of file descriptors, the previous answer stands.
+    fn is_log_gone(&self, directory: &Path) -> bool {
+        let is_gone = match log_directory_id(directory) {
+            Ok(found) => found != self.directory_id,
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => true,
+            Err(_) => return self.was_log_gone.load(Ordering::Relaxed),
+        };
+        self.was_log_gone.store(is_gone, Ordering::Relaxed);
+        is_gone
+    }
+
     fn own_problems(&self, status: &Status) -> Vec<ServerProblem> {
         let mut problems = Vec::new();
         if let Some(directory) = &self.checked.directory
             && status.medium != MediumKind::Memory
-            && log_directory_id(directory) != self.directory_id
+            && self.is_log_gone(directory)
         {
             problems
                 .push(ServerProblem::DirectoryGone { directory: directory.display().to_string() });
@@ -263,9 +279,11 @@ fn has_sound_majority(status: &Status) -> bool {
 }
 
 /// The directory's device and inode, if it contains a log's superblock and at least one segment.
-fn log_directory_id(directory: &Path) -> Option<(u64, u64)> {
-    let mut names = std::fs::read_dir(directory).ok()?.flatten().map(|file| file.file_name());
-    let has_segment = names.any(|name| name.as_encoded_bytes().starts_with(b"segment-"));
-    let found = std::fs::metadata(directory).ok()?;
-    (has_segment && directory.join("superblock").exists()).then(|| (found.dev(), found.ino()))
+fn log_directory_id(directory: &Path) -> io::Result<Option<(u64, u64)>> {
+    let files = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
+    let has_segment =
+        files.iter().any(|file| file.file_name().as_encoded_bytes().starts_with(b"segment-"));
+    let has_log = has_segment && directory.join("superblock").try_exists()?;
+    let found = std::fs::metadata(directory)?;
+    Ok(has_log.then(|| (found.dev(), found.ino())))
 }

@@ -7,6 +7,7 @@
 
 use super::validity::{self, Validity};
 use super::{Pem, TlsError, handshake, mismatch, provider};
+use crate::files::is_shortage;
 use quorate::tls::{Tls, TlsConfig};
 use std::io;
 use std::path::PathBuf;
@@ -277,7 +278,10 @@ impl Reloader {
             sleep(RELOAD_INTERVAL).await;
             // Reading a file may block.
             let checked = spawn_blocking(move || {
-                let file_error = self.reload().err().map(|error| error.to_string());
+                let file_error = match self.reload() {
+                    Err(TlsError::Read { error, .. }) if is_shortage(&error) => return self,
+                    reloaded => reloaded.err().map(|error| error.to_string()),
+                };
                 self.state.send_modify(|state| state.file_error = file_error);
                 self
             });
