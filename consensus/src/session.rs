@@ -20,7 +20,7 @@
 //!
 //! The cost is that a restarted replica closes its old session, so the outcome of commands that
 //! were in flight is unknown. Clients in other processes have their own sessions
-//! (`quorate/src/remote`). `docs/reference/limits.md` lists the table's size limits.
+//! (`quorate/src/remote`).
 //!
 //! # Why a session ID is used only once
 //!

@@ -26,7 +26,7 @@ pub enum Fault {
 pub enum OpenError {
     /// Another process is using the directory.
     #[error(
-        "{} is in use by {}: stop that replica, or use another data directory",
+        "{} is in use by {}: if this is the right directory, stop that process first",
         directory.display(),
         holder.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
     )]
@@ -63,7 +63,7 @@ pub enum OpenError {
         found: String,
     },
     /// A new log was requested, but the directory already contains one.
-    #[error("{} already contains a log; choose another directory", directory.display())]
+    #[error("{} already contains a log; move it aside, or use another path", directory.display())]
     Exists {
         /// The directory.
         directory: PathBuf,

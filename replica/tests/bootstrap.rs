@@ -125,7 +125,7 @@ fn empty_replicas_create_no_cluster_and_their_errors_state_that() {
     trio.turns(MANY_TURNS);
     assert_eq!(clusters(&trio), [None; 3]);
     assert_eq!(write.wait(), Err(Failure::Rejected(Reason::NoCluster)));
-    assert!(trio.node(0).status().unhealthy_reason().contains("Initialize a cluster"));
+    assert!(trio.node(0).status().unhealthy_reason().contains("waiting to be initialized"));
 }
 
 // Rule N2.

@@ -263,10 +263,12 @@ impl Destination {
             Self::File(path) => path,
         };
         let file = files::create(&path).map_err(|error| {
-            anyhow::anyhow!(
-                "cannot write {}: {error}. Check that its directory exists and is writable",
-                path.display()
-            )
+            let advice = match error.kind() {
+                // This error has its own advice.
+                io::ErrorKind::ResourceBusy => "",
+                _ => ". Check that its directory exists and is writable",
+            };
+            anyhow::anyhow!("cannot write {}: {error}{advice}", path.display())
         })?;
         let filled = fill(&mut Output::new(&file, true)).and_then(|filled| {
             files::finish(&path, &file)?;
@@ -376,11 +378,18 @@ fn fetch_from_any<'a>(
 /// Writes a backup to `output`, and verifies it.
 fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<Summary> {
     let reply = admin::backup(address).map_err(|error| {
-        let what = if error.is_rejection() { "cannot back up from" } else { "cannot reach" };
+        let what = match error {
+            admin::AdminError::Io(_) | admin::AdminError::NoReply(_) => "cannot reach",
+            _ => "cannot back up from",
+        };
         anyhow::Error::new(error).context(format!("{what} {address}"))
     })?;
     let input = Blocks { reply, left: 0, progress: Progress::new("received") };
-    let copied = if as_rdb { convert(input, output) } else { copy(input, output) };
+    let copied = if as_rdb { convert(input, &mut *output) } else { copy(input, &mut *output) };
+    // A local write error is not the replica's fault.
+    if output.has_failed {
+        return copied;
+    }
     copied.with_context(|| format!("the transfer from {address} failed"))
 }
 

@@ -80,6 +80,7 @@ fn long_backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
     assert!(printed.contains("start all replicas"), "{printed}");
     let printed = ran(&["restore", &text(&file), "--config", &config], 2);
     assert!(printed.contains("already contains a log"), "{printed}");
+    assert!(printed.contains("`directory` under [replica]"), "{printed}");
     cluster.start_all();
     cluster.init();
     assert!(Client::new(&cluster.address(2)).insist("SET first write").is_ok());
@@ -144,6 +145,7 @@ fn backup_skips_a_stopped_replica_and_records_only_a_stored_backup() {
     // The replica sends all of this backup, but it is not stored.
     let printed = ran(&["backup", &cluster.address(follower), "/dev/full"], 2);
     assert!(printed.contains("No space left") && !has_succeeded(), "{printed}");
+    assert!(!printed.contains("the transfer from"), "{printed}");
     let printed = ran(&["backup", &cluster.address(follower)], 2);
     assert!(printed.contains("looks like an address"), "{printed}");
 

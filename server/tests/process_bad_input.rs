@@ -120,6 +120,7 @@ fn unusable_data_directory_is_reported() {
     fs::write(single.data(), "no directory").expect("a file");
     let printed = single.start_error(&single.text());
     assert!(printed.contains(&*single.data().to_string_lossy()), "{printed}");
+    assert!(printed.contains("exists but is not a directory"), "{printed}");
     fs::remove_file(single.data()).expect("the file goes");
     // A directory with other files.
     fs::create_dir(single.data()).expect("a directory");

@@ -331,7 +331,7 @@ fn transfer_to_a_non_member_fails_immediately() {
     let mut command = std::process::Command::new(process::QUORATE);
     command.args(["transfer", "--to", "7"]).env("QUORATE_CONFIG", &cluster.replica(1).file);
     let output = command.output().unwrap();
-    assert!(text(&output).contains("replica 7 is not a voter"), "{output:?}");
+    assert!(text(&output).contains("error: replica 7 is not a member"), "{output:?}");
 }
 
 #[test]

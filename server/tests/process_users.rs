@@ -33,7 +33,7 @@ fn administration_needs_a_login() {
     let (_, text) = run(None, &["status"]);
     assert!(text.contains("set QUORATE_AUTH=USER:PASSWORD"), "{text}");
     let (_, text) = run(Some("ops:wrong"), &["status"]);
-    assert!(text.contains("refused the login"), "{text}");
+    assert!(text.contains("refused the login") && text.contains("no access"), "{text}");
     wait("the client's address in the log", PATIENCE, || {
         cluster.logs().contains("a minute) peer=127.").then_some(())
     });

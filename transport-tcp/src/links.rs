@@ -254,7 +254,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         if let Some((secret, opening)) = self.secret.as_ref().zip(pending.unproven) {
             let Some(sent) = pending.greeting.sent else { return Ok(()) };
             let Some(key) = secret.proved_key(&hello.proof, End::Dialer, &opening, &sent) else {
-                let reason = "it has a different secret: give all replicas the same one";
+                let reason =
+                    "the two replicas have different secrets. Give all replicas the same one";
                 let _ = pending.greeting.send(&Hello { rejection: Some(0), ..sent }, reason);
                 let from = opening.from;
                 return Err(LinkError::NoProof { from });

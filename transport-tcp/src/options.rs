@@ -50,7 +50,7 @@ pub enum BindError {
         address: SocketAddr,
     },
     /// Listening failed for another reason.
-    #[error("cannot listen on {address}: {source}. Check that it is an address of this machine")]
+    #[error("cannot listen on {address}: {source}{}", listen_advice(address.port(), source))]
     Listen {
         /// The listen address.
         address: SocketAddr,
@@ -63,6 +63,17 @@ pub enum BindError {
     /// The options are invalid.
     #[error("invalid options: {0}")]
     Options(String),
+}
+
+/// What to do about a [`BindError::Listen`], if the cause is known.
+fn listen_advice(port: u16, error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrNotAvailable => ". Use an IP address that belongs to this host",
+        io::ErrorKind::PermissionDenied if (1..1024).contains(&port) => {
+            ". Ports below 1024 need root or CAP_NET_BIND_SERVICE, so choose a higher port"
+        }
+        _ => "",
+    }
 }
 
 /// Counters since the transport was created.

@@ -171,8 +171,8 @@ pub enum Reason {
     /// The request was executed, but its reply is not available. Either the reply is too large for
     /// a remote client, or the session table had no space to keep it for a retry.
     #[error(
-        "the request was executed, but its reply was too large to keep or send; do not retry it \
-         unless it is safe to execute twice"
+        "the reply was too large to keep or send. For a query, ask for less data; retry a command \
+         only if it is safe to execute twice"
     )]
     ReplyDropped,
     /// [`crate::StateMachine::checkpoint`] returned `None`.

@@ -425,8 +425,7 @@ impl Node {
                 Err(error) => {
                     tracing::warn!(
                         %peer, %error,
-                        "received an invalid control message; resetting the connection. If this \
-                         keeps happening, check that both replicas run compatible releases"
+                        "received an invalid control message; resetting the connection"
                     );
                     links
                         .transport

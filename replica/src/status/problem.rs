@@ -139,10 +139,9 @@ pub enum Problem {
     CheckpointFailed { cause: String },
 
     #[error(
-        "this replica has not joined a cluster yet{}. If it has lost its data, start the other \
-         members and do not initialize a cluster, because it rejoins once they connect to it. If \
-         it is a new member, add it to the cluster. Initialize a cluster only if you are setting \
-         up a new one",
+        "this replica has not joined a cluster yet{}. If it is a member that has lost its data, do \
+         not initialize a cluster: start the other members, and it will rejoin. Otherwise it is \
+         waiting to be initialized or added",
         no_contact(.missing)
     )]
     NoCluster { missing: Vec<NodeId> },

@@ -405,7 +405,7 @@ pub struct TopArgs {
 #[derive(Debug, Args)]
 pub struct TransferArgs {
     /// ID of the new leader [default: the most suitable follower].
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     pub to: Option<u16>,
     /// Give up after N seconds. It is safe to run the command again.
     #[arg(long, value_name = "N", default_value_t = 30)]
@@ -487,7 +487,7 @@ pub enum MemberCommand {
     /// Add a replica as a learner (non-voting) and wait until it has caught up.
     Add {
         /// Replica ID.
-        #[arg(value_name = "ID")]
+        #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
         /// Peer address, HOST:PORT.
         peer: String,
@@ -500,7 +500,7 @@ pub enum MemberCommand {
     /// Promote a learner to a voter.
     Promote {
         /// Replica ID.
-        #[arg(value_name = "ID")]
+        #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
         /// The cluster.
         #[command(flatten)]
@@ -509,7 +509,8 @@ pub enum MemberCommand {
     /// Remove members one at a time, and wait until it is safe to stop them.
     Remove {
         /// Replica IDs.
-        #[arg(required = true, value_name = "ID")]
+        #[arg(required = true, value_name = "ID",
+              value_parser = clap::value_parser!(u16).range(1..))]
         nodes: Vec<u16>,
         /// The cluster.
         #[command(flatten)]
@@ -521,8 +522,10 @@ pub enum MemberCommand {
     /// stop the old one. To re-add a replica that lost its disk, pass the same ID twice.
     Replace {
         /// ID of the replica to remove.
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
         old: u16,
         /// ID of the replica to add.
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
         new: u16,
         /// Peer address of the new replica, HOST:PORT. Not needed if it is already a member.
         peer: Option<String>,
@@ -550,7 +553,7 @@ pub enum MemberCommand {
     /// Change the addresses of a member.
     Move {
         /// Replica ID.
-        #[arg(value_name = "ID")]
+        #[arg(value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
         node: u16,
         /// New peer address, HOST:PORT.
         peer: String,

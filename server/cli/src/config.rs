@@ -62,6 +62,7 @@ pub struct Config {
 #[serde(deny_unknown_fields)]
 pub struct ReplicaConfig {
     /// Replica ID, 1..=65535. It must match one of the members.
+    #[serde(deserialize_with = "replica_id")]
     pub node: u16,
     /// Directory of the log and the checkpoints. [`Config::read`] fills in the default.
     #[serde(default)]
@@ -158,6 +159,7 @@ impl Followers {
 #[serde(deny_unknown_fields)]
 pub struct MemberConfig {
     /// Replica ID.
+    #[serde(deserialize_with = "replica_id")]
     pub node: u16,
     /// Address for the other replicas, `HOST:PORT`.
     pub peer: String,
@@ -446,6 +448,17 @@ impl UnstableConfig {
     }
 }
 
+/// Deserializes a replica ID. 0 is reserved for "no replica".
+fn replica_id<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u16, D::Error> {
+    let value = toml::Value::deserialize(from)?;
+    let id = value.as_integer().and_then(|id| u16::try_from(id).ok());
+    id.filter(|id| *id > 0).ok_or_else(|| {
+        serde::de::Error::custom(format!(
+            "{value} is not a valid replica ID: write an integer from 1 to 65535, without quotes"
+        ))
+    })
+}
+
 /// Replaces a default by the configured value, if there is one.
 fn replace<T>(default: &mut T, configured: Option<T>) {
     if let Some(value) = configured {
@@ -517,7 +530,9 @@ impl Config {
     /// Reports the first error with its line number, and suggests the closest match for an unknown
     /// key. All obsolete keys are reported together, with their replacements.
     pub fn parse(text: &str) -> Result<Self> {
-        let obsolete = obsolete::instructions(&text.parse()?);
+        let file = text.parse::<toml::Table>();
+        let file = file.map_err(|error| anyhow!(suggestion::explain_syntax(&error, text)))?;
+        let obsolete = obsolete::instructions(&file);
         ensure!(obsolete.is_empty(), "the file has obsolete keys:\n  {}", obsolete.join("\n  "));
         toml::from_str(text).map_err(|error| anyhow!(suggestion::explain(&error)))
     }

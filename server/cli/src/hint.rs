@@ -8,6 +8,7 @@ use quorate::errors::{NodeError, OpenError};
 use quorate::repair::RecoverError;
 use quorate::status::Problem;
 use std::error::Error;
+use std::io::ErrorKind;
 
 /// An error that an operator can fix with a command or a setting.
 pub trait Hint: Error {
@@ -34,15 +35,18 @@ pub fn find(error: &anyhow::Error) -> Option<String> {
 impl Hint for Problem {
     fn hint(&self) -> Option<String> {
         let hint = match self {
-            Self::LogCorrupt { .. } => "Run `quorate log verify DIR` to see what is corrupt",
+            Self::LogCorrupt { .. } => {
+                "If this persists, you can see what is corrupt by stopping this replica and \
+                 running `quorate log verify` on its data directory"
+            }
             Self::LogLostByReboot => "See `quorate recover --help`",
             Self::Diverged { can_rebuild: true, .. } => {
                 "Run `quorate rebuild HOST:PORT` with this replica's client address"
             }
             Self::StateMachineFailed { .. } => "To skip the slot, see `quorate log skip --help`",
             Self::NoCluster { .. } => {
-                "Use `quorate member add` for a new member, and `quorate init` only for a new \
-                 cluster"
+                "Run `quorate init` if this is a new cluster, or `quorate member add` if it is a \
+                 new member of an existing one"
             }
             Self::NotMember => "Run `quorate member add`",
             Self::VoteLost { node } | Self::RolledBack { node, .. } => {
@@ -100,13 +104,26 @@ fn rdma_hint(cause: &(dyn Error + 'static)) -> Option<String> {
 impl Hint for OpenError {
     fn hint(&self) -> Option<String> {
         let hint = match self {
-            Self::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
+            Self::Io { action: "create the directory", source, .. } => match source.kind() {
+                ErrorKind::PermissionDenied => {
+                    "Run this as the replica's user. If the directory is missing, create it as \
+                     root and make that user its owner, or set `directory` under [replica] to a \
+                     writable path"
+                }
+                ErrorKind::AlreadyExists | ErrorKind::NotADirectory => {
+                    "This path, or a part of it, exists but is not a directory. Check `directory` \
+                     under [replica]"
+                }
+                _ => return None,
+            },
+            Self::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
                 "The data directory and its files must belong to the user that runs the \
                  replica. If you restored it as root, fix the owner with `chown -R`"
             }
             Self::NotALog { directory, .. } if directory.join("log/superblock").exists() => {
                 return Some(format!("Did you mean {}?", directory.join("log").display()));
             }
+            Self::Exists { .. } => "With --config, the path is set by `directory` under [replica]",
             Self::SuperblockCorrupt { .. } => {
                 "After the replica has rejoined, run `quorate member replace ID ID` so \
                  that it can vote again. If the others cannot form a quorum, see \

@@ -9,9 +9,9 @@
 //! | `/ready/cluster` | like `/ready`, but it must also be safe to stop one replica |
 
 use crate::node::metrics::{self, Monitored};
-use crate::node::page;
 use crate::node::verdict::Scope;
-use anyhow::{Result, anyhow};
+use crate::node::{listen_error, page};
+use anyhow::Result;
 use quorate::sockets::PendingLogins;
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -54,12 +54,7 @@ struct Limits {
 pub async fn listen(address: &str) -> Result<TcpListener> {
     let listen =
         async { TcpListener::bind(&quorate::sockets::listen_addresses(address)?[..]).await };
-    listen.await.map_err(|error| {
-        anyhow!(
-            "cannot listen for metrics on {address}: {error}; set metrics.listen to a free \
-             HOST:PORT, or remove it"
-        )
-    })
+    listen.await.map_err(|error| listen_error("metrics", address, "metrics.listen", &error))
 }
 
 /// Answers requests until the runtime shuts down.

@@ -4,8 +4,8 @@ use crate::node::backend::ReplicaBackend;
 use crate::node::certificates::CertificateHealth;
 use crate::node::drift::Drift;
 use crate::node::health::{Checked, Health};
-use crate::node::http;
 use crate::node::metrics::Monitored;
+use crate::node::{http, listen_error};
 use anyhow::{Context, Result, anyhow, bail};
 use quorate::sockets::descriptors_for_clients;
 use quorate::{BytesMut, NodeId, Replica, Secret, random};
@@ -205,16 +205,8 @@ async fn start(
 
     // Open the ports first, because a replica that can't serve clients must not join its cluster.
     let address = config.client.listen.as_ref().unwrap_or(&own.client);
-    let listener = listen(address).map_err(|error| {
-        let advice = match error.kind() {
-            io::ErrorKind::AddrInUse => {
-                "is this replica already running? If not, choose another port, or stop the process \
-                 that is using it"
-            }
-            _ => "check this replica's client address",
-        };
-        anyhow!("cannot listen for clients on {address}: {error}; {advice}")
-    })?;
+    let listener = listen(address)
+        .map_err(|error| listen_error("clients", address, client_setting(config), &error))?;
     let started = http::Started::default();
     if let Some(address) = &config.metrics.listen {
         tokio::spawn(http::serve(http::listen(address).await?, Arc::clone(&started)));
@@ -295,6 +287,11 @@ async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
     Ok(())
 }
 
+/// The setting that determines where this replica listens for clients.
+fn client_setting(config: &Config) -> &'static str {
+    if config.client.listen.is_some() { "client.listen" } else { "member.client" }
+}
+
 /// Listens on the first usable IP address of `address`.
 fn listen(address: &str) -> io::Result<TcpListener> {
     let mut failure = io::Error::other(
@@ -318,17 +315,16 @@ fn listen_as_sentinel(config: &Config) -> Result<Option<(TcpListener, u16)>> {
     let Some((offset, own)) = config.client.sentinel_port_offset.zip(own) else { return Ok(None) };
     let client = config.client.listen.as_ref().unwrap_or(&own.client);
     let address = resp::sentinel_address(client, offset).filter(|_| offset > 0);
-    let listener = address
-        .context(
-            "the offset must be greater than 0, and the client port plus the offset must not \
-             exceed 65535",
+    let address = address.with_context(|| {
+        format!(
+            "cannot open the Sentinel port, {offset} ports above {client}: \
+             client.sentinel_port_offset must be greater than 0, and the client port plus the \
+             offset must not exceed 65535"
         )
-        .and_then(|it| Ok(listen(&it)?));
-    let listener = listener.map_err(|error| {
-        anyhow!(
-            "cannot open the Sentinel port, {offset} ports above {client}: {error}; change \
-             client.sentinel_port_offset"
-        )
+    })?;
+    let listener = listen(&address).map_err(|error| {
+        let setting = format!("{} plus client.sentinel_port_offset", client_setting(config));
+        listen_error("Sentinel clients", &address, &setting, &error)
     })?;
     Ok(Some((listener, offset)))
 }
@@ -400,8 +396,14 @@ async fn watch_credentials(config: Config, in_use: Option<Secret>, health: Arc<H
     while has_files && !health.replica.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
         let config = Arc::clone(&config);
-        let checked = tokio::task::spawn_blocking(move || check_credentials(&config));
+        let checked = tokio::task::spawn_blocking(move || {
+            let checked = check_credentials(&config);
+            let is_inconclusive = checked.is_err()
+                && std::fs::File::open("/").is_err_and(|error| resp::files::is_shortage(&error));
+            (!is_inconclusive).then_some(checked)
+        });
         let Ok(checked) = checked.await else { return };
+        let Some(checked) = checked else { continue };
         let has_peers = || !health.replica.status().peers.is_empty();
         let error = match (checked, &in_use) {
             // Use a generic message, because the real error may quote the users file, and problems
@@ -499,11 +501,18 @@ fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>>
 /// them.
 fn read_secret(file: &Path) -> Result<Secret> {
     let text = std::fs::read(file).map_err(|error| {
-        anyhow!(
-            "cannot read the cluster secret from {}: {error}. Copy it from another replica, or for \
-             a new cluster, create it with `openssl rand -hex 32`",
-            file.display()
-        )
+        let advice = match error.kind() {
+            io::ErrorKind::NotFound => {
+                "Copy it from another replica, or for a new cluster, create it with \
+                 `openssl rand -hex 32`"
+            }
+            io::ErrorKind::PermissionDenied => {
+                "Fix the owner or mode of the file and its directory, so that the user that runs \
+                 the replica can read it"
+            }
+            _ => "Check replica.secret_file",
+        };
+        anyhow!("cannot read the cluster secret from {}: {error}. {advice}", file.display())
     })?;
     let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
     let lines: Vec<&[u8]> = lines.filter(|line| !line.is_empty()).collect();
@@ -626,6 +635,16 @@ mod tests {
         let defaults = [1, 2, 3, 4, 64].map(|cpus| choose(0, cpus));
         assert_eq!(defaults, [(1, true), (1, true), (2, true), (3, false), (4, false)]);
         assert_eq!([choose(1, 64), choose(2, 2)], [(1, true), (2, false)]);
+    }
+
+    #[test]
+    fn the_advice_for_a_port_depends_on_the_error() {
+        let text = |address: &str, kind: io::ErrorKind| {
+            listen_error("clients", address, "client.listen", &kind.into()).to_string()
+        };
+        assert!(text("a:80", io::ErrorKind::PermissionDenied).contains("below 1024"));
+        assert!(!text("a:6379", io::ErrorKind::PermissionDenied).contains("below 1024"));
+        assert!(text("a:80", io::ErrorKind::AddrNotAvailable).contains("belongs to this host"));
     }
 
     #[test]

@@ -272,13 +272,19 @@ pub(super) fn summary(report: &Report) -> String {
             )
         },
     );
-    let slots = report
-        .slots
-        .map_or_else(|| "no entries".to_string(), |(first, last)| slot_range(first, last));
+    let entries = match report.slots {
+        None => "no entries".to_string(),
+        Some((first, last)) => format!(
+            "{} of {} payload bytes, {}",
+            quantity(report.entries, "entry", "entries"),
+            report.payload_bytes,
+            slot_range(first, last)
+        ),
+    };
     let mut text = format!(
         "replica {}, incarnation {}, {cluster}\n\
          durability {}, {} of {} bytes, opened {}\n\
-         {}, {} of {} payload bytes, {slots}\n\
+         {}, {entries}\n\
          promised ballot {}, committed at least up to slot {}\n",
         identity.node,
         identity.incarnation,
@@ -287,14 +293,14 @@ pub(super) fn summary(report: &Report) -> String {
         report.segment_bytes,
         quantity(report.openings, "time", "times"),
         quantity(report.records, "record", "records"),
-        quantity(report.entries, "entry", "entries"),
-        report.payload_bytes,
         report.promised,
         report.commit_slot,
     );
 
     text += &match report.end {
-        End::Clean => "the log ends cleanly\n".to_string(),
+        End::Clean if report.is_whole() => "the log ends cleanly\n".to_string(),
+        // The missing part may be the end of the log.
+        End::Clean => String::new(),
         End::TornTail { bytes } => format!(
             "the log ends with a torn write: {bytes} bytes that were never acknowledged will be \
              truncated at the next start\n"

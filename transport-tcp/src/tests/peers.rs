@@ -114,7 +114,7 @@ fn peers_connect_only_if_both_prove_the_same_secret() {
     }
     assert_ne!(connect(Some("old new"), Some("another")), "up");
     let error = connect(Some("secret"), Some("another"));
-    assert!(error.contains("replica 1: it has a different secret"), "{error}");
+    assert!(error.contains("replica 1: the two replicas have different secrets"), "{error}");
     let error = connect(Some("secret"), None);
     assert!(error.contains("replica 1 requires a secret"), "{error}");
     let error = connect(None, Some("secret"));

@@ -87,8 +87,8 @@ impl PeerReads {
                     peer = %to, slot = %first, %error,
                     "cannot read the log for a lagging peer; check the disk"
                 );
-                if matches!(error, LogError::Unreadable { .. }) {
-                    self.unreadable = Some((first, error.to_string()));
+                if let LogError::Unreadable { what } = error {
+                    self.unreadable = Some((first, what.to_string()));
                 }
             }
         }

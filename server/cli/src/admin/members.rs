@@ -232,7 +232,7 @@ impl Client {
             match leader {
                 Some(leader) => return Ok(leader),
                 None => self.wait(|| {
-                    admin::rejection(&polls)
+                    admin::access_problem(&polls)
                         .unwrap_or_else(|| "no leader is responding; check `quorate status`".into())
                 })?,
             }
@@ -433,16 +433,10 @@ fn list(addresses: &[String]) -> Result<ExitCode> {
     let polls = admin::poll_members(addresses);
     let newest = admin::newest(&polls).and_then(|it| Some((it, it.configuration.as_ref()?)));
     let Some((status, members)) = newest else {
-        if let Some(rejection) = admin::rejection(&polls) {
-            bail!("{rejection}");
+        if let Some(problem) = admin::access_problem(&polls) {
+            bail!("{problem}");
         }
-        if polls.iter().any(|poll| poll.status.is_ok()) {
-            bail!("no running replica belongs to a cluster; `quorate status` shows why");
-        }
-        bail!(
-            "no replica responds at {}: start the replicas, or check the addresses",
-            addresses.join(", ")
-        );
+        bail!("no running replica belongs to a cluster; `quorate status` shows why");
     };
 
     let leader = admin::leader(&polls);

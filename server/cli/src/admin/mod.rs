@@ -82,7 +82,8 @@ pub enum AdminError {
     /// The replica does not accept the login.
     #[error(
         "the replica refused the login: check the user and password in {LOGIN_VARIABLE} or, if \
-         that is not set, in client.admin_login_file. The format is USER:PASSWORD"
+         that is not set, in client.admin_login_file. The format is USER:PASSWORD. If the cluster \
+         has no users, unset {LOGIN_VARIABLE}"
     )]
     WrongLogin,
     /// The user is not allowed to run the command. Holds the replica's error message.
@@ -120,6 +121,9 @@ pub enum AdminError {
     /// The replica declined the request, for this reason.
     #[error("{0}")]
     Declined(String),
+    /// The server speaks RESP but has no `QUORATE` command, like Redis or a Sentinel port.
+    #[error("this is not a Quorate replica's client port (it has no QUORATE command)")]
+    NotAReplica,
     /// The reply makes no sense, probably because the peer is not a compatible replica.
     #[error("unexpected reply: {0}")]
     Reply(String),
@@ -129,7 +133,10 @@ impl AdminError {
     /// Whether a replica is running, but does not accept this client.
     #[must_use]
     pub fn is_rejection(&self) -> bool {
-        !matches!(self, Self::Io(_) | Self::NoReply(_) | Self::Declined(_) | Self::Reply(_))
+        !matches!(
+            self,
+            Self::Io(_) | Self::NoReply(_) | Self::Declined(_) | Self::NotAReplica | Self::Reply(_)
+        )
     }
 }
 
@@ -252,6 +259,9 @@ fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
     }
     if line.starts_with(TLS_REQUIRED) {
         return Err(AdminError::NoTls);
+    }
+    if line.starts_with("-ERR unknown command") && line.to_ascii_uppercase().contains("QUORATE") {
+        return Err(AdminError::NotAReplica);
     }
     Ok(escape(line.trim_end()))
 }
@@ -459,6 +469,47 @@ pub fn rejection(polls: &[Poll]) -> Option<String> {
     rejections.next().map(|(address, error)| format!("{address}: {error}"))
 }
 
+/// Why the polls say nothing reliable about the cluster: a replica rejects this client, or none
+/// answered.
+fn access_problem(polls: &[Poll]) -> Option<String> {
+    let rejection = rejection(polls);
+    if rejection.is_some() || polls.iter().any(|poll| poll.status.is_ok()) {
+        return rejection;
+    }
+    // The I/O errors that this module creates already say what to check.
+    let has_advice = |poll: &Poll| match &poll.status {
+        Err(AdminError::Io(error)) => error.kind() == io::ErrorKind::Other,
+        other => matches!(other, Err(AdminError::NotAReplica)),
+    };
+    let advice = if polls.iter().all(has_advice) {
+        ""
+    } else {
+        ". Is the replica running, and did you give its client address (not its peer address)?"
+    };
+    Some(format!("no replica answered at {}{advice}", failures(polls.iter()).join("; ")))
+}
+
+/// Why `polls` has no leader, and what to do.
+fn missing_leader(polls: &[Poll]) -> String {
+    access_problem(polls).unwrap_or_else(|| {
+        "none of the reachable replicas is the leader: run `quorate status` to see why".into()
+    })
+}
+
+/// Lists each distinct error once, prefixed with the addresses where it occurred.
+fn failures<'a>(polls: impl Iterator<Item = &'a Poll>) -> Vec<String> {
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+    for poll in polls {
+        let Err(error) = &poll.status else { continue };
+        let text = error.to_string();
+        match groups.iter_mut().find(|(known, _)| *known == text) {
+            Some((_, addresses)) => addresses.push(poll.address.as_str()),
+            None => groups.push((text, vec![poll.address.as_str()])),
+        }
+    }
+    groups.iter().map(|(text, addresses)| format!("{}: {text}", addresses.join(", "))).collect()
+}
+
 /// Fetches the status of all members of the cluster. `addresses` only needs to cover some replicas,
 /// because they report the addresses of the rest.
 #[must_use]
@@ -530,6 +581,16 @@ mod tests {
     #[test]
     fn the_end_of_a_connection_is_no_reply_of_an_incompatible_replica() {
         assert!(matches!(read_line(&mut io::empty()), Err(AdminError::Io(_))));
+    }
+
+    #[test]
+    fn a_redis_server_is_not_mistaken_for_a_replica_without_a_leader() {
+        let poll = |address: &str| Poll {
+            address: address.into(),
+            status: Err(read_line(&mut &b"-ERR unknown command 'QUORATE'\r\n"[..]).unwrap_err()),
+        };
+        let text = missing_leader(&[poll("a:1"), poll("b:1")]);
+        assert!(text.starts_with("no replica answered at a:1, b:1: this is not a"), "{text}");
     }
 
     #[test]

@@ -19,11 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub fn run(cluster: &ClusterAddressArgs) -> Result<ExitCode> {
     let addresses = cluster.addresses()?;
     let mut polls = admin::poll_members(&addresses);
-    admin::leader(&polls).with_context(|| {
-        let reason =
-            "none of the reachable replicas is the leader: run `quorate status` to see why";
-        admin::rejection(&polls).unwrap_or_else(|| reason.into())
-    })?;
+    admin::leader(&polls).with_context(|| admin::missing_leader(&polls))?;
     let Some(ahead_ms) = lead_ms(&polls) else {
         println!("replicated time is not ahead of the clocks: nothing to reset");
         return Ok(ExitCode::SUCCESS);

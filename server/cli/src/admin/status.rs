@@ -171,6 +171,12 @@ pub fn text(polls: &[Poll]) -> String {
             Err(error) if !is_member(poll, newest) => {
                 writeln!(out, "{:<width$}    - not the address of a member: {error}", poll.address)
             }
+            Err(error) if error.is_rejection() => {
+                writeln!(out, "{:<width$}    - no access (see below)", poll.address)
+            }
+            Err(error @ AdminError::NotAReplica) => {
+                writeln!(out, "{:<width$}    - {error}", poll.address)
+            }
             Err(error) => writeln!(out, "{:<width$}    - unreachable: {error}", poll.address),
         };
     }
@@ -355,15 +361,29 @@ fn explanations(polls: &[Poll]) -> Vec<String> {
     // Don't claim that there is no leader if the followers have one that we can't reach, or if a
     // replica that rejects our login might be the leader.
     if !is_led(polls) && admin::rejection(polls).is_none() {
-        problems.push(no_leader(polls, newest));
-        problems.extend(newest.and_then(|newest| recovery_source(polls, newest)));
+        let recovery = newest.and_then(|newest| recovery_source(polls, newest));
+        problems.push(no_leader(polls, newest, recovery.is_some()));
+        problems.extend(recovery);
     }
     // These are often the cause of the problems that the replicas report, so they come first.
     problems.extend(link_errors(polls));
     problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
     let voters = polls.iter().filter(|poll| is_member(poll, newest) && !is_learner(poll, newest));
-    problems.extend(voters.filter_map(|poll| member_problem(poll, polls)));
+    // A wrong login or a missing `quorate init` affects every replica, so we report it only once.
+    let (rejecting, voters): (Vec<&Poll>, Vec<&Poll>) =
+        voters.partition(|poll| poll.status.as_ref().is_err_and(AdminError::is_rejection));
+    let (waiting, voters): (Vec<&Poll>, Vec<&Poll>) =
+        voters.into_iter().partition(|poll| poll.reachable().is_some_and(has_no_cluster));
+    problems.extend(admin::failures(rejecting.into_iter()));
+    problems.extend(attributed(waiting.into_iter(), |poll| {
+        poll.reachable().map(explain).into_iter().collect()
+    }));
+    problems.extend(voters.into_iter().filter_map(|poll| member_problem(poll, polls)));
     problems
+}
+
+fn has_no_cluster(status: &Status) -> bool {
+    matches!(status.problem, Some(Problem::NoCluster { .. }))
 }
 
 fn is_led(polls: &[Poll]) -> bool {
@@ -392,7 +412,9 @@ fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
             poll.address
         ),
         Ok(status) => reason(poll, status),
-        Err(error) if error.is_rejection() => format!("{}: {error}", poll.address),
+        Err(error) if error.is_rejection() || matches!(error, AdminError::NotAReplica) => {
+            format!("{}: {error}", poll.address)
+        }
         Err(error) => {
             let commits = polls.iter().filter_map(Poll::verdict).any(|verdict| verdict.ready);
             let others = if commits { "The other replicas continue without it. " } else { "" };
@@ -427,7 +449,7 @@ pub(super) fn link_errors(polls: &[Poll]) -> Vec<String> {
                 [status, other].iter().any(|it| it.problem == Some(Problem::NoLeader))
             });
             // Without a cluster we cannot discover the other replicas, so they may not be polled.
-            let lacks_cluster = matches!(status.problem, Some(Problem::NoCluster { .. }));
+            let lacks_cluster = has_no_cluster(status);
             if (lacks_leader || lacks_cluster) && !link.control_up && !link.last_error.is_empty() {
                 errors.push(format!(
                     "replica {} has no connection to replica {node}: {}",
@@ -557,7 +579,10 @@ fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
     replicas().filter_map(problem).collect()
 }
 
-fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
+/// `has_source` says whether [`recovery_source`] follows this message with its own advice.
+fn no_leader(polls: &[Poll], newest: Option<&Status>, has_source: bool) -> String {
+    let last_resort =
+        if has_source { "" } else { ". As a last resort, see `quorate recover --help`" };
     let members = newest.and_then(|status| status.configuration.as_ref());
     let total = members.map_or(polls.len(), |members| members.voters.len());
     let majority = members.map_or(total / 2 + 1, |members| members.quorum());
@@ -580,8 +605,8 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and a quorum \
              is {majority}. Start all replicas with their existing data directories. Do \
-             not empty any directory, because it may hold the only copy of acknowledged writes. \
-             If that does not help, see `quorate recover --help`"
+             not empty any directory, because it may hold the only copy of acknowledged \
+             writes{last_resort}"
         )
     } else if up >= majority && voting < majority {
         format!(
@@ -596,8 +621,7 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
         format!(
             "NO LEADER: {voting} of {total} replicas answered and can vote, but a quorum is \
              {majority}. Bring the other replicas back with their existing data directories, and \
-             no acknowledged write will be lost. If their data is gone for good, see \
-             `quorate recover --help`"
+             no acknowledged write will be lost{last_resort}"
         )
     } else if has_cause {
         "NO LEADER: reads and writes fail. The replicas' messages below say why".to_string()
@@ -621,7 +645,7 @@ fn recovery_source(polls: &[Poll], newest: &Status) -> Option<String> {
     let on_disk = voters.iter().filter(|(_, status)| status.durability != Durability::Volatile);
     let (poll, best) = on_disk.max_by_key(|(_, status)| (status.commit_slot, status.last_slot))?;
     Some(format!(
-        "first try to restart the other voters. If their disks are lost for good, recover from \
+        "as a last resort, if the other voters' data is lost for good, recover from \
          replica {} ({}), which is the most up-to-date reachable voter (commit slot {}): run \
          `quorate recover` there, and add --merge DIR for any other data directory that survived",
         best.node, poll.address, best.commit_slot

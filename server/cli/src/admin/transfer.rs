@@ -1,8 +1,9 @@
 //! `quorate transfer`: transfers leadership to another replica.
 
-use crate::admin;
+use crate::admin::{self, Poll};
 use crate::arguments::TransferArgs;
 use anyhow::{Context, Result, bail};
+use quorate::NodeId;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -17,11 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// When there is no leader, or it rejects the transfer.
 pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     let addresses = args.cluster.addresses()?;
-    let (address, old) = leader(&addresses).with_context(|| {
-        let reason =
-            "none of the reachable replicas is the leader: run `quorate status` to see why";
-        admin::rejection(&admin::poll(&addresses)).unwrap_or_else(|| reason.into())
-    })?;
+    let polls = admin::poll_members(&addresses);
+    let (address, old) = leader(&polls).with_context(|| admin::missing_leader(&polls))?;
     if args.to == Some(old) {
         println!("replica {old} is already the leader");
         return Ok(ExitCode::SUCCESS);
@@ -30,9 +28,10 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     if let Some((to, members)) = args.to.zip(members)
         && members.voters.iter().all(|voter| voter.node.0 != to)
     {
+        let kind = if members.names(NodeId(to)) { "voter" } else { "member" };
         eprintln!(
-            "replica {to} is not a voter, so it cannot become the leader: see `quorate member \
-             list`"
+            "error: replica {to} is not a {kind}, so it cannot become the leader: see `quorate \
+             member list`"
         );
         return Ok(ExitCode::from(1));
     }
@@ -47,7 +46,7 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     while !is_last {
         // Check the deadline first, because a slow poll reports the state from when it started.
         is_last = Instant::now() >= deadline;
-        match leader(&addresses) {
+        match leader(&admin::poll_members(&addresses)) {
             Some((_, new)) if is_done(new) => {
                 println!("leadership transferred from replica {old} to replica {new}");
                 return Ok(ExitCode::SUCCESS);
@@ -61,21 +60,31 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    let outcome = match leader(&addresses) {
+    let polls = admin::poll_members(&addresses);
+    let outcome = match leader(&polls) {
         Some((_, current)) if current == old => format!("replica {old} is still the leader"),
         Some((_, current)) => format!("replica {current} is now the leader"),
         None => "none of the reachable replicas is the leader".to_owned(),
     };
-    eprintln!(
-        "leadership transfer timed out, and {outcome}. The target may be unreachable, lagging, \
-         unable to vote or not eligible to lead: check `quorate status` and the leader's log output"
-    );
+    let advice = match args.to {
+        Some(to) if is_unreachable(&polls, NodeId(to)) => format!(
+            "Replica {to} is unreachable: start it if it is down, otherwise check the network"
+        ),
+        _ => "To see why, check `quorate status` and the leader's log output".to_owned(),
+    };
+    eprintln!("error: leadership transfer timed out, and {outcome}. {advice}");
     Ok(ExitCode::from(1))
 }
 
+/// Whether neither this command nor the leader can reach `node`.
+fn is_unreachable(polls: &[Poll], node: NodeId) -> bool {
+    let Some((_, leader)) = admin::leader(polls) else { return false };
+    polls.iter().filter_map(Poll::reachable).all(|status| status.node != node)
+        && leader.peers.iter().any(|peer| peer.node == node && !peer.link.control_up)
+}
+
 /// Client address and ID of the leader.
-fn leader(addresses: &[String]) -> Option<(String, u16)> {
-    let polls = admin::poll_members(addresses);
-    let (address, status) = admin::leader(&polls)?;
+fn leader(polls: &[Poll]) -> Option<(String, u16)> {
+    let (address, status) = admin::leader(polls)?;
     Some((address.to_owned(), status.node.0))
 }

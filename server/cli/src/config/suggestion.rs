@@ -1,4 +1,5 @@
-//! Suggestions for an unknown key. Serde exposes the known keys only in its error message.
+//! Suggestions for a syntax error or an unknown key. Serde exposes the known keys only in its error
+//! message.
 
 use super::Config;
 
@@ -19,6 +20,20 @@ pub(super) fn explain(error: &toml::de::Error) -> String {
     let suggestion = suggest(error).unwrap_or_default();
     let text = error.to_string().replace(error.message(), &without_rust_types(error.message()));
     format!("{text}{suggestion}").trim_end().to_owned()
+}
+
+/// The message of a syntax error in `text`, with advice for the common mistakes.
+pub(super) fn explain_syntax(error: &toml::de::Error, text: &str) -> String {
+    let found = error.span().and_then(|span| text.get(span));
+    let advice = if error.message().starts_with("duplicate key") && found == Some("member") {
+        "start each member's table with [[member]], in double brackets"
+    } else if error.message().starts_with("key with no value") {
+        "the file must be TOML, with `key = value` lines, so a redis.conf does not work. \
+         `quorate setup` generates a valid file"
+    } else {
+        ""
+    };
+    format!("{error}{advice}").trim_end().to_owned()
 }
 
 /// Rewords a Serde message in TOML's terms.
@@ -52,6 +67,15 @@ fn suggest(error: &toml::de::Error) -> Option<String> {
         let difference = "`memory_max` limits the size of the data set, like `maxmemory` in Redis. \
                           `memory_bytes` is the total memory that this replica may use";
         return Some(difference.into());
+    }
+
+    let equivalent = match unknown {
+        "maxmemory" => Some("use `memory_max` under [limits]"),
+        "requirepass" => Some("put passwords in a users file, and set `users` under [client]"),
+        _ => None,
+    };
+    if let Some(equivalent) = equivalent {
+        return Some(format!("`{unknown}` is a Redis setting: {equivalent}"));
     }
 
     let distance = |key: &&str| strsim::damerau_levenshtein(unknown, key);

@@ -53,6 +53,14 @@ fn errors_explain_types_and_similar_keys() {
     assert!(error("limits.maxmemory = 1").contains("limits the size of the data set"));
     assert!(error("client.sentinel_port_offset = '1'").contains("an integer from 0 to 65535"));
     assert!(error("limits = 1").contains("expected a table"));
+    assert!(error("maxmemory = 1").contains("`memory_max` under [limits]"));
+    assert!(error("client.requirepass = 'a'").contains("`users` under [client]"));
+    assert!(error("bind 127.0.0.1").contains("must be TOML"));
+    assert!(error("[member]").contains("in double brackets"));
+    for wrong in ["node = 0", "node = '1'", "node = 65536"] {
+        let message = Config::parse(&MINIMAL.replace("node = 1", wrong)).unwrap_err().to_string();
+        assert!(message.contains("from 1 to 65535"), "{message}");
+    }
 }
 
 #[test]

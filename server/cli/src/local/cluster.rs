@@ -10,6 +10,7 @@ use crate::local::manifest::{self, Manifest};
 use crate::local::processes::{ClusterProcesses, ReplicaProcess};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
+use quorate::NodeId;
 use quorate::options::MediumKind;
 use quorate::status::Status;
 use quorate_resp::tls::client::CA_VARIABLE;
@@ -249,7 +250,8 @@ impl Display {
     fn show_state(&mut self, polls: &[Poll]) {
         let replicas: Vec<&Status> = polls.iter().filter_map(Poll::reachable).collect();
         let up = format!("{}/{} up", replicas.len(), polls.len());
-        let state = match admin::leader(polls) {
+        // A leader takes a moment to notice that it has lost its majority.
+        let state = match admin::leader(polls).filter(|(_, leader)| has_majority(leader, polls)) {
             Some((_, leader)) => {
                 self.has_led = true;
                 format!("ready: {up}, replica {} leads", leader.node)
@@ -261,6 +263,18 @@ impl Display {
         let oldest = replicas.iter().map(|status| status.applied_slot.0).min().unwrap_or(0);
         self.line.show(&state, &format!(", applied {oldest}..{newest}"));
     }
+}
+
+/// Whether a majority of `leader`'s voters is up.
+fn has_majority(leader: &Status, polls: &[Poll]) -> bool {
+    let is_up = |node: NodeId| {
+        // We don't poll replicas that were added by hand, so we rely on the leader for those.
+        if usize::from(node.0) > polls.len() {
+            return leader.peers.iter().any(|peer| peer.node == node && peer.link.control_up);
+        }
+        polls.iter().filter_map(Poll::reachable).any(|status| status.node == node)
+    };
+    leader.configuration.as_ref().is_some_and(|it| it.is_quorum(|voter| is_up(voter.node)))
 }
 
 fn exit_notice(replica: &ReplicaProcess, exit: ExitStatus) -> String {

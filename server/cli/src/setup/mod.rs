@@ -538,5 +538,11 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<bool> {
         file.set_permissions(Permissions::from_mode(mode))?;
         files::finish(path, &file)
     });
-    written.map(|()| true).with_context(|| format!("cannot write {}", path.display()))
+    written.map(|()| true).map_err(|error| {
+        anyhow::anyhow!(
+            "cannot write {}: {error}. Fix this, then run the same command again: it keeps the \
+             existing keys and passwords",
+            path.display()
+        )
+    })
 }

@@ -27,8 +27,8 @@ pub(super) fn unsupported(name: &[u8]) -> ErrorText {
     format!(
         "ERR Unknown option or number of arguments for CONFIG SET - '{}'. CONFIG SET supports only \
          maxmemory, command-time-limit and proto-max-bulk-len (each in a command of its own), and \
-         notify-keyspace-events, slowlog-log-slower-than and slowlog-max-len. Other settings are \
-         read from the configuration file at startup",
+         notify-keyspace-events, slowlog-log-slower-than and slowlog-max-len. Other Redis \
+         settings either do not exist in Quorate or can only be set in its configuration file",
         name[..name.len().min(128)].escape_ascii()
     )
     .into()

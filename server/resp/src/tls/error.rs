@@ -39,10 +39,7 @@ pub enum TlsError {
          allow the key usage serverAuth"
     )]
     RejectedByClients { file: PathBuf, error: io::Error, host: String },
-    #[error(
-        "cannot use the certificate {certificate} with the key {key}: {error}. Use the key that \
-         the certificate was created with"
-    )]
+    #[error("cannot use the certificate {certificate} with the key {key}: {}", key_problem(error))]
     KeyMismatch { certificate: PathBuf, key: PathBuf, error: rustls::Error },
     #[error(transparent)]
     Rustls(#[from] rustls::Error),
@@ -50,4 +47,13 @@ pub enum TlsError {
     Verifier(#[from] rustls::server::VerifierBuilderError),
     #[error(transparent)]
     Name(io::Error),
+}
+
+/// Explains why rustls rejected a certificate and its key.
+fn key_problem(error: &rustls::Error) -> String {
+    if matches!(error, rustls::Error::InconsistentKeys(_)) {
+        "they do not match. Use the key that the certificate was created with".to_owned()
+    } else {
+        format!("{error}. Use an X.509 certificate with an RSA, ECDSA or Ed25519 key")
+    }
 }

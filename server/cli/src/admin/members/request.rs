@@ -25,9 +25,10 @@ pub fn parse(text: &str) -> Result<MemberChange> {
 }
 
 fn node(text: &str) -> Result<NodeId> {
-    text.parse()
-        .map(NodeId)
-        .map_err(|_| anyhow!("expected a replica ID from 0 to 65535, got `{text}`"))
+    match text.parse::<u16>() {
+        Ok(id @ 1..) => Ok(NodeId(id)),
+        _ => bail!("expected a replica ID from 1 to 65535, got `{text}`"),
+    }
 }
 
 fn address(text: &str) -> Result<Address> {
