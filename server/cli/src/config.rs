@@ -62,7 +62,7 @@ pub struct Config {
 #[serde(deny_unknown_fields)]
 pub struct ReplicaConfig {
     /// Replica ID, 1..=65535. It must match one of the members.
-    #[serde(deserialize_with = "replica_id")]
+    #[serde(deserialize_with = "units::replica_id")]
     pub node: u16,
     /// Directory of the log and the checkpoints. [`Config::read`] fills in the default.
     #[serde(default)]
@@ -159,7 +159,7 @@ impl Followers {
 #[serde(deny_unknown_fields)]
 pub struct MemberConfig {
     /// Replica ID.
-    #[serde(deserialize_with = "replica_id")]
+    #[serde(deserialize_with = "units::replica_id")]
     pub node: u16,
     /// Address for the other replicas, `HOST:PORT`.
     pub peer: String,
@@ -446,17 +446,6 @@ impl UnstableConfig {
         replace(&mut options.window_bytes_max, self.window_bytes_max);
         replace(&mut options.checkpoint_slots, self.checkpoint_slots);
     }
-}
-
-/// Deserializes a replica ID. 0 is reserved for "no replica".
-fn replica_id<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u16, D::Error> {
-    let value = toml::Value::deserialize(from)?;
-    let id = value.as_integer().and_then(|id| u16::try_from(id).ok());
-    id.filter(|id| *id > 0).ok_or_else(|| {
-        serde::de::Error::custom(format!(
-            "{value} is not a valid replica ID: write an integer from 1 to 65535, without quotes"
-        ))
-    })
 }
 
 /// Replaces a default by the configured value, if there is one.

@@ -214,8 +214,8 @@ fn inject_faults(cluster: &mut Cluster<'_>, clients: &Clients, operations: u64) 
     Ok(faults)
 }
 
-/// Applies the workaround from `docs/operating/troubleshooting.md`. On Linux 6.1, if a connection is closed
-/// while the interface is down, Soft-RoCE stops receiving connection manager packets.
+/// Applies the workaround from `docs/operating/troubleshooting.md`. On Linux 6.1, if a connection
+/// is closed while the interface is down, Soft-RoCE stops receiving connection manager packets.
 /// `ib_write_bw -R` has the same problem.
 fn renew_device(cluster: &mut Cluster<'_>, number: u16) -> Result<()> {
     cluster.kill_replica(number);

@@ -1,8 +1,19 @@
-//! Sizes and durations with units, such as `"256MiB"` and `"500ms"`, for `#[serde(with)]`.
+//! Serde adapters for replica IDs, and for sizes and durations such as `"256MiB"` and `"500ms"`.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use toml::Value;
+
+/// Deserializes a replica ID. 0 is reserved for "no replica".
+pub(super) fn replica_id<'de, D: Deserializer<'de>>(from: D) -> Result<u16, D::Error> {
+    let value = Value::deserialize(from)?;
+    let id = value.as_integer().and_then(|id| u16::try_from(id).ok());
+    id.filter(|id| *id > 0).ok_or_else(|| {
+        Error::custom(format!(
+            "{value} is not a valid replica ID: write an integer from 1 to 65535, without quotes"
+        ))
+    })
+}
 
 /// A string with a unit, or an integer number of bytes.
 pub(super) mod size {
