@@ -268,6 +268,12 @@ impl Checks {
             }
         }
 
+        // A checkpoint whose certificate was corrupted still supersedes the log below it (rule K4).
+        // The replica reports those slots as chosen, which I5 checks.
+        if was_corrupt {
+            covered = covered.max(store.log_from().max(recovered.valid_from).previous());
+        }
+
         if recovered.last_slot.max(covered) < vote.1 {
             return Err(format!(
                 "I9: the disk ends at slot {}, but a vote for {} was sent",
