@@ -1,6 +1,6 @@
 //! Checks that the explorer knows every call with which the log makes something durable, and that
 //! it detects a wrong log when any of these calls is suppressed.
-use quorate_crash::log::{LogSubject, try_mutants, workload};
+use quorate_crash::log::{LogSubject, interrupted_trim, try_mutants, workload};
 use quorate_crash::{Budget, explore};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -90,7 +90,7 @@ fn long_no_crash_recovers_extended_segments_to_a_wrong_log() {
 #[ignore = "very slow"]
 fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     let listed: BTreeSet<_> = CALLS.iter().flat_map(|call| call.3).copied().collect();
-    let mut met = BTreeSet::new();
+    let mut met = sites_of_an_interrupted_trim();
     let mut wrong = Vec::new();
     for (subject, operations, nest_every) in
         [(LogSubject::PMEM, 200, 256), (LogSubject::FILE, 600, 32)]
@@ -121,6 +121,20 @@ fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     assert!(wrong.is_empty(), "{wrong:#?}");
     let unmet: Vec<_> = listed.iter().filter(|site| !met.contains(**site)).collect();
     assert!(unmet.is_empty(), "sites that no run reached: {unmet:?}");
+}
+
+fn sites_of_an_interrupted_trim() -> BTreeSet<String> {
+    let subject = LogSubject::FILE;
+    let events = interrupted_trim(&subject).unwrap();
+    let budget = Budget { exhaustive: 4, samples: 2, depth: 0, ..Budget::default() };
+    let explored = explore(&subject, subject.crash_model(), budget, None, &events, 1);
+    explored.unwrap_or_else(|violation| panic!("{violation}")).sites.into_keys().collect()
+}
+
+#[test]
+fn a_restart_finishes_an_interrupted_trim() {
+    let sites = sites_of_an_interrupted_trim();
+    assert!(sites.contains("remove a segment, opening"), "{sites:?}");
 }
 
 #[test]

@@ -11,7 +11,7 @@ pub use flips::{Flips, corrupt_every_file, flip_every_byte};
 pub use model::{Mark, Model, Phase};
 pub use mutants::{HARMLESS, REDUNDANT, REORDERS, try_mutants};
 pub use pairs::corrupt_pairs;
-pub use run::{Workload, workload};
+pub use run::{Workload, interrupted_trim, workload};
 
 use crate::disk::CrashModel;
 use crate::explore::{Durable, Subject};

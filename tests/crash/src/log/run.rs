@@ -10,6 +10,7 @@ use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKi
 use quorate_linearizability::values::realistic;
 use quorate_pmem_log::{Log, LogOptions, OpenError, Record, Report, SyncSteps, inspect_on};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 const NODE: NodeId = NodeId(3);
 const FRESH: Incarnation = Incarnation(0xfeed_beef_0bad_cafe);
@@ -247,6 +248,30 @@ pub fn workload(
         Ok::<_, String>(work.done)
     });
     Ok((events, done?))
+}
+
+/// Trims a new log, and crashes the process before its maintenance thread has removed the trimmed
+/// segments. A random [`workload`] only gets there if the explorer happens to sample that moment.
+///
+/// # Errors
+/// Fails if the log misbehaves without any crash.
+pub fn interrupted_trim(subject: &LogSubject) -> Result<Vec<Event<Mark>>, String> {
+    let (events, done) = record(subject.profile(), |recorder| {
+        let mut run = Run::open(subject, recorder, &Model::default())?;
+        let ballot = Ballot { round: 1, node: NODE };
+        run.append(Record::Promise(ballot), Slot::ZERO)?;
+        // The first two trimmed segments become spares right away, so we need more than that.
+        let bytes = subject.segment_bytes as usize / 3;
+        for slot in (1..=10).map(Slot) {
+            run.append(Record::Entry(entry(slot, ballot, 0, bytes)), slot.previous())?;
+            run.wait()?;
+        }
+
+        let _never_run = run.log().maintenance(Arc::new(|| {}));
+        run.trim(Slot(9))?;
+        run.reopen(false)
+    });
+    done.map(|()| events)
 }
 
 struct Work<'a> {
