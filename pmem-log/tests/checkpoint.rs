@@ -319,6 +319,21 @@ fn a_corrupted_checkpoint_is_detected_and_the_previous_one_remains_usable() {
 }
 
 #[test]
+fn a_lack_of_permissions_or_descriptors_is_not_mistaken_for_corruption() {
+    use rustix::io::Errno;
+    let medium = Disk::new(PAGED);
+    take(&mut open(&medium), 10, 100).unwrap();
+    let open_with = |error: Errno| {
+        medium.control.open_error.store(error.raw_os_error(), Ordering::SeqCst);
+        CheckpointStore::open(Arc::clone(&medium) as Arc<dyn Medium>, KEEP)
+    };
+    for error in [Errno::ACCESS, Errno::MFILE, Errno::NOMEM] {
+        assert!(open_with(error).is_err(), "{error}");
+    }
+    assert_eq!(open_with(Errno::IO).unwrap().corrupted(), [Slot(10)]);
+}
+
+#[test]
 fn a_missing_or_foreign_part_is_detected() {
     let bytes = 3 * BLOCK_PAYLOAD_BYTES;
     let medium = Disk::new(PAGED);

@@ -154,6 +154,17 @@ fn a_failed_sync_ends_all_acknowledgements() {
 }
 
 #[test]
+fn a_panic_in_the_sync_thread_fails_the_log() {
+    let medium = Disk::new(GROUPED);
+    let (mut log, _) = open(&medium).unwrap();
+    batch(&mut log, 1..=3);
+    medium.control.panic_in_persist.store(true, Ordering::SeqCst);
+    let lsn = append(&mut log, 4, 1, 100).unwrap();
+    let failed = log.wait_durable(lsn).unwrap_err();
+    assert!(failed.to_string().contains("the sync thread panicked"), "{failed}");
+}
+
+#[test]
 fn a_full_disk_is_reported_and_the_log_recovers_by_itself() {
     for profile in PROFILES {
         let medium = Disk::new(profile);

@@ -164,7 +164,7 @@ impl CheckpointStore {
     /// one. Files that belong to no checkpoint are removed.
     ///
     /// # Errors
-    /// If the medium fails.
+    /// If the medium fails, or a checkpoint cannot be opened for lack of permissions or resources.
     pub fn open(medium: Arc<dyn Medium>, keep: usize) -> io::Result<Self> {
         Self::find(medium, keep, Access::ReadWrite)
     }
@@ -201,7 +201,7 @@ impl CheckpointStore {
 
         for (slot, certified) in slots {
             if certified {
-                store.add_certified(slot, access);
+                store.add_certified(slot, access)?;
             } else if access == Access::ReadWrite {
                 store.add_partial(slot)?;
             }
@@ -211,7 +211,7 @@ impl CheckpointStore {
     }
 
     /// Adds a checkpoint that has a certificate.
-    fn add_certified(&mut self, slot: Slot, access: Access) {
+    fn add_certified(&mut self, slot: Slot, access: Access) -> io::Result<()> {
         match self.read_certificate(slot) {
             Ok(checkpoint) => {
                 self.log_from = self.log_from.max(checkpoint.log_from);
@@ -220,6 +220,14 @@ impl CheckpointStore {
             // A running replica has removed it since the directory was listed.
             Err(error) if access == Access::ReadOnly && error.kind() == io::ErrorKind::NotFound => {
             }
+            // These errors say nothing about the file. If we treated it as corrupt, we would stop
+            // using the log below it, and later delete an intact checkpoint.
+            Err(error)
+                if is_shortage(&error) || error.kind() == io::ErrorKind::PermissionDenied =>
+            {
+                let path = self.medium.path(&certificate_name(slot));
+                return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())));
+            }
             Err(error) => {
                 // The lost certificate may have belonged to a checkpoint from a peer. To be safe we
                 // assume it did, and stop using the log below it.
@@ -227,12 +235,13 @@ impl CheckpointStore {
                 tracing::error!(
                     %slot,
                     %error,
-                    "the file that marks a checkpoint as complete (its certificate) is corrupt, \
-                     so that checkpoint will not be used. Check the disk"
+                    "the file that marks a checkpoint as complete (its certificate) is corrupt or \
+                     unreadable, so that checkpoint will not be used. Check the disk"
                 );
                 self.corrupted.push(slot);
             }
         }
+        Ok(())
     }
 
     /// Adds a checkpoint without a certificate, and removes an older one.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
 /// The contents of all areas, by name.
@@ -36,12 +36,16 @@ pub struct Control {
     pub full: AtomicBool,
     /// Creating fails for some reason other than a lack of resources.
     pub fail_create: AtomicBool,
+    /// Opening an area fails with this OS error code, unless it is 0.
+    pub open_error: AtomicI32,
     /// The number of areas that fit the medium.
     pub areas_max: AtomicUsize,
     /// Size of the largest area that fits the medium.
     pub area_bytes_max: AtomicU64,
     /// Persisting fails.
     pub fail_persist: AtomicBool,
+    /// Persisting panics.
+    pub panic_in_persist: AtomicBool,
     /// The number of successful persists.
     pub persists: AtomicU64,
     /// The sum of all writes.
@@ -60,9 +64,11 @@ impl Control {
             crash_at: AtomicU64::new(u64::MAX),
             full: AtomicBool::new(false),
             fail_create: AtomicBool::new(false),
+            open_error: AtomicI32::new(0),
             areas_max: AtomicUsize::new(usize::MAX),
             area_bytes_max: AtomicU64::new(u64::MAX),
             fail_persist: AtomicBool::new(false),
+            panic_in_persist: AtomicBool::new(false),
             persists: AtomicU64::new(0),
             bytes_written: AtomicU64::new(0),
             blocked: AtomicU64::new(0),
@@ -301,6 +307,9 @@ impl Medium for Disk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
+        if let code @ 1.. = self.control.open_error.load(Ordering::SeqCst) {
+            return Err(io::Error::from_raw_os_error(code));
+        }
         let area = self.areas.lock().unwrap().get(name).cloned();
         Ok(area.ok_or(io::ErrorKind::NotFound)?)
     }
@@ -370,6 +379,7 @@ impl Area for DiskArea {
     fn persist(&self, offset: u64, length: u64) -> io::Result<()> {
         self.control.pass_gate();
         self.control.operation()?;
+        assert!(!self.control.panic_in_persist.load(Ordering::SeqCst), "an injected bug");
         if self.control.fail_persist.load(Ordering::SeqCst) {
             return Err(io::Error::other("the device failed to sync"));
         }
