@@ -8,6 +8,8 @@ use crate::process::load::Load;
 use crate::process::{self, Cluster, PATIENCE, quorate, wait};
 use quorate::status::RoleName;
 use std::fs;
+use std::io::Write;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Output;
 
@@ -79,6 +81,15 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let printed = ran(&["recover", "--config", &file], 2);
     assert!(printed.contains("replica 2 of cluster") && printed.contains("stop it"), "{printed}");
     cluster.kill(2);
+    // The same goes for a replica that is too busy to report its status.
+    let busy = TcpListener::bind(cluster.address(2)).expect("the port is free");
+    let reply = std::thread::spawn(move || {
+        let (mut connection, _) = busy.accept()?;
+        connection.write_all(b"-ERR max number of clients reached\r\n").map(|()| connection)
+    });
+    let printed = ran(&["recover", "--config", &file], 2);
+    assert!(printed.contains("cannot check that all replicas are stopped"), "{printed}");
+    reply.join().unwrap().expect("the reply was sent");
 
     let plan = ran(&["recover", "--config", &file, "--merge", &second], 1);
     let wanted = [

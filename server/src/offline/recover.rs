@@ -126,6 +126,15 @@ fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
                 poll.address
             );
         }
+        // A replica that has too many connections, or runs another release, replies like this.
+        if let Err(error @ AdminError::Reply(_)) = &poll.status {
+            bail!(
+                "cannot check that all replicas are stopped: a server at {} is still running, and \
+                 may be one of them. Stop it or disconnect its host. It did not report its status \
+                 ({error})",
+                poll.address
+            );
+        }
         let Some(status) = poll.reachable() else { continue };
         if status.cluster != Some(cluster) {
             continue;
