@@ -35,7 +35,8 @@ enum Action {
 /// List of all faults, for error messages.
 pub(crate) const VERBS: &str = "kill H, restart H, pause H, resume H, interface-down H, interface-up H, device-down H, \
      device-up H, netem H ARGUMENTS (none removes the rule), cut FROM TO, cut-rdma FROM TO, loss \
-     FROM TO SHARE, fail-pair FROM TO, heal";
+     FROM TO SHARE, fail-pair FROM TO, heal. H, FROM and TO are host numbers, and SHARE is \
+     between 0 and 1";
 
 /// Parses `SECONDS FAULT`.
 pub(crate) fn planned(text: &str) -> Result<Planned> {

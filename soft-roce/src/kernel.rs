@@ -170,9 +170,7 @@ pub fn fetch() -> Result<()> {
         programs::run(Command::new("dpkg-deb").arg("-x").arg(package).arg(&tree))?;
     }
 
-    let kernel = named(&tree).context(
-        "the downloaded kernel package is not usable (set QUORATE_KERNEL to use another kernel)",
-    )?;
+    let kernel = named(&tree).context("cannot use the downloaded kernel package")?;
     let uncompressed = tree.join(format!("boot/vmlinux-{}", kernel.release()));
     if let Err(error) = unpack_image(&kernel.image, &uncompressed) {
         eprintln!(

@@ -375,9 +375,8 @@ impl Lab {
         for (host, listener) in hosts.iter().zip(listeners) {
             self.await_boot(host, listener, deadline).with_context(|| {
                 format!(
-                    "host {}: the virtual machine did not start. Look for the reason in its \
-                     console output below, and run `quorate-soft-roce check` to verify the \
-                     requirements.\n{}\nError",
+                    "host {}: the virtual machine did not start. Its console output may show \
+                     why:\n{}\nError",
                     host.number,
                     host.console_end()
                 )

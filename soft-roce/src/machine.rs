@@ -283,9 +283,7 @@ fn spawn(command: Command) -> Result<Child> {
         .recv()
         .context("the thread that starts QEMU has exited; this is a bug, please report it")?;
     child.with_context(|| {
-        format!(
-            "cannot start {EMULATOR} (run `quorate-soft-roce check` to verify the requirements)"
-        )
+        format!("cannot start {EMULATOR} (check the limits on processes, open files and memory)")
     })
 }
 

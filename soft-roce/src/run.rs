@@ -244,7 +244,8 @@ fn follow(args: &RunArgs, lab: &Lab, interrupted: &AtomicBool) -> Result<u8> {
             continue;
         };
 
-        for stream in &mut running {
+        // A host that was powered off can't receive the signal.
+        for stream in running.iter_mut().filter(|stream| stream.ended.is_none()) {
             stream.program.signal(Signal::KILL)?;
             stream.forward_output()?;
         }

@@ -51,9 +51,8 @@ pub fn create(name: &str, netdev: &str, address: Ipv4Addr) -> Result<Device> {
         }
     }
 
-    tool("rdma", &["link", "add", name, "type", "rxe", "netdev", netdev]).context(
-        "cannot create a Soft-RoCE device on this interface (check `dmesg` for the reason)",
-    )?;
+    tool("rdma", &["link", "add", name, "type", "rxe", "netdev", netdev])
+        .with_context(|| format!("cannot create a Soft-RoCE device on the interface {netdev}"))?;
 
     let deadline = Instant::now() + DEVICE_TIMEOUT;
     loop {
@@ -66,8 +65,9 @@ pub fn create(name: &str, netdev: &str, address: Ipv4Addr) -> Result<Device> {
 
         if Instant::now() > deadline {
             bail!(
-                "timed out after {DEVICE_TIMEOUT:?} waiting for {name} to have an active port \
-                 with a GID for {address}. Check `rdma link` and `dmesg` for the reason"
+                "timed out after {DEVICE_TIMEOUT:?} waiting for the Soft-RoCE device {name} to \
+                 come up with the address {address}. Retry when the host is less busy, or try \
+                 another kernel"
             );
         }
         std::thread::park_timeout(Duration::from_millis(20));
@@ -129,7 +129,7 @@ impl Temporary {
         }
 
         tool("modprobe", &["rdma_rxe"]).context(
-            "this kernel does not support Soft-RoCE (use `--in vm` to run in a virtual machine)",
+            "cannot load the Soft-RoCE kernel module (use `--in vm` to run in a virtual machine)",
         )?;
         let address = Ipv4Addr::new(10, 77, 255, 1);
         up(TEMPORARY_NETDEV, address)?;

@@ -5,9 +5,11 @@ mod cluster;
 
 use crate::Location;
 use crate::run::{INTERRUPTED, catch_interrupts, start};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use cluster::Cluster;
-use quorate_soft_roce::{Builder, Event, Pmem, Program, agent, programs, requirements, rxe};
+use quorate_soft_roce::{
+    Builder, Event, Pmem, Program, Status, agent, programs, requirements, rxe,
+};
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use std::io::Write;
 use std::ops::Range;
@@ -130,6 +132,9 @@ fn in_machine(args: &DemoArgs, server: &Path, interrupted: &AtomicBool) -> Resul
         match running.next(Duration::from_millis(100))? {
             Some(Event::Stdout(text)) => std::io::stdout().write_all(&text)?,
             Some(Event::Stderr(text)) => std::io::stderr().write_all(&text)?,
+            Some(Event::Exit(Status::NotStarted(reason))) => {
+                bail!("cannot start the demo in the virtual machine: {reason}")
+            }
             Some(Event::Exit(status)) => return Ok(ExitCode::from(status.code())),
             None => {}
         }

@@ -8,10 +8,11 @@ use std::process::{Command, Stdio};
 
 type Test = (&'static str, fn() -> Result<()>);
 
-pub(crate) const TESTS: [Test; 6] = [
+pub(crate) const TESTS: [Test; 7] = [
     ("demo: fails if RDMA is blocked", demo_without_rdma),
     ("requirements: a missing emulator is named", missing_emulator),
     ("run: faults while the command runs", faults),
+    ("run: a timeout is reported after a host has lost power", timeout_after_power_loss),
     ("run: two hosts, output by lines, the worst exit code", two_hosts),
     ("run: killed, no emulator is left", killed),
     ("run: an emulator that crashes during the boot is started again", crashed_emulator),
@@ -47,6 +48,16 @@ fn two_hosts() -> Result<()> {
     for host in ["1\n", "2\n"] {
         assert_eq!(std::fs::read_to_string(results.path().join(host.trim()))?, host);
     }
+    Ok(())
+}
+
+/// The time limit must not try to kill the command on a host that has lost power.
+fn timeout_after_power_loss() -> Result<()> {
+    let output = Command::new(AGENT)
+        .args(["run", "--in", "vm", "--hosts", "2", "--time-limit", "3"])
+        .args(["--fault", "1 kill 2", "--", "sleep", "1000"])
+        .output()?;
+    assert_eq!(output.status.code(), Some(124), "{output:?}");
     Ok(())
 }
 
