@@ -136,8 +136,9 @@ impl Machine {
             || self.sync.is_some();
         if in_memory == on_disk {
             return Err(Error::invalid(
-                "set either `save` and `restore` for in-memory state, or `commit`, `position`, \
-                 `snapshot` and `install` for on-disk state, but not both groups",
+                "the state machine needs the callbacks of exactly one group: `save`, `restore` \
+                 and optionally `freeze` for in-memory state, or `commit`, `position`, \
+                 `snapshot`, `install` and optionally `sync` for on-disk state",
             ));
         }
         for (name, is_needed, is_set) in [
@@ -189,9 +190,10 @@ pub(crate) unsafe fn start(
     }
     // SAFETY: the field is a string or NULL.
     let scratch = unsafe { string(table.scratch_directory, "scratch_directory") }?;
-    let scratch = std::fs::create_dir_all(scratch)
-        .and_then(|()| std::fs::canonicalize(scratch))
-        .map_err(|error| Error::file(scratch, error))?;
+    let scratch =
+        std::fs::create_dir_all(scratch).and_then(|()| std::fs::canonicalize(scratch)).map_err(
+            |error| Error::file(&format!("cannot create the `scratch_directory` {scratch}"), error),
+        )?;
     Ok(builder.start(Durable::new(OnDisk { callbacks, scratch }))?)
 }
 

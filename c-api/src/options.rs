@@ -41,6 +41,7 @@ impl Options {
     ) -> std::result::Result<(), Box<dyn std::error::Error>> {
         let duration = || humantime::parse_duration(value);
         let size = || value.parse::<bytesize::ByteSize>().map(|size| size.0);
+        let byte = || value.parse::<u8>().map_err(|_| "expected a number from 0 to 255");
         let node = &mut self.node;
         match name {
             "directory" => self.directory = Some(std::path::absolute(value)?),
@@ -64,8 +65,8 @@ impl Options {
                 }
             }
             "rdma_device" => self.adapter.device = Some(value.into()),
-            "rdma_port" => self.adapter.port = Some(value.parse()?),
-            "rdma_traffic_class" => self.adapter.traffic_class = Some(value.parse()?),
+            "rdma_port" => self.adapter.port = Some(byte()?),
+            "rdma_traffic_class" => self.adapter.traffic_class = Some(byte()?),
             "request_timeout" => node.request_timeout = duration()?,
             "heartbeat_interval" => node.heartbeat_interval = duration()?,
             "election_timeout" => {
@@ -73,13 +74,15 @@ impl Options {
                 node.election_timeout_max = node.election_timeout_min.saturating_mul(2);
             }
             "lease" => node.lease = duration()?,
-            "priority" => node.priority = value.parse()?,
+            "priority" => node.priority = byte()?,
             "readmit" => node.readmit = Some(value.parse()?),
             "command_bytes_max" => node.command_bytes_max = size()?.try_into()?,
             "checkpoint_log_bytes" => node.checkpoint_log_bytes = size()?,
             "log_tail_bytes" => node.log_tail_bytes = size()?,
             "spin" => node.spin = duration()?,
-            "dedicated_core" => node.dedicated_core = Some(value.parse()?),
+            "dedicated_core" => {
+                node.dedicated_core = Some(value.parse().map_err(|_| "expected a CPU number")?);
+            }
             _ => {
                 return Err(
                     "there is no such option; see quorate_options_set() in quorate.h for the list"

@@ -245,10 +245,18 @@ pub unsafe extern "C" fn quorate_backup(
                 BackupError::Replica(Failure::Rejected(why) | Failure::Unknown(why)) => {
                     Failure::Rejected(why).into()
                 }
+                BackupError::Write(error) => Error::new(
+                    Code::QUORATE_IO,
+                    format!("cannot write the backup to {path}: {error}"),
+                ),
                 error => Error::file(&path, std::io::Error::other(error)),
             });
             drop(permit);
             let _ = sender.send(outcome);
+        })
+        .map_err(|error| {
+            let advice = "Check the limits on threads and memory for this process";
+            std::io::Error::other(format!("cannot start the backup thread: {error}. {advice}"))
         })?;
         let panicked = |_| {
             Error::new(
@@ -265,10 +273,8 @@ fn write_backup(handle: &Handle, path: &str) -> std::result::Result<u64, BackupE
     let path = std::path::absolute(path)?;
     // The rename would replace a device or a pipe instead of writing to it.
     if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
-        return Err(std::io::Error::other(
-            "the backup path exists, but is not a regular file: choose another path",
-        )
-        .into());
+        let why = "it exists, but is not a regular file; choose another path";
+        return Err(std::io::Error::other(why).into());
     }
     let partial = path.with_added_extension(format!("{:x}.partial", quorate::random()));
     let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;

@@ -37,7 +37,7 @@ pub enum OpenError {
         holder: Option<u32>,
     },
     /// A system call failed.
-    #[error("cannot {action} {}: {source}", path.display())]
+    #[error("cannot {action} {}: {source}{}", path.display(), io_hint(.source))]
     Io {
         /// What we were trying to do.
         action: &'static str,
@@ -154,8 +154,8 @@ pub enum OpenError {
     },
     /// The directory is not on persistent memory with DAX.
     #[error(
-        "cannot use the 'dax' storage backend in {}, which is on {filesystem} ({why}). 'dax' \
-         requires ext4 or xfs on persistent memory, mounted with -o dax. Otherwise, use 'file'",
+        "cannot use the 'dax' storage backend in {}, which is on {filesystem}: {why}. Use \
+         'file' instead",
         directory.display()
     )]
     NotDax {
@@ -184,6 +184,16 @@ pub enum OpenError {
         /// The option and its valid values.
         what: String,
     },
+}
+
+/// What to do about an OS error whose own text doesn't make that clear.
+fn io_hint(source: &io::Error) -> &'static str {
+    match source.kind() {
+        // Only starting a thread fails with `EAGAIN`.
+        io::ErrorKind::WouldBlock => ". Check the limits on threads and memory for this process",
+        _ if is_lost(source) => ". Check the disk",
+        _ => "",
+    }
 }
 
 impl OpenError {

@@ -236,7 +236,7 @@ pub(crate) fn create_superblock(
     };
 
     SuperblockStore::create(medium.as_ref(), superblock)
-        .map_err(|source| io_error(medium, "format", "", source))
+        .map_err(|source| io_error(medium, "create a log in", "", source))
 }
 
 /// Compares the superblock with the options.
@@ -655,7 +655,7 @@ impl<'a> Gather<'a> {
                                    file = %corruption.file.display(),
                 offset = corruption.offset,
                 what = %corruption.what,
-                "found corruption in the log, but no data was lost. Check the disk"
+                "found a corrupt header in a log file; no entries depend on it. Check the disk"
                                );
             }
         }

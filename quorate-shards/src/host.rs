@@ -211,7 +211,7 @@ impl ShardBuilder<'_> {
         let Self { host, id, members } = self;
         if !host.is_running() {
             let message =
-                "cannot open the shard, because the host's thread has panicked: start a new host";
+                "the host's thread, which all shards share, has panicked. Start a new host";
             return Err(StartError::Thread(std::io::Error::other(message)));
         }
         let mut log = host.builder.lock().log_options()?;

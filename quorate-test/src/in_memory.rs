@@ -172,7 +172,9 @@ impl<'a> Replays<'a> {
     fn restore(&self, host: Host, image: &[u8]) -> Result<HostedMachine, String> {
         let mut machine = host.start(self.create);
         let restored = attempt(|| machine.restore(&mut &*image));
-        restored.map_err(|panic| format!("panic: {panic}"))?.map_err(|error| error.to_string())?;
+        restored
+            .map_err(|panic| format!("panic: {panic}"))?
+            .map_err(|error| format!("`restore` failed: {error}"))?;
         if checkpoint(&machine)?.is_some_and(|again| again != image) {
             return Err(
                 "the restored state serializes to different bytes than the original; check that \

@@ -47,7 +47,7 @@
 //!
 //! #[tokio::main(flavor = "current_thread")]
 //! async fn main() -> anyhow::Result<()> {
-//!     let number: u16 = std::env::args().nth(1).context("pass 1, 2 or 3")?.parse()?;
+//!     let number: u16 = std::env::args().nth(1).context("pass a replica ID (1 to 3)")?.parse()?;
 //!     let replica = Replica::builder(number)
 //!         .members(["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"])
 //!         .directory("/var/lib/counter")

@@ -38,10 +38,7 @@ pub enum StartError {
     #[error(transparent)]
     Transport(io::Error),
     /// The client port could not be opened.
-    #[error(
-        "cannot listen for clients at {address}: {source}. Check that the port is free and that \
-         the address belongs to this host"
-    )]
+    #[error("cannot listen for clients at {address}: {source}{}", listen_advice(.source))]
     ClientPort {
         /// The address that was passed to [`Builder::clients`](crate::Builder::clients).
         address: String,
@@ -61,11 +58,24 @@ pub enum StartError {
     #[error(transparent)]
     Node(#[from] NodeError),
     /// The operating system could not create a thread.
-    #[error(
-        "cannot start the replica's thread: {0}. Check the limits on threads and memory for this \
-         process"
-    )]
+    #[error("cannot start the replica's thread: {0}{advice}", advice = thread_advice(.0))]
     Thread(#[from] io::Error),
+}
+
+fn listen_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => ". Choose another port, or stop the process that uses it",
+        io::ErrorKind::AddrNotAvailable => ". Choose an IP address of this host",
+        io::ErrorKind::PermissionDenied => ". Choose a port that this user is allowed to open",
+        _ => "",
+    }
+}
+
+fn thread_advice(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(_) => ". Check the limits on threads and memory for this process",
+        None => "",
+    }
 }
 
 impl StartError {

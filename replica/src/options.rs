@@ -446,7 +446,10 @@ impl NodeOptions {
     #[doc(hidden)]
     pub fn check_identity(&self) -> Result<(), OptionError> {
         let Internals { node, contacts, .. } = &self.internal;
-        if *node == NodeId(0) || !contacts.contains(node) {
+        if *node == NodeId(0) {
+            return Err(OptionError::new("members", "0 is not a valid replica ID; IDs start at 1"));
+        }
+        if !contacts.contains(node) {
             let message =
                 format!("replica {node} is not in the member list; add it, or correct its ID");
             return Err(OptionError::new("members", message));
@@ -459,7 +462,8 @@ impl NodeOptions {
         let three_heartbeats = self.heartbeat_interval.saturating_mul(3);
 
         if three_heartbeats.is_zero() || election_timeout_min < three_heartbeats {
-            let message = "the election timeout must be at least three heartbeat intervals";
+            let message = "heartbeat_interval must be greater than 0, and election_timeout_min \
+                           must be at least three heartbeat intervals";
             return Err(OptionError::new("heartbeat_interval", message));
         }
         if election_timeout_max <= election_timeout_min {

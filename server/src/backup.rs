@@ -35,7 +35,7 @@ use quorate_cli::output::quantity;
 use quorate_cli::point_in_time::{format_time, now_ms};
 use quorate_machine::KvMachine;
 use quorate_resp::files;
-use quorate_store::{Command, Limits, Store, rdb};
+use quorate_store::{CheckpointError, Command, Limits, Store, rdb};
 use std::fs::{self, File};
 use std::io::IsTerminal;
 use std::io::{self, BufRead, Read, Seek, Write};
@@ -139,7 +139,11 @@ impl Summary {
         let mut input = input.take(u64::MAX);
         let mut keys = 0;
         let source = backup::verify_with(&mut input, |image| {
-            keys = Store::count_keys(image).map_err(io::Error::other)?;
+            keys = Store::count_keys(image).map_err(|error| match error {
+                // The cause may be the connection or the output file, so don't blame a checkpoint.
+                CheckpointError::Unreadable(cause) => io::Error::other(cause),
+                error => io::Error::other(error),
+            })?;
             Ok(())
         })?;
         Ok(Self { source, keys, bytes: u64::MAX - input.limit() })
@@ -264,11 +268,15 @@ impl Destination {
         };
         let file = files::create(&path).map_err(|error| {
             let advice = match error.kind() {
-                // This error has its own advice.
-                io::ErrorKind::ResourceBusy => "",
-                _ => ". Check that its directory exists and is writable",
+                io::ErrorKind::NotFound
+                | io::ErrorKind::NotADirectory
+                | io::ErrorKind::PermissionDenied => {
+                    ". Check that its directory exists and is writable"
+                }
+                _ => "",
             };
-            anyhow::anyhow!("cannot write {}: {error}{advice}", path.display())
+            // The callers name the path.
+            anyhow::anyhow!("{error}{advice}")
         })?;
         let filled = fill(&mut Output::new(&file, true)).and_then(|filled| {
             files::finish(&path, &file)?;
@@ -379,7 +387,7 @@ fn fetch_from_any<'a>(
 fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<Summary> {
     let reply = admin::backup(address).map_err(|error| {
         let what = match error {
-            admin::AdminError::Io(_) | admin::AdminError::NoReply(_) => "cannot reach",
+            admin::AdminError::Io(_) => "cannot reach",
             _ => "cannot back up from",
         };
         anyhow::Error::new(error).context(format!("{what} {address}"))
@@ -390,7 +398,7 @@ fn fetch(address: &str, as_rdb: bool, output: &mut Output<'_>) -> Result<Summary
     if output.has_failed {
         return copied;
     }
-    copied.with_context(|| format!("the transfer from {address} failed"))
+    copied.with_context(|| format!("cannot back up from {address}"))
 }
 
 fn copy(input: impl Read, output: impl Write) -> Result<Summary> {

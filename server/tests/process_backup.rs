@@ -145,7 +145,7 @@ fn backup_skips_a_stopped_replica_and_records_only_a_stored_backup() {
     // The replica sends all of this backup, but it is not stored.
     let printed = ran(&["backup", &cluster.address(follower), "/dev/full"], 2);
     assert!(printed.contains("No space left") && !has_succeeded(), "{printed}");
-    assert!(!printed.contains("the transfer from"), "{printed}");
+    assert!(!printed.contains("cannot back up from"), "{printed}");
     let printed = ran(&["backup", &cluster.address(follower)], 2);
     assert!(printed.contains("looks like an address"), "{printed}");
 

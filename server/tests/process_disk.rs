@@ -124,7 +124,7 @@ fn sync_fails(name: &str, leads: bool) {
     let says_why = matches!(&outcome, Outcome::Rejected(text) if text.contains("log"));
     assert!(says_why, "{outcome:?}");
     let printed = String::from_utf8_lossy(&cluster.status(false).stdout).into_owned();
-    assert!(printed.contains("! replica 1 (") && printed.contains("the log failed"), "{printed}");
+    assert!(printed.contains("! replica 1 (") && printed.contains("stopped voting"), "{printed}");
     account.check(&cluster.address(leader));
     // With a working disk the replica votes again.
     cluster.kill(1);

@@ -350,6 +350,8 @@ fn a_replica_with_readmit_votes_again_after_the_loss_of_its_disk() {
         cluster.restart(node);
         cluster.wait("a healthy cluster", || cluster.status(false).status.success().then_some(()));
     }
+    let rejected = String::from_utf8(cluster.member(&["remove", "3", "2", "1"]).stderr).unwrap();
+    assert!(rejected.contains("nothing was changed"), "{rejected}");
     assert!(cluster.member(&["remove", "3", "2"]).status.success());
     cluster.kill(2);
     cluster.kill(3);

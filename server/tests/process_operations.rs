@@ -285,7 +285,7 @@ fn failed_first_start_of_a_cluster_leaves_nothing() {
     let arguments = ["--base-port", &base_port, "--durability", "dax"];
     let (code, printed) = cluster_in(&directory, &arguments);
     assert_eq!(code, Some(2), "{printed}");
-    assert_eq!(printed.matches("'dax' requires").count(), 1, "one reason: {printed}");
+    assert_eq!(printed.matches("cannot use the 'dax'").count(), 1, "one reason: {printed}");
     assert!(!root.path().join("new").exists(), "{printed}");
 }
 

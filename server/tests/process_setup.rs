@@ -230,13 +230,25 @@ fn setup_refuses_what_would_split_the_cluster() {
     assert!(text(&inside).contains("add `--dir .`"), "{}", text(&inside));
     assert_eq!(cluster.snapshot(), before);
 
-    assert!(!cluster.succeed("setup").contains("warning"));
+    let repeated = cluster.succeed("setup");
+    assert!(!repeated.contains("warning") && repeated.contains("quorate init"), "{repeated}");
     replace(&cluster.shared("admin.password"), "another\n");
     assert!(cluster.succeed("setup").contains("will fail to log in"));
 
     replace(&cluster.shared("ca.key"), &KeyPair::generate().unwrap().serialize_pem());
     cluster.fail("setup --renew", "cannot sign with ca.key");
     cluster.succeed("config check");
+}
+
+#[test]
+fn a_missing_login_file_is_not_reported_as_an_outage_while_the_first_replica_is_down() {
+    let mut cluster = Generated::new(2);
+    cluster.serve(2);
+    fs::remove_file(cluster.file(1, "admin.login")).unwrap();
+    let output = wait("replica 2 to accept connections", PATIENCE, || {
+        Some(cluster.run("status")).filter(|output| text(output).contains("cannot read the login"))
+    });
+    assert!(!text(&output).contains("unreachable"), "{}", text(&output));
 }
 
 #[test]

@@ -403,9 +403,7 @@ impl RdmaTransport {
         tracing::warn!(
             peer = peer.id.0,
             reason,
-            "control messages to this peer use TCP, because no RDMA connection could be set up for \
-             them; replication continues. If this persists, check the RDMA devices and the logs on \
-             both hosts"
+            "control messages to this peer use TCP instead of RDMA, which works but is slower"
         );
         peer.last_error = format!("messages use TCP instead of RDMA: {reason}");
     }

@@ -162,9 +162,11 @@ fn device(
         return Ok(false);
     }
     if let Err(error) = crate::stream::probe::run(library, name) {
+        let is_unsupported = error.kind() == std::io::ErrorKind::Unsupported;
+        let advice = if is_unsupported { ". To avoid that, use another device" } else { "" };
         found.bad(format!(
             "{error}. Replicas would send only log entries over RDMA, and all other messages over \
-             TCP, which works but is slower. To avoid that, use another device"
+             TCP, which works but is slower{advice}"
         ));
         found.failed.push(name.to_owned());
     }

@@ -160,8 +160,7 @@ impl RdmaTransport {
         if let Some(Err(error)) = transport.adapter().map(Adapter::listen) {
             tracing::warn!(
                 %error,
-                "RDMA is configured but unavailable, so replication uses TCP for now; check the \
-                 device with `rdma link`"
+                "RDMA is configured but unavailable, so replication uses TCP for now"
             );
         }
         Ok(transport)
@@ -252,7 +251,10 @@ impl RdmaTransport {
                 }
                 AsyncEvent::Fatal => {
                     self.device_resets += 1;
-                    self.close_device(&format!("RDMA device {device} was reset or removed"), now);
+                    let reason = format!(
+                        "RDMA device {device} was reset or removed. Check `rdma link` and `dmesg`"
+                    );
+                    self.close_device(&reason, now);
                 }
                 AsyncEvent::PortUp(port) => {
                     tracing::info!(device, port, "RDMA port is up");
@@ -286,11 +288,7 @@ impl RdmaTransport {
 
     /// Releases everything on the device, and closes it.
     fn close_device(&mut self, reason: &str, now: Instant) {
-        tracing::warn!(
-            reason,
-            "lost the RDMA device, so replication uses TCP until it is back; check `rdma link` \
-             and the kernel log"
-        );
+        tracing::warn!(reason, "lost the RDMA device, so replication uses TCP for now");
         self.fail_links(reason, |_| true);
         for peer in &mut self.peers {
             peer.registering = None;
@@ -315,15 +313,17 @@ impl RdmaTransport {
             // We don't read a closed device's events, so a reset during the fences would go
             // unnoticed. Count one to be safe.
             self.device_resets += 1;
-            self.close_device("this replica's IP address has moved to another RDMA device", now);
+            let reason = "this replica's IP address has moved to another RDMA device, which it \
+                          will switch to automatically";
+            self.close_device(reason, now);
         }
         if !self.hardware.reopen(&self.tasks, now) {
             return;
         }
         if let Err(error) = self.watch_device() {
             tracing::warn!(%error,
-                "cannot watch the reopened RDMA device for events, so it was closed again and \
-                 replication stays on TCP for now; check `rdma link` and the kernel log"
+                "cannot register the reopened RDMA device with epoll, so replication stays on TCP \
+                 for now; check the free memory and the sysctl fs.epoll.max_user_watches"
             );
             self.hardware.close(&self.reaper, now);
             return;

@@ -218,10 +218,7 @@ impl Connection {
                 self.blocked = !drained;
             }
             Err(error) => {
-                self.broken = Some(format!(
-                    "connection lost: {error}. If it does not reconnect, check the peer's log and \
-                     the network"
-                ));
+                self.broken = Some(crate::error::connection_lost(&error));
                 self.readable = true;
             }
         }

@@ -51,9 +51,9 @@ pub(crate) enum LinkError {
     )]
     NoCertificate,
     #[error(
-        "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x} without \
-         this replica's data: move this replica's directory aside, start it with an empty one, \
-         then add it as a member"
+        "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x}, but \
+         the rejected replica still has the old data: move its directory aside, start it with an \
+         empty one, then add it as a member"
     )]
     RecoveredCluster { theirs: u64, ours: u64 },
     #[error(
@@ -88,10 +88,7 @@ pub(crate) enum LinkError {
          firewall blocks the port"
     )]
     Timeout { address: String },
-    #[error(
-        "cannot connect to {address}: {error}. Check that the peer is running and that its address \
-         is correct"
-    )]
+    #[error("cannot connect to {address}: {error}{}", connect_advice(.error))]
     Connect { address: String, error: io::Error },
     #[error("connection lost during the handshake: {}", explain(.0))]
     Lost(io::Error),
@@ -101,6 +98,11 @@ pub(crate) enum LinkError {
          peer's log has the reason"
     )]
     Closed,
+    #[error(
+        "an incoming connection closed during the handshake. If it came from a replica, look for \
+         the reason in that replica's log. A health check or port scan needs no action"
+    )]
+    ClosedIncoming,
     #[error(
         "an incoming connection did not complete the handshake in time; it may come from a port \
          scanner or a misconfigured client. No action is needed if all replicas are connected"
@@ -117,8 +119,32 @@ pub(crate) enum LinkError {
     Io(#[from] io::Error),
 }
 
-/// Describes an I/O error. When rustls receives plaintext, it only reports `InvalidContentType`.
+/// What to do about a [`LinkError::Connect`]. Errors that don't come from the OS, such as a failed
+/// DNS lookup, have their own advice.
+fn connect_advice(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        None => "",
+        // ENFILE, EMFILE.
+        Some(23 | 24) => ". Raise the limit on open files on this host",
+        Some(_) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            ". Check that the peer is running and that its address is correct"
+        }
+        Some(_) => ". Check that the address is correct and reachable from this host",
+    }
+}
+
+/// Describes the loss of an established connection. A stream's own errors have their own advice.
+pub(crate) fn connection_lost(error: &io::Error) -> String {
+    let advice = match error.get_ref() {
+        Some(_) => "",
+        None => ". If it does not reconnect, check the peer's log and the network",
+    };
+    format!("connection lost: {error}{advice}")
+}
+
+/// Describes an I/O error and what to do about it.
 fn explain(error: &io::Error) -> String {
+    // When rustls receives plaintext, it only reports `InvalidContentType`.
     #[cfg(feature = "tls")]
     if let Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) =
         error.get_ref().and_then(|cause| cause.downcast_ref())
@@ -127,7 +153,16 @@ fn explain(error: &io::Error) -> String {
                 replicas or on neither"
             .into();
     }
-    error.to_string()
+    #[cfg(feature = "tls")]
+    if let Some(rustls::Error::InvalidCertificate(_)) =
+        error.get_ref().and_then(|cause| cause.downcast_ref())
+    {
+        return format!(
+            "{error}. The peer needs an unexpired certificate that names its address and is \
+             signed by a CA that this replica trusts"
+        );
+    }
+    format!("{error}. If this keeps happening, look for the reason in the peer's log")
 }
 
 #[cfg(all(test, feature = "tls"))]

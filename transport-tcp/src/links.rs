@@ -236,9 +236,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 }
                 Err(reason) => {
                     let pending = self.acceptor.pending.swap_remove(index);
-                    let is_test =
-                        matches!(reason, LinkError::Closed) && pending.greeting.is_handshake_only();
-                    if is_test { Ok(()) } else { Err(reason) }
+                    match reason {
+                        LinkError::Closed if pending.greeting.is_handshake_only() => Ok(()),
+                        LinkError::Closed => Err(LinkError::ClosedIncoming),
+                        other => Err(other),
+                    }
                 }
             };
 

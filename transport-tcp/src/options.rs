@@ -57,8 +57,8 @@ pub enum BindError {
         /// The cause.
         source: io::Error,
     },
-    /// Polling could not be set up.
-    #[error("cannot set up socket polling: {0}. Check the limit on open files")]
+    /// Polling or a background thread could not be set up.
+    #[error("cannot start the transport: {0}. Check the limits on open files and threads")]
     Poll(#[from] io::Error),
     /// The options are invalid.
     #[error("invalid options: {0}")]

@@ -24,7 +24,7 @@ const OWN_MEMORY_BYTES: usize = MESSAGE_CHUNK_BYTES / 4;
 pub(crate) enum ReceiveError {
     #[error("the peer closed the connection. If it does not reconnect, check that it is running")]
     Closed,
-    #[error("connection lost: {0}. If it does not reconnect, check the peer's log and the network")]
+    #[error("{}", crate::error::connection_lost(.0))]
     Broken(#[from] io::Error),
     #[error(transparent)]
     Header(#[from] HeaderError),

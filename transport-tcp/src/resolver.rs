@@ -77,14 +77,20 @@ impl Resolver {
         // Running out of threads gives `EAGAIN`, which the transport would mistake for a pending
         // lookup.
         thread.map_err(|error| {
-            io::Error::other(format!("cannot start a thread for the DNS lookup: {error}"))
+            io::Error::other(format!(
+                "cannot start a thread for the DNS lookup: {error}. Check the process's thread \
+                 and memory limits"
+            ))
         })?;
         Ok(Lookup { name: name.to_owned(), answer })
     }
 }
 
 fn look_up(name: &str) -> Answer {
-    let failed = |error| io::Error::other(format!("cannot resolve the host name: {error}"));
+    let failed = |error| {
+        let text = format!("cannot resolve the host name: {error}. Check its spelling and DNS");
+        io::Error::other(text)
+    };
     let addresses: Vec<_> = name.to_socket_addrs().map_err(failed)?.take(ADDRESSES_MAX).collect();
     if addresses.is_empty() {
         return Err(io::Error::other(

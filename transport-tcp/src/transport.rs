@@ -546,7 +546,7 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
         for channel in CHANNELS {
             let slot = self.peers[index].channel(channel);
             if slot.connection.is_some() || slot.ready.is_some() {
-                self.drop_channel(index, channel, "the peer was removed", true);
+                self.drop_channel(index, channel, &format!("replica {peer} was removed"), true);
             }
         }
 

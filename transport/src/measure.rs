@@ -8,16 +8,21 @@ use bytes::Bytes;
 use quorate_consensus::NodeId;
 use std::time::{Duration, Instant};
 
+/// The link's last error, which has its own advice, or general advice if there is none.
+fn timeout_detail(last_error: &str) -> String {
+    if last_error.is_empty() {
+        "check that the other end is running and reachable".to_owned()
+    } else {
+        format!("last error: {last_error}")
+    }
+}
+
 /// Why a connection could not be measured.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum MeasureError {
-    #[error(
-        "timed out after {limit:?} waiting for {what} ({}); check that the other end is running \
-         and reachable",
-        .last_error
-    )]
+    #[error("timed out after {limit:?} waiting for {what}; {}", timeout_detail(.last_error))]
     Timeout { what: String, limit: Duration, last_error: String },
     #[error(
         "the connection fell back to TCP, so the measurement would not show the requested \

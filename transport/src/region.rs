@@ -146,7 +146,8 @@ impl RegionTable {
         }
         let refuse = |why: String| RegionError::Refused(region, length, why);
         if length > REGION_BYTES_MAX {
-            return Err(refuse(format!("a memory region can be at most {REGION_BYTES_MAX} bytes")));
+            let gib = REGION_BYTES_MAX >> 30;
+            return Err(refuse(format!("a memory region can be at most {gib} GiB")));
         }
         let bytes = Own::zeroed(length).map_err(|error| refuse(error.to_string()))?;
         self.regions.insert(region, Region { memory: Memory::Own(bytes), grants: Vec::new() });

@@ -174,8 +174,8 @@ impl fmt::Display for ReconfigurationError {
             Self::QuorumUnavailable { ready, needed } => write!(
                 f,
                 "this change would leave the cluster without a quorum: only {ready} of the new \
-                 voters are available and caught up, but a quorum is {needed}. Start the missing \
-                 replicas or let them catch up, then try again"
+                 voters are available and caught up, but a quorum is {needed}. Start or reconnect \
+                 the missing replicas, or let them catch up, then try again"
             ),
         }
     }

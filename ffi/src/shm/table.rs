@@ -205,11 +205,8 @@ impl Table {
     pub(super) fn open(path: &Path) -> io::Result<&'static Self> {
         let file = open_private(path)?;
         let other_format = || {
-            let why = format!(
-                "{} is not a shared memory file that this version of Quorate can use. Check \
-                     the path, or delete the file once no process is using it",
-                path.display()
-            );
+            let why = "this is not a shared memory file that this version of Quorate can use. \
+                       Give all replicas a path that does not exist yet";
             io::Error::new(io::ErrorKind::InvalidData, why)
         };
         // Never resize any other file, because it may be mapped or contain unrelated data.
@@ -234,12 +231,9 @@ impl Table {
         let namespace = fs::metadata("/proc/self/ns/pid")?.ino();
         let found = table.namespace.compare_exchange(0, namespace, SeqCst, SeqCst);
         if found.is_err_and(|found| found != namespace) {
-            let why = format!(
-                "the shared memory file {} was created in a different PID namespace. Run all \
-                 processes that use it in one PID namespace, or delete the file if it is left \
-                 over from an earlier container",
-                path.display()
-            );
+            let why = "this shared memory file was created in a different PID namespace. Run all \
+                       processes that use it in one PID namespace, or delete the file if it is \
+                       left over from an earlier container";
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(table)
@@ -329,11 +323,9 @@ fn open_private(path: &Path) -> io::Result<File> {
         && found.uid() == rustix::process::geteuid().as_raw()
         && found.mode() & 0o077 == 0;
     if !private {
-        let why = format!(
-            "the shared memory file {} is unsafe to use: it must be a regular file that belongs \
-             to this user and that no other user can access. Delete it, and it will be recreated",
-            path.display()
-        );
+        let why = "the shared memory file must be a regular file that belongs to this user and \
+                   that no other user can access. Run all replicas as the same user, and give \
+                   them a path that does not exist yet";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     Ok(file)

@@ -170,8 +170,9 @@ impl fmt::Display for Status {
                  Check `dmesg` on the peer"
             }
             12 => {
-                "no response from the peer's device. Check that its RDMA port is up, that UDP \
-                 port 4791 (RoCE v2) is open, and that the switches support the hosts' MTU"
+                "no response from the peer's device. Check that the peer is running, that its \
+                 RDMA port is up, that UDP port 4791 (RoCE v2) is open, and that the switches \
+                 support the hosts' MTU"
             }
             13 => {
                 "receiver not ready: the peer had no receive buffer posted for the request. Check \

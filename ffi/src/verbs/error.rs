@@ -12,8 +12,9 @@ use std::path::Path;
 pub enum VerbsError {
     /// libibverbs or librdmacm is missing or too old.
     #[error(
-        "RDMA is unavailable: cannot load {library} ({why}). Install it (Debian: `apt-get install \
-         rdma-core libibverbs1 librdmacm1 ibverbs-providers`), or use the TCP transport"
+        "RDMA is unavailable: cannot load {library} ({why}). Install or upgrade it (Debian: \
+         `apt-get install rdma-core libibverbs1 librdmacm1 ibverbs-providers`), or use the TCP \
+         transport"
     )]
     NoLibrary {
         /// File name of the library.
@@ -54,10 +55,7 @@ pub enum VerbsError {
         present: Vec<String>,
     },
     /// The device cannot be opened.
-    #[error(
-        "cannot open RDMA device {device}: {source}. Check that this user can read and write \
-         /dev/infiniband/uverbs*, and that the ib_uverbs kernel module is loaded"
-    )]
+    #[error("cannot open RDMA device {device}: {source}{}", open_hint(.source))]
     Open {
         /// Name of the device.
         device: String,
@@ -90,8 +88,9 @@ pub enum VerbsError {
     },
     /// None of the device's active ports has an IP address.
     #[error(
-        "RDMA device {device} has no usable IP address: {why}. Assign an address to its network \
-         interface (see `rdma link` and `ip address`). On InfiniBand, this requires IPoIB"
+        "RDMA device {device} has no usable IP address: {why}. Check that its network interface \
+         has one (see `rdma link` and `ip address`; InfiniBand needs IPoIB), and that the \
+         rdma_ucm kernel module is loaded"
     )]
     NoAddress {
         /// Name of the device.
@@ -101,9 +100,9 @@ pub enum VerbsError {
     },
     /// The locked memory limit (`RLIMIT_MEMLOCK`) is too low.
     #[error(
-        "cannot pin {length} bytes of memory for RDMA, because the locked memory limit is \
-         {limit}. Raise the limit (`ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd \
-         unit, or memlock in limits.conf)"
+        "cannot pin {length} bytes of memory for RDMA (locked memory limit: {limit}). Raise the \
+         limit with `ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd unit, or memlock \
+         in limits.conf. If it is already unlimited, free up memory"
     )]
     Memlock {
         /// Requested length in bytes.
@@ -113,8 +112,8 @@ pub enum VerbsError {
     },
     /// The device rejected a memory registration.
     #[error(
-        "the RDMA device refused to register {length} bytes of memory: {source}. Check `dmesg` \
-         for driver errors"
+        "cannot set up {length} bytes of memory for RDMA: {source}{}",
+        resource_hint(.source)
     )]
     Register {
         /// Requested length in bytes.
@@ -134,7 +133,7 @@ pub enum VerbsError {
         source: io::Error,
     },
     /// A verbs object, such as a queue pair, could not be created.
-    #[error("cannot create an RDMA {what}: {source}. Check `dmesg` for driver errors")]
+    #[error("cannot create an RDMA {what}: {source}{}", resource_hint(.source))]
     Create {
         /// The kind of object.
         what: &'static str,
@@ -142,7 +141,10 @@ pub enum VerbsError {
         source: io::Error,
     },
     /// A queue pair could not be moved to a new state.
-    #[error("cannot move the RDMA connection's queue pair to the state \"{to}\": {source}{}", hint(.source))]
+    #[error(
+        "cannot move the RDMA connection's queue pair to the state \"{to}\": {source}{}",
+        modify_hint(.to, .source)
+    )]
     Modify {
         /// The new state.
         to: &'static str,
@@ -178,7 +180,7 @@ pub enum VerbsError {
     /// The completion queue overran, or the device is gone.
     #[error(
         "cannot poll the RDMA completion queue (error {0}): either it overflowed or the device is \
-         gone. The connections that use it are lost and will be re-established"
+         gone. Check `rdma link` and `dmesg`"
     )]
     CompletionQueue(i32),
 }
@@ -210,15 +212,36 @@ fn list(present: &[String]) -> String {
     if present.is_empty() { "none".into() } else { present.join(", ") }
 }
 
-fn hint(source: &io::Error) -> &'static str {
+fn resource_hint(source: &io::Error) -> &'static str {
+    match source.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE) => ". Raise the open file limit (`ulimit -n`)",
+        Some(libc::ENOMEM) => ". Check the free memory and the locked memory limit (`ulimit -l`)",
+        Some(_) => ". Check `dmesg` for driver errors",
+        None => "",
+    }
+}
+
+fn open_hint(source: &io::Error) -> &'static str {
+    match source.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | EIO) => resource_hint(source),
+        _ => {
+            ". Check that this user can read and write /dev/infiniband/uverbs*, and that the \
+             ib_uverbs kernel module is loaded"
+        }
+    }
+}
+
+fn modify_hint(to: &str, source: &io::Error) -> &'static str {
     // ENETUNREACH, ETIMEDOUT, EHOSTUNREACH: address resolution failed.
     match source.raw_os_error() {
         Some(101 | 110 | 113) => {
             ". The peer's RDMA address (GID) could not be resolved. Check that both hosts use \
              GIDs on the same network and with the same RoCE version (RoCE v2)"
         }
-        Some(22) => ". Check that the port supports the path MTU and the GID",
-        _ => "",
+        Some(22) if to == "Ready To Receive" => {
+            ". Check that the port supports the path MTU and the GID"
+        }
+        _ => resource_hint(source),
     }
 }
 
@@ -226,6 +249,9 @@ fn connect_hint(source: &io::Error) -> &'static str {
     match (source.kind(), source.raw_os_error()) {
         (io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable, _) => {
             ". Check that the address is reachable, and that UDP port 4791 (RoCE v2) is open"
+        }
+        (io::ErrorKind::NetworkUnreachable, _) => {
+            ". Check that the RDMA device's network interface has a route to it (`ip route`)"
         }
         // ENOENT, ENODEV.
         (io::ErrorKind::AddrNotAvailable, _) | (_, Some(2 | 19)) => {

@@ -93,7 +93,12 @@ impl Library {
 }
 
 fn no_library(library: &'static str) -> impl Fn(libloading::Error) -> VerbsError {
-    move |error| VerbsError::NoLibrary { library, why: error.to_string() }
+    move |error| {
+        // The error itself only says "dlopen failed". Its source is the loader's message.
+        let cause = std::error::Error::source(&error);
+        let why = cause.map_or_else(|| error.to_string(), ToString::to_string);
+        VerbsError::NoLibrary { library, why }
+    }
 }
 
 fn no_device(why: String) -> VerbsError {

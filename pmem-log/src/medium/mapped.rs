@@ -108,9 +108,8 @@ fn check_dax(path: &Path, directory: &Directory) -> Result<(), OpenError> {
         Err(OpenError::NotDax { directory, filesystem, why })
     };
 
-    let instruction = cache::instruction();
-    if !instruction.reaches_persistence() {
-        return not_dax(format!("this CPU cannot flush to persistent memory ({instruction})"));
+    if !cache::instruction().reaches_persistence() {
+        return not_dax("this CPU has no instruction that flushes to persistent memory".to_owned());
     }
 
     // The mount option may have no effect, so the only reliable test is to create a mapping.
@@ -120,12 +119,14 @@ fn check_dax(path: &Path, directory: &Directory) -> Result<(), OpenError> {
         // The probe only improves the error message. Every real mapping requires `MAP_SYNC` too.
         Err(error) if is_shortage(&error) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-            not_dax("the file system does not support MAP_SYNC".to_owned())
+            let why = "the file system does not support MAP_SYNC, which needs ext4 or xfs on \
+                       persistent memory, mounted with -o dax";
+            not_dax(why.to_owned())
         }
         // Kernels before 4.15.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-            not_dax("the kernel does not support MAP_SYNC".to_owned())
-        }
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => not_dax(
+            "the kernel does not support MAP_SYNC, which needs Linux 4.15 or later".to_owned(),
+        ),
         Err(source) => Err(io_error("test for MAP_SYNC support in", path, source)),
     }
 }

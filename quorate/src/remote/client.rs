@@ -21,7 +21,7 @@ pub enum ConnectError {
     #[error("no addresses were given: pass the client address of at least one replica")]
     NoAddress,
     /// The operating system could not create the client's thread or its event queue.
-    #[error("cannot start the client's thread; check the limits on threads and open files")]
+    #[error("cannot start the client's thread: {0}. Check the limits on threads and open files")]
     Thread(#[from] std::io::Error),
 }
 

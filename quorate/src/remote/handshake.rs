@@ -254,8 +254,8 @@ impl Greeting {
                 return Ok(message);
             }
             if self.stream.read_buf(&mut self.incoming).await? == 0 {
-                let text = "the connection closed during the handshake: check that either both ends use \
-                     TLS or neither does";
+                let text = "the connection closed during the handshake: if this keeps happening, \
+                            check the port, and that either both ends use TLS or neither does";
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
             }
         }

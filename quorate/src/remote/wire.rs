@@ -119,8 +119,8 @@ pub struct StreamOffer {
 /// A frame could not be parsed, which usually means that the peer speaks a different protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "received a malformed frame, so the other end does not speak Quorate's client protocol: check \
-     the port number"
+    "received data that is not in Quorate's client protocol: check the port number, and that \
+     either both ends use TLS or neither does"
 )]
 pub struct Malformed;
 

@@ -222,7 +222,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
              different type; check that the writer and the reader use the same type definition",
             rest.len()
         ))),
-        Err(error) => Err(invalid(error.to_string())),
+        Err(error) => {
+            let name = std::any::type_name::<T>();
+            Err(invalid(format!("cannot decode the data as `{name}`: {error}")))
+        }
     }
 }
 
@@ -491,8 +494,9 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
 fn serialize<M: TypedStateMachine>(machine: M, active: u32) -> io::Result<BytesMut> {
     let unsupported = |error| {
         io::Error::other(format!(
-            "cannot checkpoint the state, because postcard does not support its type ({error}): \
-             avoid untagged and internally tagged enums and `serde(flatten)`"
+            "the state cannot be encoded and decoded again ({error}). Avoid untagged and \
+             internally tagged enums and `serde(flatten)`, which postcard does not support, and \
+             check `from_checkpoint` if you implement it"
         ))
     };
     let mut bytes = BytesMut::new();

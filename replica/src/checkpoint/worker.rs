@@ -395,7 +395,8 @@ impl Worker {
                 Err(error) => {
                     tracing::error!(
                         %error,
-                        "a checkpoint is corrupt and will not be used again; check the disk"
+                        "a checkpoint is corrupt or unreadable, and will not be used again; check \
+                         the disk"
                     );
                     self.store.mark_corrupt(slot);
                 }
@@ -468,8 +469,8 @@ impl Worker {
         let Some(open) = self.snapshot.as_mut().filter(|open| open.encoder.id().slot == slot)
         else {
             return Err(io::Error::other(
-                "the state machine's snapshot expired because it was not read for too long; start \
-                 the backup or transfer again",
+                "the state machine's snapshot is no longer available, usually because it was not \
+                 read for too long; retry the backup",
             ));
         };
         let blocks = guard_io(|| open.blocks(first, bytes_max));
@@ -477,7 +478,12 @@ impl Worker {
             tracing::error!(%error, "cannot read the state machine's snapshot; check its storage");
             self.close_snapshot();
         }
-        blocks
+        blocks.map_err(|error| {
+            io::Error::other(format!(
+                "cannot read the state machine's snapshot: {error}. Check its storage, then retry \
+                 the backup"
+            ))
+        })
     }
 
     fn close_snapshot(&mut self) {
@@ -502,8 +508,8 @@ impl Worker {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "the background integrity check (scrub) found a corrupt checkpoint; taking a \
-                     new one. Check the disk"
+                    "the background integrity check (scrub) found a corrupt or unreadable \
+                     checkpoint; taking a new one. Check the disk"
                 );
                 self.store.mark_corrupt(slot);
                 is_corrupt = true;
@@ -523,7 +529,7 @@ impl Worker {
         }
         let found = self.store.installed().iter().find(|found| found.id.slot == slot).copied();
         let found = found.ok_or_else(|| {
-            unreadable("it was replaced by a newer checkpoint; retry the backup".into())
+            unreadable("the checkpoint was replaced while being read; retry the backup".into())
         })?;
         if first >= found.blocks {
             // The backup is complete, and we may need its checkpoint's disk space.
@@ -540,11 +546,13 @@ impl Worker {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "a backup found a corrupt checkpoint; taking a new one. Check the disk"
+                    "a backup found a corrupt or unreadable checkpoint; taking a new one. Check \
+                     the disk"
                 );
                 self.store.mark_corrupt(slot);
                 Err(unreadable(format!(
-                    "{error}. The replica will replace it with a new checkpoint; retry the backup"
+                    "{error}. Check the replica's disk, then retry the backup, which will use a \
+                     new checkpoint"
                 )))
             }
         }
@@ -613,8 +621,8 @@ impl Worker {
                 Err(error) => {
                     tracing::error!(
                         %error,
-                        "the checkpoint is corrupt; falling back to the previous one. Check the \
-                         disk"
+                        "the checkpoint is corrupt or unreadable; trying an older one, if there is \
+                         any. Check the disk"
                     );
                     self.store.mark_corrupt(slot);
                     continue;

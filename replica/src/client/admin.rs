@@ -181,8 +181,10 @@ impl Handle {
             drop(self.checkpoint_blocks(taken.slot, u64::MAX));
         }
         verified.map_err(|error| -> BackupError {
-            error.downcast().unwrap_or_else(|corruption| {
-                Failure::Rejected(Reason::CheckpointUnreadable(corruption.to_string())).into()
+            error.downcast().unwrap_or_else(|_| {
+                let what = "the checkpoint changed or was corrupted while it was being read; \
+                            retry the backup";
+                Failure::Rejected(Reason::CheckpointUnreadable(what.into())).into()
             })
         })?;
         blocks.out.flush()?;

@@ -21,12 +21,15 @@ pub enum Failure {
 #[non_exhaustive]
 pub enum Reason {
     /// The request queue is full, or so long that the request would time out.
-    #[error("too many requests are queued; try again later")]
+    #[error(
+        "too many requests are queued, or a conflicting admin request is still running; try again \
+         later"
+    )]
     Busy,
     /// The request exceeds the size limit.
     #[error(
-        "the request is too large ({length} bytes, the limit is {limit}); split it up or raise \
-         the limit"
+        "the request is too large ({length} bytes, the limit is {limit}); make it smaller{}",
+        if *.limit < crate::options::COMMAND_BYTES_LIMIT { ", or raise the limit" } else { "" }
     )]
     TooLarge {
         /// The request's size in bytes.
@@ -41,7 +44,10 @@ pub enum Reason {
     #[error("the membership change is still in progress; retry to continue it")]
     InProgress,
     /// The member to replace does not exist.
-    #[error("replica {0} is not a member of the cluster; check the ID")]
+    #[error(
+        "replica {0} is not a member of the cluster: it was removed, or never added. Check the \
+         member list"
+    )]
     NotMember(NodeId),
     /// The replica to add is already a voter, either at another address or in addition to the
     /// member that it should replace.
@@ -53,13 +59,14 @@ pub enum Reason {
     /// The replica to add is already a voter, but currently cannot vote.
     #[error(
         "replica {0} is already a voter, but it is not connected or has lost its data directory. \
-         Start it, and if its directory is new, replace the member under the same ID"
+         Check that it is running and reachable. If it has lost its data, re-add it by replacing \
+         replica {0} with the same ID"
     )]
     VoterAbsent(NodeId),
     /// The replica did not join a cluster before the request timed out.
     #[error(
-        "this replica has not joined a cluster yet; wait for it to join, or initialize a cluster \
-         if you are setting up a new one"
+        "this replica has not joined a cluster yet; try another replica, or check this one's \
+         status to see what it is waiting for"
     )]
     NoCluster,
     /// [`crate::Handle::init`] timed out. The string says what it was waiting for.
@@ -102,7 +109,10 @@ pub enum Reason {
     #[error("leadership was not transferred: {0}")]
     NotTransferred(String),
     /// This replica's log cannot grow. The string says why, for example that the disk is full.
-    #[error("the log cannot grow ({0}); the replica resumes automatically once there is space")]
+    #[error(
+        "this replica's log cannot grow ({0}); try another replica, or fix the cause (usually a \
+         full disk) and retry"
+    )]
     LogFull(String),
     /// This replica's log failed.
     #[error(
@@ -112,7 +122,8 @@ pub enum Reason {
     /// The [`crate::Leadership`] has ended.
     #[error(
         "the command was only valid while this replica remained the leader, and that leadership \
-         has ended; check whether it is still needed, and if so, propose it on the current leader"
+         has ended. If the command is still needed, propose it on the current leader; if its \
+         outcome is unknown, first check whether it took effect"
     )]
     EpochEnded,
     /// The requested slots have been trimmed from this replica's log.
@@ -185,7 +196,7 @@ pub enum Reason {
     #[error("the checkpoint failed: {0}")]
     CheckpointFailed(String),
     /// A checkpoint could not be read for a backup.
-    #[error("the checkpoint cannot be read: {0}")]
+    #[error("{0}")]
     CheckpointUnreadable(String),
     /// The state machine is being restored.
     #[error(
@@ -195,8 +206,9 @@ pub enum Reason {
     Restoring,
     /// The request is not a sequence of complete items, or not exactly one complete command group.
     #[error(
-        "malformed request: expected a sequence of complete, length-prefixed items. Check that the \
-         request has at least one command, and that its item count and lengths match its bytes"
+        "malformed request or reply. If you build requests yourself, check that each has at least \
+         one command and that its lengths match its bytes. Otherwise, check that the client and \
+         the replicas run compatible versions"
     )]
     Malformed,
     /// The request or its reply could not be decoded as the expected type.
@@ -209,7 +221,8 @@ pub enum Reason {
     Undecodable,
     /// The given member is offline, or does not support the version being activated.
     #[error(
-        "replica {0} has not reported that it supports this version; upgrade and start it first"
+        "replica {0} has not reported that it supports this version; check that it is upgraded, \
+         running and connected, and has created its `TypedClient`"
     )]
     NotUpgraded(NodeId),
     /// A remote client connected to a replica that belongs to a different cluster.

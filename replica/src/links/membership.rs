@@ -39,8 +39,8 @@ impl Links {
                 Err(error) => {
                     tracing::error!(
                         %peer, %error,
-                        "cannot allocate memory to connect to a new member; free up memory on this \
-                         host"
+                        "cannot allocate the buffers to connect to a new member; check this \
+                         host's free memory and the process's memory limits"
                     );
                     return false;
                 }
@@ -49,11 +49,13 @@ impl Links {
             tracing::info!(%peer, address, "peer added");
         }
         if let Err(error) = self.transport.add_peer(peer, address) {
-            tracing::error!(
-                %peer, %error,
-                "cannot connect to a member because its address is invalid; correct its address \
-                 in the cluster's membership"
-            );
+            let advice = match error {
+                quorate_transport::PeerError::Fixed(_) => "",
+                quorate_transport::PeerError::Unusable(..) => {
+                    "; check its address in the cluster's membership"
+                }
+            };
+            tracing::error!(%peer, %error, "cannot connect to a member{advice}");
         }
         true
     }

@@ -111,7 +111,7 @@ impl Running<'_> {
                 Some(Notification::Leading(ballot))
             }
             Notice::SteppedDown(ballot, reason) => {
-                tracing::warn!(%ballot, reason, "stepped down");
+                tracing::warn!(%ballot, reason, "stepped down: this replica is no longer the leader");
                 self.parts.clients.sessions.end_epoch(&Reason::EpochEnded);
                 Some(Notification::SteppedDown(ballot))
             }
@@ -138,8 +138,8 @@ impl Running<'_> {
             Notice::TransferFailed(to) => {
                 tracing::warn!(
                     %to,
-                    "the leadership transfer timed out, so this replica is still the leader; check \
-                     the target replica, then retry"
+                    "the leadership transfer timed out because the target replica did not take \
+                     over; check that replica's status"
                 );
                 let reason = "the other replica did not take over in time; check it, then retry";
                 self.parts.clients.end_transfer(Err(reason));

@@ -33,7 +33,7 @@ pub enum RecoverError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// A log could not be read or written.
-    #[error("{}: {source}. Check the disk and its free space", directory.display())]
+    #[error("{}: {source}. Check the disk and its free space, then retry", directory.display())]
     Log {
         /// The log's directory.
         directory: PathBuf,
@@ -143,7 +143,10 @@ impl Survivor {
             )
         })?;
         let record = BootstrapRecord::decode(document).ok_or_else(|| {
-            unfit("the bootstrap record was written by another version; use that version's binary")
+            unfit(
+                "the cluster's identity (the bootstrap record) is corrupt, or was written by a \
+                 newer version. Use that version, or another replica's directory",
+            )
         })?;
 
         let store = log.checkpoints().map_err(unreadable)?;

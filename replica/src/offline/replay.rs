@@ -76,9 +76,8 @@ pub enum ReplayError {
     /// The slot is above the newest one that is known to be chosen.
     #[error(
         "slot {asked} is not known to be committed in this directory, whose commit slot is \
-         {chosen}. The log has entries up to slot {accepted}, but the cluster may have committed \
-         different ones. Replay to slot {chosen}, or use the directory of a replica with a higher \
-         commit slot"
+         {chosen} and whose log ends at slot {accepted}. Replay to slot {chosen}, or use the \
+         directory of a replica with a higher commit slot"
     )]
     NotChosen {
         /// The requested slot.
@@ -132,10 +131,7 @@ pub enum ReplayError {
         reachable: String,
     },
     /// The state machine rejected a valid checkpoint.
-    #[error(
-        "the state machine cannot restore the checkpoint at slot {slot}: {source}. Replay with the \
-         state machine and version that wrote it"
-    )]
+    #[error("the state machine cannot restore the checkpoint at slot {slot}: {source}")]
     Restore {
         /// The checkpoint's slot.
         slot: Slot,

@@ -27,18 +27,19 @@ pub enum Problem {
     Outdated,
     #[error(
         "the cluster uses protocol version {active}, but this replica only supports up to \
-         {supported}, so it cannot vote. Upgrade its binary"
+         {supported}, so it cannot vote. Upgrade its binary, or remove any limit that you set on \
+         its protocol version"
     )]
     ProtocolTooOld { active: u16, supported: u16 },
 
     #[error(
-        "the log failed ({cause}), so this replica has stopped voting. Check its disk, then \
-         restart it"
+        "this replica has stopped voting: {cause}. Fix the cause (usually a failing disk), then \
+         restart the replica"
     )]
     LogFailed { cause: String },
     #[error(
-        "the log cannot grow: {cause}. Free up disk space or raise the limit that was hit; the \
-         replica resumes automatically"
+        "the log cannot grow: {cause}. Fix the cause (usually a full disk), and the replica \
+         resumes automatically"
     )]
     LogFull { cause: String },
     #[error(
@@ -97,12 +98,12 @@ pub enum Problem {
     StatesDiffer { peer: NodeId, slot: Slot },
     #[error(
         "{cause}. This replica still votes, but has stopped executing commands. Deploy a fixed \
-         binary, or skip the slot on every replica"
+         binary. If a command caused this, you can instead skip its slot on every replica"
     )]
     StateMachineFailed { cause: String },
     #[error(
-        "the state machine's storage failed ({cause}). This replica has stopped executing \
-         commands, and its log keeps growing. Repair the storage and restart the replica. If a \
+        "the state machine's storage is unusable ({cause}). This replica has stopped executing \
+         commands, and its log keeps growing. Fix the cause and restart the replica. If a \
          peer has the state, you can also restart it with empty storage"
     )]
     StorageFailed { cause: String },
@@ -127,8 +128,8 @@ pub enum Problem {
     #[error("this replica is restoring its state from a checkpoint; reads wait until that is done")]
     Restoring,
     #[error(
-        "{cause}. This replica does not vote or serve clients. The checkpoint is intact: fix or \
-         upgrade the binary so that it can restore it, then restart the replica"
+        "{cause}. This replica does not vote or serve clients. The checkpoint's checksums are \
+         valid, so restart the replica with a binary that can restore it"
     )]
     RestoreFailed { cause: String },
     #[error(
@@ -186,8 +187,8 @@ pub enum Problem {
     )]
     NoLeader,
     #[error(
-        "no write has committed for {seconds} s because too few voters are up, or their disks are \
-         stalled. Start any voters that are down, and check the disks of the others"
+        "no write has committed for {seconds} s because too few voters are reachable, or their \
+         disks are stalled. Start any voters that are down, and check the network and the disks"
     )]
     NoCommit { seconds: u64 },
     #[error(
@@ -223,7 +224,7 @@ pub enum Problem {
     TimeAhead { ahead_ms: u64 },
     #[error(
         "the link to replica {peer} fell back from {configured} to tcp, and will switch back \
-         automatically when possible: {cause}"
+         automatically when possible. Cause: {cause}"
     )]
     TransportFallback { peer: NodeId, configured: String, cause: String },
 

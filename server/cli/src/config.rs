@@ -461,7 +461,8 @@ const QUIESCE_AFTER_HEARTBEATS: u32 = 40;
 pub const COMMAND_OVERHEAD_BYTES: usize = 256 << 10;
 /// The allowed range for the value size limit. At the minimum, a client can still log in and raise
 /// the limit. At the maximum, a command and its overhead still fit in one message between replicas.
-pub const VALUE_BYTES_RANGE: RangeInclusive<usize> = 1024..=31 << 20;
+pub const VALUE_BYTES_RANGE: RangeInclusive<usize> =
+    1024..=quorate_resp::wire::parser::HIGHEST_BULK_LIMIT;
 /// A ring is sized to hold two commands, within these bounds. We cap it because RDMA pins rings in
 /// memory, and a value that does not fit can be sent in fragments.
 const RING_BYTES_RANGE: RangeInclusive<usize> = 4 << 20..=16 << 20;
@@ -492,11 +493,11 @@ impl Config {
     /// If the file is unreadable, or as [`Config::parse`] and [`Config::check`].
     pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path).map_err(|error| {
-            anyhow::anyhow!(
-                "cannot read the configuration file {}: {error}. Give the path of a file that \
-                 this user can read, such as DIR/replica.toml",
-                path.display()
-            )
+            let advice = match error.kind() {
+                std::io::ErrorKind::PermissionDenied => "Run this as a user who can read it",
+                _ => "Give the path of a TOML file, such as DIR/replica.toml",
+            };
+            anyhow!("cannot read the configuration file {}: {error}. {advice}", path.display())
         })?;
         if toml::from_str::<crate::local::manifest::Manifest>(&text).is_ok() {
             bail!(
@@ -743,7 +744,10 @@ fn cpu_number(core: isize) -> Option<usize> {
 pub fn check_transport(transport: TransportKind) -> Result<()> {
     match transport {
         TransportKind::Rdma if !cfg!(feature = "rdma") => {
-            bail!("this build does not include RDMA: use tcp, or build with the feature `rdma`")
+            bail!(
+                "this build does not include RDMA: remove this option to use only TCP, or build \
+                 with the feature `rdma`"
+            )
         }
         TransportKind::Shm if !cfg!(feature = "shm") => {
             bail!(

@@ -39,11 +39,11 @@ impl Hint for Problem {
                 "If this persists, you can see what is corrupt by stopping this replica and \
                  running `quorate log verify` on its data directory"
             }
-            Self::LogLostByReboot => "See `quorate recover --help`",
+            Self::LogLostByReboot => "To recover the cluster, see `quorate recover --help`",
             Self::Diverged { can_rebuild: true, .. } => {
                 "Run `quorate rebuild HOST:PORT` with this replica's client address"
             }
-            Self::StateMachineFailed { .. } => "To skip the slot, see `quorate log skip --help`",
+            Self::StateMachineFailed { .. } => "To skip a slot, see `quorate log skip --help`",
             Self::NoCluster { .. } => {
                 "Run `quorate init` if this is a new cluster, or `quorate member add` if it is a \
                  new member of an existing one"
@@ -90,10 +90,13 @@ fn rdma_hint(cause: &(dyn Error + 'static)) -> Option<String> {
     use quorate_transport_rdma::proof::ProofError;
     use quorate_transport_rdma::verbs::VerbsError;
 
-    const NO_RDMA: &str = "Run `quorate doctor`, or set transport = \"tcp\" under [replica]";
+    const NO_RDMA: &str = "To test RDMA on this host, run `quorate doctor`. To run without RDMA, \
+                           set transport = \"tcp\" under [replica]";
     let hint = match cause.downcast_ref() {
         Some(StartError::Verbs(_) | StartError::Proof(ProofError::Verbs(_))) => NO_RDMA,
-        Some(StartError::Proof(_)) => "Set followers = \"active\" under [unstable]",
+        Some(StartError::Proof(_)) => {
+            "To use active followers, set followers = \"active\" under [unstable]"
+        }
         // Loading libibverbs fails before the transport starts.
         _ if cause.is::<VerbsError>() => NO_RDMA,
         _ => return None,

@@ -72,20 +72,21 @@ pub enum ServerProblem {
     MemoryFull { bytes: u64 },
     #[error(
         "the command {command} keeps exceeding a hard limit, so a client may be stuck retrying \
-         it. The last error was \"{error}\". Split the work into smaller commands, or raise the \
-         limit with `CONFIG SET`"
+         it. The last error was \"{error}\""
     )]
     HardLimitExceeded { command: String, error: String },
     #[error(
-        "disk space is low: replica {node} only has space for the log and checkpoints of {bytes} \
-         bytes of data, so commands that add data fail. Delete data or give that replica more \
-         disk space, and writes will resume automatically"
+        "disk space is low: replica {node} only has space for {} of data plus its log and \
+         checkpoints, so commands that add data fail. Delete data or give that replica more disk \
+         space, and writes will resume automatically",
+        ByteSize(*.bytes)
     )]
     DiskLow { node: NodeId, bytes: u64 },
     #[error(
-        "disk space is low: this replica only has space for the log and checkpoints of {bytes} \
-         bytes of data. The other replicas will keep working even if its disk fills up. Give it \
-         more disk space, or delete data"
+        "disk space is low: this replica only has space for {} of data plus its log and \
+         checkpoints. If its disk fills up, it stops voting, but the other replicas keep working. \
+         Give it more disk space, or delete data",
+        ByteSize(*.bytes)
     )]
     DiskTooSmall { bytes: u64 },
     #[error(

@@ -257,8 +257,8 @@ pub enum SubmitError {
     Unknown(String),
     /// The replica is not part of a cluster yet; nothing was executed.
     #[error(
-        "CLUSTERDOWN this replica is not part of a cluster yet, so nothing was executed. If its \
-         cluster already exists, wait for the replica to join. Run `quorate init` only if you are \
+        "CLUSTERDOWN this replica is not part of a cluster yet, so nothing was executed. Run \
+         `quorate status` to see what it is waiting for. Run `quorate init` only if you are \
          creating a new cluster"
     )]
     NoCluster,

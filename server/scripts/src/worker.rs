@@ -172,9 +172,7 @@ impl Worker {
         let mut worker =
             Self { process, mailbox, scripts: HashMap::new(), is_usable: true, working_bytes: 0 };
         worker.mailbox.receive(&mut || match worker.process.child.try_wait()? {
-            Some(_) => Err(io::Error::other(
-                "the process exited immediately. Check that this system allows seccomp filters",
-            )),
+            Some(_) => Err(io::Error::other("it exited immediately")),
             None if started.elapsed() >= START_TIMEOUT => Err(io::ErrorKind::TimedOut.into()),
             None => Ok(()),
         })?;

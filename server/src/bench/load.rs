@@ -1,8 +1,8 @@
 //! The workloads that a benchmark agent generates.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use hdrhistogram::Histogram;
-use quorate::Handle;
+use quorate::{Failure, Handle, Reason};
 use quorate_cli::bench::protocol::{Load, Sample};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -25,10 +25,15 @@ fn closed_loop(leader: &Handle, load: Load, polls: bool) -> Result<Sample> {
     while let Some((proposed_at, pending)) = in_flight.pop_front() {
         let outcome = if polls { pending.spin_wait(TIMEOUT) } else { pending.wait() };
         let now = Instant::now();
-        outcome.context(
-            "a benchmark command failed (check the network between the hosts, or raise \
-             --election-timeout)",
-        )?;
+        outcome.map_err(|failure| {
+            let advice = match failure {
+                Failure::Rejected(Reason::TimedOut) | Failure::Unknown(Reason::TimedOut) => {
+                    ". Check the network and the load on the hosts, or raise --election-timeout"
+                }
+                _ => "",
+            };
+            anyhow!("a benchmark command failed: {failure}{advice}")
+        })?;
         latencies.saturating_record((now - proposed_at).as_nanos() as u64);
         if now - start < load.time {
             in_flight.push_back(propose());

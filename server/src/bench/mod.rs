@@ -137,7 +137,9 @@ impl Running {
         thread::sleep(STATUS_AGE_MAX);
         let status = self.replica.status();
         let leads = status.role == RoleName::Leader;
-        let mut obstacle = status.leader.is_none().then(|| "there is no leader".to_owned());
+        let mut obstacle = status.leader.is_none().then(|| {
+            "there is no leader. Check the network, or raise --election-timeout".to_owned()
+        });
         for peer in &status.peers {
             let (link, reason) = (&peer.link, &peer.link.last_error);
             let name = format!("the link from host {} to host {}", status.node, peer.node);
@@ -147,9 +149,16 @@ impl Running {
                  the RDMA network"
             );
             if !link.data_up || !link.control_up {
-                obstacle = Some(format!("{name} is down: {reason}"));
+                let detail = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+                obstacle = Some(format!(
+                    "{name} is down{detail}. Check the network and any firewall between the hosts"
+                ));
             } else if leads && self.setup.mode == Mode::PassiveRdma && !peer.passive {
-                obstacle = Some(format!("the follower on host {} is not passive", peer.node));
+                obstacle = Some(format!(
+                    "the follower on host {} has not switched to passive mode. Run `quorate \
+                     doctor` on that host",
+                    peer.node
+                ));
             }
         }
         let reconnects = status.peers.iter().map(|peer| peer.link.reconnects).sum();

@@ -246,6 +246,13 @@ impl ReplicaBackend {
 
     fn submit_error(failure: Failure) -> SubmitError {
         match failure {
+            // The library's messages for these two would repeat the advice about retrying.
+            Failure::Unknown(Reason::ReplyDropped) => {
+                SubmitError::Unknown("its reply was too large to keep".into())
+            }
+            Failure::Unknown(Reason::SessionClosed) => {
+                SubmitError::Unknown("this replica lost track of it while it was in flight".into())
+            }
             Failure::Unknown(reason) => SubmitError::Unknown(reason.to_string()),
             Failure::Rejected(Reason::Busy) => SubmitError::Busy,
             Failure::Rejected(Reason::NoCluster) => SubmitError::NoCluster,

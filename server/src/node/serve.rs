@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinHandle;
 
 /// Maximum number of front-end threads if the configuration does not set it.
 const THREADS_MAX: usize = 4;
@@ -116,17 +117,8 @@ fn raise_descriptor_limit() {
 }
 
 async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> Result<()> {
-    let stop = stop_request(stop_with_stdin)?;
     let is_starting = Arc::new(AtomicBool::new(true));
-    let interrupts = Arc::clone(&is_starting);
-    let stop = tokio::spawn(async move {
-        stop.await;
-        // Opening a log can take a long time and blocks its thread. During startup there is nothing
-        // to shut down cleanly, so just exit.
-        if interrupts.load(Ordering::Acquire) {
-            std::process::exit(0);
-        }
-    });
+    let stop_requested = watch_for_stop_request(stop_with_stdin, Arc::clone(&is_starting))?;
     let new_event_loop = || EventLoop::new(tokio::runtime::Handle::current());
     let event_loop = threads.uses_replica_thread.then(new_event_loop).transpose()?;
     let settings = Arc::new(front_end_settings(config, event_loop)?);
@@ -164,9 +156,9 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
         tokio::spawn(port.serve(listener));
     }
     let mut signaled_at = Instant::now();
-    let stop = async {
+    let shutdown = async {
         tokio::select! {
-            _ = stop => {}
+            _ = stop_requested => {}
             () = handle.stopped() => tracing::error!("the replica's thread exited unexpectedly; \
                  shutting down. See the log output above for the reason, then restart the replica"),
         }
@@ -174,17 +166,34 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
         notify_supervisor(NotifyState::Stopping);
     };
     notify_supervisor(NotifyState::Ready);
-    resp::serve(listener, streams, backend, settings, statistics, stop).await;
+    resp::serve(listener, streams, backend, settings, statistics, shutdown).await;
 
     tracing::info!("stopping");
     finish(replica, STOP_TIMEOUT.saturating_sub(signaled_at.elapsed())).await
 }
 
+/// Spawns a task that ends when the process is asked to stop.
+///
+/// If the request arrives while `is_starting` is set, the task exits the process instead. Opening
+/// the log can block for a long time, and there is nothing to shut down cleanly yet.
+fn watch_for_stop_request(
+    stop_with_stdin: bool,
+    is_starting: Arc<AtomicBool>,
+) -> io::Result<JoinHandle<()>> {
+    let request = stop_request(stop_with_stdin)?;
+    Ok(tokio::spawn(async move {
+        request.await;
+        if is_starting.load(Ordering::Acquire) {
+            std::process::exit(0);
+        }
+    }))
+}
+
 /// Reports a new state to systemd, if it started this process.
 fn notify_supervisor(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "cannot report this replica's state to systemd, so `systemctl` may show the wrong \
-             state or time out");
+        tracing::warn!(%error, "cannot report this replica's state to systemd, so `systemctl` may \
+             show the wrong state or time out");
     }
 }
 
@@ -267,7 +276,7 @@ fn backend(config: &Config, health: Arc<Health>, broker: Arc<Broker>) -> Replica
     ReplicaBackend::new(health, on_follower, members, broker)
 }
 
-/// Stops the replica.
+/// Stops the replica, or gives up after `timeout`.
 ///
 /// # Errors
 /// If its thread had already exited, which only happens after a panic.
@@ -275,8 +284,15 @@ async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
     let failed = replica.handle().is_stopped();
     // Joining blocks, so it happens outside of the runtime's threads.
     let stopped = tokio::task::spawn_blocking(move || replica.stop());
-    if let Ok(stopped) = tokio::time::timeout(timeout, stopped).await {
-        stopped.context("the replica panicked while stopping (please report this bug)")?;
+    match tokio::time::timeout(timeout, stopped).await {
+        Ok(stopped) => {
+            stopped.context("the replica panicked while stopping (please report this bug)")?;
+        }
+        Err(_) => tracing::warn!(
+            "the replica did not stop within {} s, probably because of a long command or a slow \
+             disk. Exiting anyway; the next start will recover as it does after a crash",
+            STOP_TIMEOUT.as_secs()
+        ),
     }
     if failed {
         bail!(
@@ -298,10 +314,14 @@ fn listen(address: &str) -> io::Result<TcpListener> {
         "the host name does not resolve to any address; check its spelling and DNS",
     );
     for address in quorate::sockets::listen_addresses(address)? {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        // A restarted replica reuses the port at once.
-        socket.set_reuseaddr(true)?;
-        match socket.bind(address).and_then(|()| socket.listen(BACKLOG)) {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+        let listener = socket.and_then(|socket| {
+            // A restarted replica reuses the port at once.
+            socket.set_reuseaddr(true)?;
+            socket.bind(address)?;
+            socket.listen(BACKLOG)
+        });
+        match listener {
             Ok(listener) => return Ok(listener),
             Err(error) => failure = error,
         }
@@ -396,16 +416,13 @@ async fn watch_credentials(config: Config, in_use: Option<Secret>, health: Arc<H
     while has_files && !health.replica.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
         let config = Arc::clone(&config);
-        let checked = tokio::task::spawn_blocking(move || {
-            let checked = check_credentials(&config);
-            let is_inconclusive = checked.is_err()
-                && std::fs::File::open("/").is_err_and(|error| resp::files::is_shortage(&error));
-            (!is_inconclusive).then_some(checked)
+        let check = tokio::task::spawn_blocking(move || match check_credentials(&config) {
+            Err(_) if is_out_of_descriptors() => None,
+            conclusive => Some(conclusive),
         });
-        let Ok(checked) = checked.await else { return };
-        let Some(checked) = checked else { continue };
+        let Ok(Some(secret)) = check.await else { continue };
         let has_peers = || !health.replica.status().peers.is_empty();
-        let error = match (checked, &in_use) {
+        let error = match (secret, &in_use) {
             // Use a generic message, because the real error may quote the users file, and problems
             // can be read without logging in.
             (Err(_), _) => Some(
@@ -420,6 +437,12 @@ async fn watch_credentials(config: Config, in_use: Option<Secret>, health: Arc<H
         };
         *health.checked.drift.file_error.lock() = error.map(String::from);
     }
+}
+
+/// Whether this process has run out of file descriptors, in which case an error says nothing about
+/// a particular file. We test this with `/`, because it always exists.
+fn is_out_of_descriptors() -> bool {
+    std::fs::File::open("/").is_err_and(|error| resp::files::is_shortage(&error))
 }
 
 /// Whether a port with this address is reachable from an untrusted network.
@@ -528,7 +551,8 @@ fn read_secret(file: &Path) -> Result<Secret> {
     secret.filter(Secret::is_long_enough).with_context(|| {
         format!(
             "the secret in {} is shorter than {SECRET_BYTES_MIN} bytes (each line counts as one \
-             secret): generate a new one with `openssl rand -hex 32`",
+             secret). Copy it from another replica, or for a new cluster, create it with \
+             `openssl rand -hex 32`",
             file.display()
         )
     })
@@ -627,7 +651,7 @@ mod tests {
     }
 
     #[test]
-    fn only_small_hosts_and_a_single_client_thread_use_the_thread_of_the_replica() {
+    fn only_small_hosts_and_a_single_client_thread_use_the_replica_thread() {
         let choose = |configured, cpus| {
             let threads = ClientThreads::choose(configured, cpus);
             (threads.count, threads.uses_replica_thread)
@@ -655,7 +679,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn serve_fails_when_the_thread_of_its_replica_panicked() {
+    async fn serve_fails_when_the_replica_thread_panicked() {
         finish(builder().start(Nothing).unwrap(), STOP_TIMEOUT)
             .await
             .expect("a replica that runs can be stopped");

@@ -80,9 +80,13 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
 fn open(directory: &Path, target: Target) -> Result<Replay<KvMachine>> {
     match Replay::open(directory, KvMachine::new(Limits::default()), target) {
         // The library's error only mentions slots, but the operator may have asked for a time.
-        Err(error @ ReplayError::TooEarly { .. }) => {
+        Err(ReplayError::TooEarly { .. }) => {
             let start = HistoryStart::of(&LogReader::open_live(directory)?)?;
-            bail!("{error}; {}. Try another replica, or restore a backup", history_line(start))
+            bail!(
+                "cannot replay to that time: {}. Choose a later time, try another replica's \
+                 directory, or restore a backup",
+                history_line(start)
+            )
         }
         opened => opened.map_err(|error| explain(error, directory)),
     }
@@ -92,12 +96,18 @@ fn open(directory: &Path, target: Target) -> Result<Replay<KvMachine>> {
 fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
     let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
     match error {
-        ReplayError::NoSuchCommand { .. } => error.into(),
         ReplayError::NotChosen { asked, chosen, accepted } if asked > accepted => anyhow!(
             "slot {asked} is past the end of this log, whose last committed slot is {chosen}. \
              Find the position with `quorate log inspect`, or try another replica's directory"
         ),
-        _ if is_running => {
+        ReplayError::Open(_)
+        | ReplayError::Log(_)
+        | ReplayError::Checkpoints(_)
+        | ReplayError::Missing { .. }
+        | ReplayError::EndLost { .. }
+        | ReplayError::Restore { .. }
+            if is_running =>
+        {
             anyhow!(
                 "{error}. The replica is running and changing its log, which may be the cause: \
                  try again, or stop the replica first"
@@ -143,9 +153,9 @@ fn summary(replay: &Replay<KvMachine>, target: Target) -> String {
     );
     let is_late = matches!(target, Target::Time(time_ms) if time_ms > replay.time_ms());
     if (is_late || target == Target::End) && applied == chosen && accepted > chosen {
-        text += "warning: the newest writes are missing, because the log only records a commit along \
-             with the next write. If the cluster is running, run `quorate status`, which commits \
-             a no-op write, and then run this command again\n";
+        text += "warning: the newest writes are missing, because the log only records a commit \
+             along with the next write. If the cluster is running, run `quorate status`, which \
+             commits a no-op write, and then run this command again\n";
     } else if is_late && applied == chosen {
         text += "warning: this replica's committed log ends before the requested time. If the \
              replica was stopped or lagging at that time, later writes are missing: try another \

@@ -181,6 +181,11 @@ fn read_rdb(
     let memory_max = configs.iter().map(limit_of).min().unwrap_or(u64::MAX);
     let input = BufReader::with_capacity(BUFFER_BYTES, input);
     let imported = match rdb::import(input, (Limits::default(), memory_max), hash_key) {
+        Err(rdb::Error::TooLarge) if args.dir.is_some() => bail!(
+            "the data needs more than the {} MB that each replica of a local cluster can hold on \
+             this host: use a host with more memory, or restore to separate hosts with --config",
+            megabytes(memory_max)
+        ),
         Err(rdb::Error::TooLarge) => bail!(
             "the data needs more than the memory limit of {} MB: raise `memory_max` under \
              [limits] in the configuration, or use a host with more memory",

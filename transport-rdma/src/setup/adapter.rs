@@ -237,6 +237,9 @@ impl Adapter {
                 Ok(_) => {
                     why = format!("{address} does not belong to an active port of this device")
                 }
+                Err(VerbsError::Connect { source, .. }) => {
+                    why = format!("cannot listen on {address}: {source}");
+                }
                 Err(error) => why = error.to_string(),
             }
         }

@@ -141,8 +141,7 @@ impl RdmaTransport {
         tracing::warn!(
             peer = peer.id.0,
             reason = peer.last_error,
-            "replication to this peer uses TCP instead of RDMA, which is slower; check the RDMA \
-             devices and the logs on both hosts"
+            "replication to this peer uses TCP instead of RDMA, which is slower"
         );
         self.announce(index, events);
     }

@@ -72,8 +72,7 @@ impl Hardware {
             Err(error) if error.is_transient() => {
                 tracing::warn!(
                     %error,
-                    "no usable RDMA device, so this replica uses TCP until one appears; list the \
-                     devices and their state with `rdma link`"
+                    "no usable RDMA device, so this replica uses TCP until one appears"
                 );
                 (State::Lost { retry_at: Instant::now() + RETRY_MIN }, error.to_string())
             }

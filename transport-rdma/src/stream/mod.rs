@@ -47,7 +47,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StreamError {
     /// The connection was closed. A read reports this as EOF.
-    #[error("the RDMA connection is closed. Reconnect to continue")]
+    #[error("the RDMA connection is closed, usually because the peer stopped or disconnected")]
     Closed,
     /// The peer violated the protocol.
     #[error(transparent)]
@@ -61,8 +61,8 @@ pub enum StreamError {
          the network are up"
     )]
     Stalled,
-    /// The local device has failed.
-    #[error("the local RDMA device failed: {0}")]
+    /// A call to the local device or kernel has failed.
+    #[error("the RDMA connection failed on this host: {0}")]
     Device(String),
 }
 

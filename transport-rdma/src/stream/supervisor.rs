@@ -198,7 +198,11 @@ impl Supervisor {
             }
             Command::Watch(id, connection, manager, share) => {
                 if let Err(error) = self.watch(id, &manager) {
-                    connection.lock().close(StreamError::Device(error.to_string()));
+                    let reason = format!(
+                        "cannot register it with epoll: {error}. Check the free memory and the \
+                         sysctl fs.epoll.max_user_watches"
+                    );
+                    connection.lock().close(StreamError::Device(reason));
                 }
                 self.open.insert(id, Open { connection, manager, _share: share });
             }
@@ -231,7 +235,7 @@ impl Supervisor {
                 Some(Err(error)) => {
                     tracing::warn!(%error,
                         "an RDMA listener lost its device, and will listen again when the device \
-                         is back; check `rdma link` and the kernel log"
+                         is back"
                     );
                     port.listener = None;
                     return;

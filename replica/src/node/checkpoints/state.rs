@@ -460,7 +460,7 @@ impl Checkpoints {
             self.worker.submit(Job::Take { id, source: *source, replaces_log, now });
         } else if log.has_failed() {
             return Err(CheckpointError::Failed {
-                what: "the log failed; check the disk and restart the replica".into(),
+                what: "this replica can no longer use its log; see its status".into(),
             });
         }
         Ok(())
@@ -563,7 +563,11 @@ impl Checkpoints {
                 tracing::info!(%slot, bytes, "snapshot taken")
             }
             Err(error) => {
-                tracing::error!(%error, "cannot take a snapshot of the state machine; check its storage");
+                tracing::error!(
+                    %error,
+                    "cannot take a snapshot of the state machine; if this keeps happening, check \
+                     its storage"
+                );
                 self.totals.failed += 1;
             }
         }

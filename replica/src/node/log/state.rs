@@ -172,7 +172,8 @@ impl ReplicaLog {
                 let error = LogError::Full { what: Arc::clone(cause) };
                 tracing::error!(
                     %error,
-                    "the log cannot grow; this replica will not vote until there is space again"
+                    "this replica has paused voting; free up disk space or raise the limit that \
+                     was hit, and it will resume automatically"
                 );
                 now
             }

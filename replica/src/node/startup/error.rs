@@ -17,16 +17,16 @@ pub enum NodeError {
     StateMachine(std::io::Error),
     /// The transport could not allocate memory.
     #[error(
-        "cannot allocate the buffers that receive log entries from peers; free up memory, or lower \
-         `NodeOptions::ring_bytes`"
+        "cannot set up the buffers that receive log entries from peers \
+         (`NodeOptions::ring_bytes` sets their size): {0}"
     )]
     Region(#[from] RegionError),
     /// The log is unreadable.
-    #[error("cannot read the log; check the disk and the data directory")]
+    #[error("{0}. Check the disk and the data directory")]
     Log(#[from] LogError),
     /// The checkpoint store is unreadable.
     #[error(
-        "cannot read the checkpoints in the data directory; check the disk and the file \
+        "cannot read the checkpoints in the data directory: {0}. Check the disk and the file \
          permissions"
     )]
     Checkpoints(#[source] std::io::Error),

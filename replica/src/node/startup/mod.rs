@@ -501,27 +501,23 @@ impl Node {
     }
 }
 
-/// Explains why a peer from another cluster is rejected, and what to do about it.
+/// Explains why a peer from another cluster is rejected, and what to do about it. Both ends log
+/// this text, so it must not say "this replica".
 fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
-    let our_cluster = ours.cluster;
-    let their_cluster = theirs.cluster;
-    if ours.lost_cluster() == Some(their_cluster) {
-        return format!(
-            "cluster {their_cluster:016x} lost its majority and was recovered as cluster \
-             {our_cluster:016x}. Restart the replica of the old cluster with an empty data \
-             directory, then add it as a member"
-        );
-    }
-    if theirs.lost_cluster() == Some(our_cluster) {
-        return format!(
-            "this replica's cluster {our_cluster:016x} lost its majority and was recovered as \
-             cluster {their_cluster:016x}. Move this replica's data directory aside, restart \
-             it, and then add it as a member"
-        );
+    for (old, new) in [(theirs.cluster, ours), (ours.cluster, theirs)] {
+        if new.lost_cluster() == Some(old) {
+            return format!(
+                "cluster {old:016x} lost its majority and was recovered as cluster {:016x}. Stop \
+                 the replica that is still in cluster {old:016x}, move its data directory aside, \
+                 restart it, and then add it as a member",
+                new.cluster
+            );
+        }
     }
     format!(
-        "the peer belongs to cluster {their_cluster:016x}, but this replica belongs to cluster \
-         {our_cluster:016x}; check the peer addresses and the data directories"
+        "the two replicas belong to different clusters ({:016x} and {:016x}); check the peer \
+         addresses and the data directories",
+        ours.cluster, theirs.cluster
     )
 }
 

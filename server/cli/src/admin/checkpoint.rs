@@ -2,7 +2,7 @@
 
 use crate::admin::{self, AdminError};
 use crate::arguments::CheckpointArgs;
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use quorate::status::Status;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -73,5 +73,5 @@ fn wait(address: &str, before: &Status, deadline: Instant) -> Result<Status> {
 }
 
 fn request<T>(address: &str, send: impl FnOnce(&str) -> Result<T, AdminError>) -> Result<T> {
-    send(address).with_context(|| format!("the request to {address} failed"))
+    send(address).map_err(|error| admin::request_failed(address, &error))
 }

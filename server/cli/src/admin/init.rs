@@ -11,6 +11,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long we wait before saying what for. Replicas that have just started need a moment anyway.
+const EXPLANATION_DELAY: Duration = Duration::from_secs(2);
 
 /// The reply to `QUORATE INIT`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,6 +48,7 @@ pub fn request(address: &str, grace: Grace) -> Result<InitReply, AdminError> {
 pub fn run(args: &InitArgs) -> Result<ExitCode> {
     let addresses = args.cluster.addresses()?;
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
+    let mut explain_at = Some(Instant::now() + EXPLANATION_DELAY);
     loop {
         match attempt(&addresses)? {
             InitReply::Created(cluster) => println!("created cluster {cluster}"),
@@ -57,7 +60,10 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
                 let links: String = links.iter().flat_map(|error| ["\n! ", error]).collect();
                 bail!("timed out (see --timeout): {reason}{links}");
             }
-            InitReply::TryAgain(_) => {
+            InitReply::TryAgain(reason) => {
+                if explain_at.take_if(|at| Instant::now() >= *at).is_some() {
+                    eprintln!("waiting: {reason}");
+                }
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
             }
@@ -85,7 +91,8 @@ fn await_health(addresses: &[String], deadline: Instant) -> ExitCode {
         if is_stuck || Instant::now() >= deadline {
             println!("the cluster is not healthy:");
             Report::new(&polls).problems.iter().for_each(|problem| println!("! {problem}"));
-            println!("To keep waiting, run this command again or use `quorate status`.");
+            let next = if is_stuck { "Once you have fixed this" } else { "To keep waiting" };
+            println!("{next}, run this command again or use `quorate status`.");
             return ExitCode::FAILURE;
         }
         if !std::mem::replace(&mut has_explained, true) {
@@ -113,14 +120,7 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
     }
     let mut reachable = polls.iter().filter_map(|poll| Some((&poll.address, poll.reachable()?)));
     let Some((address, status)) = reachable.next() else {
-        let errors = polls.iter().filter_map(|it| Some((&it.address, it.status.as_ref().err()?)));
-        let errors: Vec<_> =
-            errors.map(|(address, error)| format!("{address} ({error})")).collect();
-        let reason = format!(
-            "no replica responds at {}: check the addresses, and start all members first",
-            errors.join(", ")
-        );
-        return Ok(InitReply::TryAgain(reason));
+        return Ok(InitReply::TryAgain(admin::access_problem(&polls).unwrap_or_default()));
     };
     // A replica only checks its member list against the peers on that list. If the list is too
     // short, it would create a cluster without the other replicas.
@@ -132,7 +132,8 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
         // Retry instead of failing, because a replica that is still starting reports no peers.
         return Ok(InitReply::TryAgain(format!(
             "{address} lists {listed} member(s), but this command was given {expected} addresses: \
-             configure the same [[member]] tables on every replica, then restart them"
+             leave out any address that is not a member's, or configure the same [[member]] \
+             tables on every replica and restart them"
         )));
     }
     match request(address, Grace::Wait) {

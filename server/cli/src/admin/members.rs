@@ -72,6 +72,14 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
         }
         MemberCommand::Remove { nodes, args } => {
             let mut cluster = Client::new(args)?;
+            // The leader would only reject the last removal, after the others have taken effect.
+            let (_, _, members) = cluster.leader()?;
+            if members.voters.iter().all(|voter| nodes.contains(&voter.node.0)) {
+                bail!(
+                    "a cluster needs at least one voting member, so nothing was changed: keep one \
+                     of the voters, or add another one first"
+                );
+            }
             for node in nodes.iter().copied().map(NodeId) {
                 let was_member = cluster.leader()?.2.names(node);
                 let members = cluster.change(&MemberChange::Remove(node))?;
@@ -312,7 +320,7 @@ impl Client {
                 Ok(ChangeReply::Unchanged) => {
                     (true, "the leader reports that there is nothing to change".into())
                 }
-                Err(error) => (false, format!("{address} is not responding: {error}")),
+                Err(error) => (false, format!("the request to {address} failed: {error}")),
             };
 
             // The leader's status explains a new member's progress better than the reply does.
@@ -397,8 +405,9 @@ fn readmit(cluster: &mut Client, new: Address) -> Result<()> {
     let before = cluster.finalized(0)?;
     if !is_voter(&before, node) {
         bail!(
-            "replica {node} is not a voter, so it cannot be re-added this way. If it is a \
-             learner, run `quorate member promote {node}`"
+            "replica {node} is not a voter, so it cannot be re-added this way. If `quorate member \
+             list` shows it as a learner, run `quorate member promote {node}`. Otherwise check \
+             the ID, or use `quorate member add`"
         );
     }
 
@@ -421,8 +430,8 @@ fn removal_notice(members: &Configuration, node: NodeId, was_member: bool) -> St
         return format!("nothing to do: replica {node} is not a member. The members are {nodes}");
     }
     format!(
-        "configuration {} is final and no longer includes replica {node}: it is safe to stop it \
-         and to delete its data",
+        "the cluster no longer includes replica {node} (configuration {}), so it is safe to stop \
+         it and delete its data",
         members.id
     )
 }

@@ -15,7 +15,7 @@ pub mod transfer;
 use crate::output::escape;
 use crate::problem::ServerStatus;
 use crate::verdict::{EVIDENCE_TIMEOUT, Verdict};
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use credentials::Credentials;
 use quorate::members::MemberChange;
 use quorate::status::{RoleName, Status};
@@ -26,7 +26,7 @@ use quorate_resp::tls::client::{
 use quorate_resp::users::DEFAULT_USER;
 use serde_json::Value;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -50,6 +50,11 @@ const LINE_BYTES_MAX: u64 = 4096;
 const STATUS_BYTES_MAX: usize = 1 << 20;
 /// Interval between polls while there is no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const TIMED_OUT: &str = "timed out waiting for a reply";
+/// Appended to errors that don't say what to check.
+const CHECK_REPLICA: &str =
+    ". Is the replica up and reachable, and is this its client address (not its peer address)?";
 
 /// The first word of a reply to `QUORATE MEMBERS` or `QUORATE INIT`. The text after it may change.
 pub mod code {
@@ -93,9 +98,9 @@ pub enum AdminError {
     NoPermission(String),
     /// The login file that the configuration refers to cannot be read.
     #[error(
-        "cannot read the login from {}: {error}. Run this command as the file's owner, or set \
-         {LOGIN_VARIABLE}=USER:PASSWORD",
-        .file.display()
+        "cannot read the login from {}: {error}. {}, or set {LOGIN_VARIABLE}=USER:PASSWORD",
+        .file.display(),
+        login_file_advice(.error)
     )]
     LoginFile {
         /// The file.
@@ -122,11 +127,36 @@ pub enum AdminError {
     #[error("{0}")]
     Declined(String),
     /// The server speaks RESP but has no `QUORATE` command, like Redis or a Sentinel port.
-    #[error("this is not a Quorate replica's client port (it has no QUORATE command)")]
+    #[error(
+        "this is not a Quorate replica's client port (it has no QUORATE command, so it may be \
+         Redis or a Sentinel port): use a replica's client address"
+    )]
     NotAReplica,
-    /// The reply makes no sense, probably because the peer is not a compatible replica.
-    #[error("unexpected reply: {0}")]
+    /// The reply is an unexpected error, or the peer is not a compatible replica.
+    #[error("{}", explain_reply(.0))]
     Reply(String),
+}
+
+fn login_file_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => "Run this command as the file's owner",
+        _ => "Check client.admin_login_file",
+    }
+}
+
+fn explain_reply(reply: &str) -> String {
+    match reply.strip_prefix('-') {
+        Some("ERR max number of clients reached") => {
+            "max number of clients reached: close unused connections to this replica, or raise \
+             client.connections_max"
+                .into()
+        }
+        Some(error) => format!("the server replied: {error}"),
+        None => format!(
+            "unexpected reply ({reply}): check that this is a replica's client address, and that \
+             the replica runs the same release as this command"
+        ),
+    }
 }
 
 impl AdminError {
@@ -138,6 +168,16 @@ impl AdminError {
             Self::Io(_) | Self::NoReply(_) | Self::Declined(_) | Self::NotAReplica | Self::Reply(_)
         )
     }
+
+    /// False if the caller should append general advice. The I/O errors that we create have the
+    /// kind `Other` and include their own advice, unlike those from the operating system.
+    fn has_advice(&self) -> bool {
+        match self {
+            Self::Io(error) => error.kind() == io::ErrorKind::Other,
+            Self::NoReply(reason) => reason != TIMED_OUT,
+            _ => true,
+        }
+    }
 }
 
 impl From<io::Error> for AdminError {
@@ -145,7 +185,7 @@ impl From<io::Error> for AdminError {
         match error.kind() {
             _ if client::is_certificate_missing(&error) => Self::NoCertificate,
             // Linux reports a socket timeout as "Resource temporarily unavailable".
-            io::ErrorKind::WouldBlock => Self::NoReply("timed out waiting for a reply".into()),
+            io::ErrorKind::WouldBlock => Self::NoReply(TIMED_OUT.into()),
             _ => Self::Io(error),
         }
     }
@@ -200,35 +240,51 @@ fn column_width<'a>(addresses: impl Iterator<Item = &'a String>) -> usize {
 /// The reply to a request.
 type Reply = BufReader<Box<dyn Stream>>;
 
-/// Sends one request to the replica at `address`. `timeout` applies to each read.
-fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
+/// Looks up the IP addresses of a `HOST:PORT` address.
+fn resolve(address: &str) -> io::Result<impl Iterator<Item = SocketAddr>> {
     if address.contains("://") {
-        return Err(io::Error::other("the address must have the form HOST:PORT, not a URL").into());
+        return Err(io::Error::other("the address must have the form HOST:PORT, not a URL"));
     }
-    let mut resolved = address.to_socket_addrs().map_err(|error| match error.kind() {
+    address.to_socket_addrs().map_err(|error| match error.kind() {
         io::ErrorKind::InvalidInput if address.parse::<u16>().is_ok() => io::Error::other(format!(
             "the address must have the form HOST:PORT; did you mean 127.0.0.1:{address}?"
         )),
         io::ErrorKind::InvalidInput => io::Error::other("the address must have the form HOST:PORT"),
-        _ => error,
-    })?;
-    let target = resolved.next().ok_or_else(|| {
-        io::Error::other(
-            "the host name does not resolve to any address; check its spelling and DNS",
-        )
-    })?;
-    let stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
+        _ => io::Error::other(format!("{error}; check the host name, and that the host is up")),
+    })
+}
+
+/// Connects to the first of a host's addresses that accepts. A name such as `localhost` often has
+/// both an IPv6 and an IPv4 address, while the replica listens on only one of them.
+fn connect(addresses: impl IntoIterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    // The resolver lists the most promising address first, so its error is the most useful.
+    let mut first_error = None;
+    for address in addresses {
+        match TcpStream::connect_timeout(&address, TIMEOUT) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    let unresolved = "the host name does not resolve to any address; check its spelling and DNS";
+    Err(first_error.unwrap_or_else(|| io::Error::other(unresolved)))
+}
+
+/// Sends one request to the replica at `address`. `timeout` applies to each read.
+fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
+    let stream = connect(resolve(address)?)?;
     let Credentials { login, tls } = Credentials::find(address)?;
     // After failed logins, the replica delays its reply to a login by up to a second.
     stream.set_read_timeout(Some(if login.is_some() { timeout + TIMEOUT } else { timeout }))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     let mut stream = client::secure(stream, address, tls.as_ref())?;
 
-    if let Some(login) = &login {
+    // Use a single write. A replica with too many clients replies and closes the connection right
+    // away, so a second write could fail before we have read that reply.
+    let auth = login.as_ref().map(|login| {
         let (user, password) = login.split_once(':').unwrap_or((DEFAULT_USER, login));
-        stream.write_all(encode(&["AUTH", user, password]).as_bytes())?;
-    }
-    stream.write_all(encode(words).as_bytes())?;
+        encode(&["AUTH", user, password])
+    });
+    stream.write_all((auth.unwrap_or_default() + &encode(words)).as_bytes())?;
 
     let mut reader = BufReader::new(stream);
     if login.is_some() {
@@ -346,6 +402,8 @@ pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
     // Fetch the status first, because that gives a clear error if a login or TLS is missing.
     required_status(address)?;
     let mut reply = request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)?;
+    // The user may be allowed to read the status but not to take a backup. In that case,
+    // `read_line` turns the reply into an error that says how to log in.
     if reply.fill_buf()?.starts_with(b"-NOPERM") {
         read_line(&mut reply)?;
     }
@@ -438,13 +496,17 @@ pub fn add_verdicts(polls: &mut [Poll]) {
     });
 }
 
-/// Polls until `deadline`. If there is none, the first reply starts one for the other replicas. We
-/// can't use a fixed timeout, because DNS lookups have none and may be slow for every name.
+/// Fetches the status of all replicas concurrently, and gives up on them at `deadline`.
+///
+/// Without a deadline, this waits for the first successful reply, and then gives the other replicas
+/// [`STRAGGLER_TIMEOUT`] more. A fixed timeout would fail on every replica if DNS is slow, and
+/// having no timeout would let one hung DNS lookup block the command.
 fn poll_until(addresses: &[String], mut deadline: Option<Instant>) -> Vec<Poll> {
     let (sender, results) = mpsc::channel();
     let mut polls = Vec::new();
     for (index, address) in addresses.iter().cloned().enumerate() {
-        let late = io::Error::other("timed out waiting for a reply; the DNS lookup may be hanging");
+        let late =
+            io::Error::other("timed out: the host may be down, or the DNS lookup may be hanging");
         polls.push(Poll { address: address.clone(), status: Err(AdminError::Io(late)) });
         let sender = sender.clone();
         std::thread::spawn(move || drop(sender.send((index, status(&address)))));
@@ -476,17 +538,21 @@ fn access_problem(polls: &[Poll]) -> Option<String> {
     if rejection.is_some() || polls.iter().any(|poll| poll.status.is_ok()) {
         return rejection;
     }
-    // The I/O errors that this module creates already say what to check.
-    let has_advice = |poll: &Poll| match &poll.status {
-        Err(AdminError::Io(error)) => error.kind() == io::ErrorKind::Other,
-        other => matches!(other, Err(AdminError::NotAReplica)),
-    };
-    let advice = if polls.iter().all(has_advice) {
-        ""
-    } else {
-        ". Is the replica running, and did you give its client address (not its peer address)?"
-    };
-    Some(format!("no replica answered at {}{advice}", failures(polls.iter()).join("; ")))
+    let has_replied = polls.iter().any(|poll| matches!(poll.status, Err(AdminError::Reply(_))));
+    let what = if has_replied { "cannot get a status from" } else { "no replica answered at" };
+    let advice = if all_have_advice(polls) { "" } else { CHECK_REPLICA };
+    Some(format!("{what} {}{advice}", failures(polls.iter()).join("; ")))
+}
+
+/// Whether every poll failed with an error that says what to do.
+fn all_have_advice(polls: &[Poll]) -> bool {
+    polls.iter().all(|poll| poll.status.as_ref().is_err_and(AdminError::has_advice))
+}
+
+/// The error of a command that cannot continue without the replica at `address`.
+fn request_failed(address: &str, error: &AdminError) -> anyhow::Error {
+    let advice = if error.has_advice() { "" } else { CHECK_REPLICA };
+    anyhow!("the request to {address} failed: {error}{advice}")
 }
 
 /// Why `polls` has no leader, and what to do.
@@ -518,14 +584,14 @@ pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
     let mut polls = poll(addresses);
     loop {
         let is_new = |address: &&String| polls.iter().all(|poll| poll.address != **address);
-        let unseen = newest(&polls).into_iter().flat_map(|status| unreached(&polls, status));
-        let unseen: Vec<String> = unseen.filter(is_new).cloned().collect();
-        if unseen.is_empty() {
+        let missing = newest(&polls).into_iter().flat_map(|status| unreached(&polls, status));
+        let discovered: Vec<String> = missing.filter(is_new).cloned().collect();
+        if discovered.is_empty() {
             return polls;
         }
-        // These DNS lookups may be as slow as the first ones.
+        // If DNS is slow, these polls will be too, so allow the time that the earlier ones took.
         let deadline = Instant::now() + started.elapsed() + STRAGGLER_TIMEOUT;
-        polls.extend(poll_until(&unseen, Some(deadline)));
+        polls.extend(poll_until(&discovered, Some(deadline)));
     }
 }
 
@@ -579,7 +645,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_connection_is_no_reply_of_an_incompatible_replica() {
+    fn every_address_of_a_host_is_tried() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = listener.local_addr().unwrap();
+        // Nothing can listen on port 0.
+        let closed = SocketAddr::new(open.ip(), 0);
+        assert_eq!(connect([closed, open]).unwrap().peer_addr().unwrap(), open);
+        assert!(connect([closed]).is_err());
+    }
+
+    #[test]
+    fn a_closed_connection_is_reported_as_an_io_error() {
         assert!(matches!(read_line(&mut io::empty()), Err(AdminError::Io(_))));
     }
 

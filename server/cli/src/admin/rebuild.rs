@@ -1,9 +1,9 @@
 //! `quorate rebuild`: replaces a diverged replica's state with a copy from its peers.
 
-use crate::admin;
+use crate::admin::{self, AdminError};
 use crate::arguments::RebuildArgs;
 use crate::problem::explain;
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -15,9 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// When the replica is unreachable, has not diverged, or is not rebuilt in time.
 pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
     let address = &args.addr;
-    let failed = || format!("the request to {address} failed");
+    let failed = |error: AdminError| admin::request_failed(address, &error);
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
-    let before = admin::required_status(address).with_context(failed)?;
+    let before = admin::required_status(address).map_err(failed)?;
     if !before.diverged {
         bail!(
             "replica {} has not detected any divergence from the majority, so there is nothing to \
@@ -25,11 +25,11 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
             before.node
         );
     }
-    admin::begin_rebuild(address).with_context(failed)?;
+    admin::begin_rebuild(address).map_err(failed)?;
 
     loop {
         std::thread::sleep(POLL_INTERVAL);
-        let status = admin::required_status(address).with_context(failed)?;
+        let status = admin::required_status(address).map_err(failed)?;
         if !status.diverged {
             let slot = status.checkpoints.newest_slot;
             println!("replica {} was rebuilt from a peer's checkpoint at slot {slot}", status.node);

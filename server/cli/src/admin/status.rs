@@ -20,11 +20,12 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// Runs the command.
 ///
 /// # Errors
-/// When there are no addresses to ask.
+/// When there are no addresses to ask, or the login file cannot be read.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
     let mut polls = admin::poll_members(&args.cluster.addresses_or(&args.replicas)?);
-    // We know nothing about the cluster in this case, so don't report it as an outage.
-    if let Some(Err(error @ AdminError::LoginFile { .. })) = polls.first().map(|it| &it.status) {
+    // Without a login we know nothing about the cluster, so don't report an outage.
+    let mut errors = polls.iter().filter_map(|poll| poll.status.as_ref().err());
+    if let Some(error) = errors.find(|error| matches!(error, AdminError::LoginFile { .. })) {
         bail!("{error}");
     }
     admin::add_verdicts(&mut polls);
@@ -51,7 +52,8 @@ pub fn run(args: &StatusArgs) -> Result<ExitCode> {
 #[derive(Debug)]
 pub(crate) struct Report {
     /// Whether every voter replied and reported that it is safe to stop one. This command never
-    /// infers that on its own.
+    /// infers that on its own. It is also true for a healthy cluster of one or two voters, which
+    /// could otherwise never be restarted; the output then warns that writes will pause.
     safe_to_stop: bool,
     /// Problems that make a restart unsafe or affect clients, worst first. Each says what to do.
     pub(crate) problems: Vec<String>,
@@ -71,40 +73,64 @@ impl Report {
         let safe_to_stop = voters().count() > 0 && voters().all(is_safe);
 
         let mut problems = explanations(polls);
-        let is_led = admin::leader(polls).is_some();
-        let unready = |poll: &Poll| {
-            let verdict = poll.verdict().filter(|it| !it.ready && !has_problem(poll) && is_led);
-            verdict.map(|verdict| verdict.reason.clone()).into_iter().collect()
-        };
-        problems.extend(attributed(voters(), unready));
-        if !safe_to_stop || polls.iter().all(|poll| poll.verdict().is_none()) {
+        // A missing or unreachable leader is reported separately, and explains these failures.
+        if admin::leader(polls).is_some() {
+            problems.extend(attributed(voters(), unexplained_readiness_failure));
+        }
+        // If the replicas say that one can be stopped, a follower's lag is harmless.
+        if !safe_to_stop {
             problems.extend(replication_problems(polls));
         }
         if problems.is_empty() {
-            // All replicas blame the same culprit in different words, so one reason is enough.
+            // Fall back to a replica's own reason why stopping one is unsafe. They all describe the
+            // same failure, so the first is enough.
             let mut verdicts = voters().filter_map(Poll::verdict);
             problems.extend(verdicts.find(|it| !it.safe_to_stop).map(|it| it.reason.clone()));
         }
-        problems.extend(attributed(members(), |poll| notices(poll).0));
+        problems.extend(attributed(members(), |poll| Notices::of(poll).degradations));
 
         // A learner does not count towards a majority, so its failure is only a warning.
         let learners = members().filter(|poll| is_learner(poll, newest));
         let mut warnings = Vec::from_iter(learners.filter_map(|poll| member_problem(poll, polls)));
-        warnings.extend(attributed(members(), |poll| notices(poll).1));
+        warnings.extend(attributed(members(), |poll| Notices::of(poll).warnings));
         Self { safe_to_stop, problems, warnings }
     }
 }
 
-/// A replica's degradations and warnings. Without a verdict, only the most important one is known.
-fn notices(poll: &Poll) -> (Vec<String>, Vec<String>) {
-    if let Some(verdict) = poll.verdict() {
-        return (verdict.degradations.clone(), verdict.warnings.clone());
+/// Why a replica failed its readiness check, unless it reports a problem that explains that.
+fn unexplained_readiness_failure(poll: &Poll) -> Vec<String> {
+    match poll.verdict() {
+        Some(verdict) if !verdict.ready && !has_problem(poll) => vec![verdict.reason.clone()],
+        _ => Vec::new(),
     }
-    let Ok(status) = &poll.status else { return Default::default() };
-    match status.server_problem() {
-        Some(problem) if problem.is_degradation() => (vec![explain(status)], Vec::new()),
-        Some(problem) if problem.is_warning() => (Vec::new(), vec![explain(status)]),
-        _ => Default::default(),
+}
+
+/// What a replica reports besides outright failures.
+#[derive(Default)]
+struct Notices {
+    /// Conditions that already affect clients, although the replica still works.
+    degradations: Vec<String>,
+    /// Conditions that will cause trouble later.
+    warnings: Vec<String>,
+}
+
+impl Notices {
+    /// A health verdict lists all notices, whereas a plain status has only the most important one.
+    fn of(poll: &Poll) -> Self {
+        let mut notices = Self::default();
+        if let Some(verdict) = poll.verdict() {
+            notices.degradations.clone_from(&verdict.degradations);
+            notices.warnings.clone_from(&verdict.warnings);
+        } else if let Ok(status) = &poll.status
+            && let Some(problem) = status.server_problem()
+        {
+            if problem.is_degradation() {
+                notices.degradations.push(explain(status));
+            } else if problem.is_warning() {
+                notices.warnings.push(explain(status));
+            }
+        }
+        notices
     }
 }
 
@@ -174,7 +200,7 @@ pub fn text(polls: &[Poll]) -> String {
             Err(error) if error.is_rejection() => {
                 writeln!(out, "{:<width$}    - no access (see below)", poll.address)
             }
-            Err(error @ AdminError::NotAReplica) => {
+            Err(error @ (AdminError::NotAReplica | AdminError::Reply(_))) => {
                 writeln!(out, "{:<width$}    - {error}", poll.address)
             }
             Err(error) => writeln!(out, "{:<width$}    - unreachable: {error}", poll.address),
@@ -346,21 +372,26 @@ fn protocol(polls: &[Poll]) -> String {
 fn explanations(polls: &[Poll]) -> Vec<String> {
     // The address may simply be wrong, so we have no grounds for any advice about the cluster.
     if polls.iter().all(|poll| poll.status.as_ref().is_err_and(|error| !error.is_rejection())) {
+        if admin::all_have_advice(polls) {
+            let mut problems = admin::failures(polls.iter());
+            problems.push("no replica sent its status, so the cluster's state is unknown".into());
+            return problems;
+        }
         return vec![
             "no replica answered, so the cluster's state is unknown. Check that each address is a \
-             replica's client address and that the replica is running, or ask another replica \
-             with --addr"
+             replica's client address and that the replica is up and reachable, or ask another \
+             replica with --addr"
                 .into(),
         ];
     }
 
     let newest = admin::newest(polls);
-    let mut problems = replicas_of_a_lost_cluster(polls);
+    let mut problems = replicas_left_behind_by_recovery(polls);
     problems.extend(newest.iter().flat_map(|newest| replicas_of_another_cluster(polls, newest)));
 
     // Don't claim that there is no leader if the followers have one that we can't reach, or if a
     // replica that rejects our login might be the leader.
-    if !is_led(polls) && admin::rejection(polls).is_none() {
+    if !is_any_leader_known(polls) && admin::rejection(polls).is_none() {
         let recovery = newest.and_then(|newest| recovery_source(polls, newest));
         problems.push(no_leader(polls, newest, recovery.is_some()));
         problems.extend(recovery);
@@ -386,7 +417,8 @@ fn has_no_cluster(status: &Status) -> bool {
     matches!(status.problem, Some(Problem::NoCluster { .. }))
 }
 
-fn is_led(polls: &[Poll]) -> bool {
+/// Whether any replica knows of a leader, even one that we cannot reach.
+fn is_any_leader_known(polls: &[Poll]) -> bool {
     polls.iter().filter_map(Poll::reachable).any(|status| status.leader.is_some())
 }
 
@@ -405,35 +437,34 @@ fn member_problem(poll: &Poll, polls: &[Poll]) -> Option<String> {
             node,
             problem: Some(Problem::VoteLost { .. } | Problem::RolledBack { .. }),
             ..
-        }) if !is_led(polls) => format!(
+        }) if !is_any_leader_known(polls) => format!(
             "replica {node} ({}) lost its voting state and cannot be re-added until the cluster \
              has a leader. Bring the other voters back first; `quorate status` then shows how to \
              re-add it",
             poll.address
         ),
         Ok(status) => reason(poll, status),
-        Err(error) if error.is_rejection() || matches!(error, AdminError::NotAReplica) => {
-            format!("{}: {error}", poll.address)
-        }
-        Err(error) => {
+        Err(error @ (AdminError::Io(_) | AdminError::NoReply(_))) => {
             let commits = polls.iter().filter_map(Poll::verdict).any(|verdict| verdict.ready);
-            let others = if commits { "The other replicas continue without it. " } else { "" };
-            let advice = match error {
-                AdminError::NoReply(_) => {
-                    "It accepts connections, so check whether it is hung or its host is overloaded"
-                }
-                AdminError::Reply(_) => "Check that this is a replica's client address",
-                _ => "If it is down, restart it with its existing data directory",
+            let others = if commits { ". The other replicas continue without it" } else { "" };
+            let advice = if error.has_advice() {
+                ""
+            } else if matches!(error, AdminError::NoReply(_)) {
+                ". It accepts connections, so check whether it is hung or its host is overloaded"
+            } else {
+                ". If it is down, restart it with its existing data directory; otherwise check \
+                 the network"
             };
-            format!("{} is unreachable ({error}). {others}{advice}", poll.address)
+            format!("{} is unreachable ({error}){others}{advice}", poll.address)
         }
+        Err(error) => format!("{}: {error}", poll.address),
     })
 }
 
 /// What the leader knows about followers that are behind or disconnected.
 fn replication_problems(polls: &[Poll]) -> Vec<String> {
     let Some((_, leader)) = admin::leader(polls) else { return Vec::new() };
-    let peers = leader.peers.iter().filter(|peer| is_named(leader, peer.node));
+    let peers = leader.peers.iter().filter(|peer| has_member(leader, peer.node));
     peers.filter_map(|peer| lagging(polls, leader, peer)).collect()
 }
 
@@ -479,7 +510,7 @@ fn indispensable_voters(polls: &[Poll]) -> Option<String> {
 
 /// Reports a replica that is waiting to join `newest`'s cluster but has not been added yet.
 fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
-    let status = poll.reachable().filter(|status| !is_named(newest, status.node))?;
+    let status = poll.reachable().filter(|status| !has_member(newest, status.node))?;
     matches!(status.problem, Some(Problem::NoCluster { .. } | Problem::NotMember)).then(|| {
         format!(
             "replica {} ({}) is not a member of replica {}'s cluster yet: run `quorate member \
@@ -493,9 +524,9 @@ fn reason(poll: &Poll, status: &Status) -> String {
     format!("replica {} ({}): {}", status.node, poll.address, explain(status))
 }
 
-/// Whether `node` is a member of `newest`'s cluster.
-fn is_named(newest: &Status, node: NodeId) -> bool {
-    newest.configuration.as_ref().is_none_or(|members| members.names(node))
+/// Whether the configuration in `status` includes `node`. True if there is no configuration yet.
+fn has_member(status: &Status, node: NodeId) -> bool {
+    status.configuration.as_ref().is_none_or(|members| members.names(node))
 }
 
 /// Whether the polled replica is a current member. Before the cluster is initialized, every replica
@@ -503,14 +534,14 @@ fn is_named(newest: &Status, node: NodeId) -> bool {
 fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
     let Some(newest) = newest else { return true };
     match &poll.status {
-        Ok(status) => is_named(newest, status.node),
+        Ok(status) => has_member(newest, status.node),
         Err(_) => {
-            // It may be a member whose address is unknown.
-            let members = newest.configuration.iter().flat_map(|members| members.members());
-            let are_known = members
-                .into_iter()
-                .all(|at| newest.client_addresses().any(|(node, _)| node == at.node));
-            !are_known || newest.client_addresses().any(|(_, client)| *client == poll.address)
+            // The replica did not tell us its ID, so we have to go by its address. If any member's
+            // address is unknown, it could be that member.
+            let is_listed = newest.client_addresses().any(|(_, client)| *client == poll.address);
+            let has_address = |id| newest.client_addresses().any(|(node, _)| node == id);
+            let mut members = newest.configuration.iter().flat_map(|members| members.members());
+            is_listed || members.any(|member| !has_address(member.node))
         }
     }
 }
@@ -535,9 +566,10 @@ fn others(polls: &[Poll]) -> impl Iterator<Item = String> {
 /// Replicas whose data directory belongs to a different cluster than `newest`'s.
 fn replicas_of_another_cluster(polls: &[Poll], newest: &Status) -> Vec<String> {
     let replicas = polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
-    let is_lost = |status: &Status| newest.recovered_from == status.cluster;
+    // `replicas_left_behind_by_recovery` reports these.
+    let is_predecessor = |status: &Status| newest.recovered_from == status.cluster;
     let foreign = replicas.filter(|(_, status)| {
-        status.cluster.is_some() && status.cluster != newest.cluster && !is_lost(status)
+        status.cluster.is_some() && status.cluster != newest.cluster && !is_predecessor(status)
     });
     let problem = |(poll, status): (&Poll, &Status)| {
         format!(
@@ -558,11 +590,11 @@ fn hexadecimal(cluster: Option<u64>) -> String {
 
 /// Replicas that still belong to an old cluster, although another polled replica has been recovered
 /// from it.
-fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
+fn replicas_left_behind_by_recovery(polls: &[Poll]) -> Vec<String> {
     let replicas = || polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
-    let successor = |lost: &Status| {
+    let successor = |old: &Status| {
         let mut all = replicas().map(|(_, status)| status);
-        all.find(|status| status.recovered_from.is_some() && status.recovered_from == lost.cluster)
+        all.find(|status| status.recovered_from.is_some() && status.recovered_from == old.cluster)
     };
 
     let problem = |(poll, status): (&Poll, &Status)| {
@@ -579,6 +611,14 @@ fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
     replicas().filter_map(problem).collect()
 }
 
+/// The reachable replicas that match `filter`. One that was polled at several addresses counts
+/// once.
+fn distinct_replicas(polls: &[Poll], filter: impl Fn(&Status) -> bool) -> Vec<(&Poll, &Status)> {
+    let mut seen = BTreeSet::new();
+    let replicas = polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
+    replicas.filter(|(_, status)| filter(status) && seen.insert(status.node)).collect()
+}
+
 /// `has_source` says whether [`recovery_source`] follows this message with its own advice.
 fn no_leader(polls: &[Poll], newest: Option<&Status>, has_source: bool) -> String {
     let last_resort =
@@ -586,10 +626,14 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>, has_source: bool) -> Strin
     let members = newest.and_then(|status| status.configuration.as_ref());
     let total = members.map_or(polls.len(), |members| members.voters.len());
     let majority = members.map_or(total / 2 + 1, |members| members.quorum());
-    let is_voter = |status: &&Status| {
+    let is_voter = |status: &Status| {
         members.is_none_or(|members| members.voters.iter().any(|member| member.node == status.node))
     };
-    let replicas = || polls.iter().filter_map(Poll::reachable).filter(is_voter);
+    let is_foreign = |status: &Status| {
+        status.cluster.is_some() && newest.is_some_and(|newest| newest.cluster != status.cluster)
+    };
+    let voters = distinct_replicas(polls, |status| is_voter(status) && !is_foreign(status));
+    let replicas = || voters.iter().map(|(_, status)| status);
     let up = replicas().count();
     let voting = replicas().filter(|status| status.votes).count();
     // A replica reports `NoLeader` only if it has no more specific problem.
@@ -597,11 +641,12 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>, has_source: bool) -> Strin
         replicas().any(|status| !matches!(status.problem, None | Some(Problem::NoLeader)));
 
     // The data is certainly lost only if all replicas are up and none of them uses a disk.
-    let is_lost = up == total && replicas().all(|status| status.durability == Durability::Volatile);
+    let is_data_lost =
+        up == total && replicas().all(|status| status.durability == Durability::Volatile);
     if replicas().any(|status| status.cluster.is_none()) && (up >= majority || members.is_none()) {
         "NO LEADER: some replicas do not belong to a cluster yet. Their messages below say why"
             .to_string()
-    } else if up >= majority && voting < majority && !is_lost {
+    } else if up >= majority && voting < majority && !is_data_lost {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and a quorum \
              is {majority}. Start all replicas with their existing data directories. Do \
@@ -635,9 +680,8 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>, has_source: bool) -> Strin
 /// Suggests which replica to run `quorate recover` on, if too few voters are up for a quorum.
 fn recovery_source(polls: &[Poll], newest: &Status) -> Option<String> {
     let members = newest.configuration.as_ref()?;
-    let replicas = polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
-    let voters: Vec<_> =
-        replicas.filter(|(_, status)| status.votes && status.cluster == newest.cluster).collect();
+    let voters =
+        distinct_replicas(polls, |status| status.votes && status.cluster == newest.cluster);
     if voters.len() >= members.quorum() {
         return None;
     }
@@ -683,4 +727,18 @@ fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String>
         ));
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::top::view::tests::status;
+
+    #[test]
+    fn a_replica_with_two_addresses_counts_once() {
+        let alias = Poll { address: "other:7000".into(), ..status(2, 10) };
+        let polls = [status(2, 10), alias, status(3, 10)];
+        let replicas = distinct_replicas(&polls, |_| true);
+        assert_eq!(Vec::from_iter(replicas.iter().map(|(_, it)| it.node.0)), [2, 3]);
+    }
 }

@@ -1,6 +1,6 @@
 //! `quorate top`: a live view of a cluster, based on the same data as `quorate status --json`.
 
-mod view;
+pub(super) mod view;
 
 use crate::admin::{self, Poll};
 use crate::arguments::TopArgs;

@@ -37,8 +37,12 @@ fn read(path: &str) -> Option<String> {
 /// Describes this host. Fails if a replica could not listen on `socket`.
 pub fn describe(socket: SocketAddr) -> Result<Machine> {
     let address = socket.ip();
-    std::net::UdpSocket::bind((address, 0))
-        .map_err(|error| anyhow!("cannot use {address}: {error}; see `ip address`"))?;
+    std::net::UdpSocket::bind((address, 0)).map_err(|error| {
+        anyhow!(
+            "cannot listen on {address}: {error}. Give an address that `ip address` lists on that \
+             host; if SSH needs another name, write NAME=ADDRESS"
+        )
+    })?;
     TcpListener::bind(socket)
         .map_err(|error| anyhow!("cannot listen on {socket}: {error}; try another --port"))?;
     let cpus = read("/proc/cpuinfo").unwrap_or_default();

@@ -187,8 +187,7 @@ impl Run<'_> {
                 }
                 Err(reason) => {
                     self.problem(format!(
-                        "host {number} cannot use RDMA: {reason}. Only TCP is measured; run \
-                         `quorate doctor` on that host for details"
+                        "only TCP is measured, because of a problem on host {number}: {reason}"
                     ))?;
                     modes.retain(|mode| *mode == Mode::Tcp);
                 }
@@ -325,9 +324,11 @@ fn wait_until_connected(agents: &mut [Agent]) -> Result<Vec<State>> {
         }
         if Instant::now() >= deadline {
             bail!(
-                "the benchmark cluster is still not ready after {START_TIMEOUT:?}: {}. Check the \
-                 network and any firewall between the hosts, or raise --election-timeout",
-                obstacle.unwrap_or("the connections between its replicas are not stable")
+                "the benchmark cluster is still not ready after {START_TIMEOUT:?}: {}",
+                obstacle.unwrap_or(
+                    "its links keep reconnecting or its leader keeps changing. Check the network, \
+                     or raise --election-timeout"
+                )
             );
         }
         previous = states;

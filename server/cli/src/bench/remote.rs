@@ -125,8 +125,8 @@ impl Host {
             let Some(ssh) = ssh else { bail!("{error}\nChoose another --dir") };
             bail!(
                 "{error}\n\nCheck that `{ssh} {destination}` logs in without a prompt, that {} \
-                 allows executables (see --dir), and that the host has this machine's architecture \
-                 and a compatible C library",
+                 is writable and allows executables (see --dir), and that the host has this \
+                 machine's architecture and a compatible C library",
                 parent.display()
             );
         }

@@ -1,11 +1,11 @@
 //! Sets up the network between replicas from a configuration.
 
 use super::{Config, RdmaConfig, TransportKind};
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use quorate::{Builder, Replica};
 
-/// Checks that every address has the form `HOST:PORT`. Host names are not resolved, because a
-/// member's name may only appear in DNS once that member has started.
+/// Checks that every address has the form `HOST:PORT`, and that peer addresses are unique. Host
+/// names are not resolved, because a member's name may only appear in DNS once it has started.
 pub(super) fn check_addresses(config: &Config) -> Result<()> {
     let check = |key: &str, address: &str| {
         let is_valid = address.rsplit_once(':').is_some_and(|(host, port)| {
@@ -21,6 +21,15 @@ pub(super) fn check_addresses(config: &Config) -> Result<()> {
     for member in &config.members {
         check(&format!("member.peer of replica {}", member.node), &member.peer)?;
         check(&format!("member.client of replica {}", member.node), &member.client)?;
+        let mut others = config.members.iter().filter(|other| other.node != member.node);
+        if let Some(other) = others.find(|other| other.peer == member.peer) {
+            bail!(
+                "replicas {} and {} have the same peer address, {}: give each its own",
+                member.node,
+                other.node,
+                member.peer
+            );
+        }
     }
     for (key, address) in [
         ("replica.listen_peer", &config.replica.listen_peer),

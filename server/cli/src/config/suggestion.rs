@@ -30,6 +30,10 @@ pub(super) fn explain_syntax(error: &toml::de::Error, text: &str) -> String {
     } else if error.message().starts_with("key with no value") {
         "the file must be TOML, with `key = value` lines, so a redis.conf does not work. \
          `quorate setup` generates a valid file"
+    } else if ["invalid boolean", "invalid float"].iter().any(|it| error.message().starts_with(it))
+    {
+        // TOML mistakes an unquoted `tcp` for a misspelled `true`, and an IP address for a number.
+        "if this value is a word or an address, put it in double quotes"
     } else {
         ""
     };

@@ -344,3 +344,18 @@ fn a_smaller_log_has_a_history_only_on_request() {
     assert_eq!(hours("log_bytes = '8MiB', history = '2h'"), 2);
     assert_eq!(hours("log_bytes = '8MiB', history_bytes = '1GiB'"), 1);
 }
+
+#[test]
+fn an_unquoted_string_gets_advice() {
+    for line in ["transport = tcp", "durability = file", "listen_peer = 127.0.0.1:7101"] {
+        let error = Config::parse(&format!("[replica]\n{line}\n")).unwrap_err().to_string();
+        assert!(error.contains("double quotes"), "{error}");
+    }
+}
+
+#[test]
+fn two_members_cannot_share_a_peer_address() {
+    let second = "[[member]]\nnode = 2\npeer = '127.0.0.1:7101'\nclient = '127.0.0.1:7002'\n";
+    let error = Config::parse(&format!("{MINIMAL}{second}")).unwrap().check().unwrap_err();
+    assert!(error.to_string().contains("replicas 1 and 2 have the same peer address"), "{error}");
+}

@@ -94,8 +94,8 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
         && !transports.iter().any(|it| it == wanted || it.starts_with(&format!("{wanted} on ")))
     {
         found.bad(&format!(
-            "transport {wanted} is not usable, so replicas would fall back to TCP: fix the \
-             problems listed above, or choose a transport that is listed below"
+            "transport {wanted} is not usable: fix the problems listed above, or choose a \
+             transport that is listed below"
         ));
         is_sound = false;
     }
@@ -173,7 +173,7 @@ fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
                 times[times.len() - 1],
                 times.len()
             )),
-            Err(error) => found.bad(&format!("{place}: {error}")),
+            Err(error) => found.bad(&format!("{place} failed: {error}; check the disk")),
         }
     }
     Ok(supported)
@@ -242,10 +242,7 @@ fn selection(file: &Path, config: &Config, found: &mut Findings) -> Result<Optio
         let selected = quorate_transport_rdma::diagnosis::selection(&options);
         match &selected {
             Ok(selected) => found.good(&format!("{name}: selects {selected}")),
-            Err(error) => found.bad(&format!(
-                "{name}: no RDMA device matches this configuration: {error}. Compare the file's \
-                 [rdma] section and peer address with the devices listed above"
-            )),
+            Err(error) => found.bad(&format!("{name}: cannot select an RDMA device: {error}")),
         }
         let device = selected.as_ref().ok().and_then(|text| text.split(' ').next());
         return Ok(Some(format!("rdma on {}", device.unwrap_or("the configured device"))));

@@ -14,7 +14,6 @@ use quorate::NodeId;
 use quorate::options::MediumKind;
 use quorate::status::Status;
 use quorate_resp::tls::client::CA_VARIABLE;
-use std::fs;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
@@ -225,7 +224,7 @@ impl Display {
         }
         // Report only the first replica's error. The others most likely failed for the same or a
         // related reason.
-        bail!("no replica started: {}", last_error(&cluster.replicas[0].log));
+        bail!("no replica started: {}", cluster.replicas[0].failure());
     }
 
     /// Reports persistent problems, once each.
@@ -280,28 +279,13 @@ fn has_majority(leader: &Status, polls: &[Poll]) -> bool {
 fn exit_notice(replica: &ReplicaProcess, exit: ExitStatus) -> String {
     let binary = std::env::current_exe().unwrap_or_else(|_| "quorate".into());
     format!(
-        "replica {} (process {}) exited: {exit}. {}\n  restart it with: {} serve --config {}",
+        "replica {} (process {}) exited ({exit}): {}\n  restart it with: {} serve --config {}",
         replica.node,
         replica.id(),
-        last_error(&replica.log),
+        replica.failure(),
         quoted(&binary),
         quoted(&replica.config)
     )
-}
-
-/// The last error in a replica's log, or else the path of the log.
-fn last_error(log: &Path) -> String {
-    let text = fs::read_to_string(log).unwrap_or_default();
-    let mut hint = String::new();
-    for line in text.lines().rev().take(20) {
-        if let Some(error) = line.strip_prefix("error: ") {
-            return format!("{error}{hint}");
-        }
-        if let Some(text) = line.strip_prefix("hint: ") {
-            hint = format!(". {text}");
-        }
-    }
-    format!("See its log at {}", log.display())
 }
 
 /// Writes to standard output. Unlike `println!`, it doesn't panic on a closed pipe or a full disk,

@@ -33,7 +33,7 @@ impl ClusterDirectory {
         let open = || fs::create_dir_all(&path).and_then(|()| File::open(&path));
         let lock = open().map_err(|error| {
             anyhow::anyhow!(
-                "cannot create the directory {}: {error}. Choose a writable location with --dir",
+                "cannot create or open {}: {error}. Choose a writable directory with --dir",
                 path.display()
             )
         })?;

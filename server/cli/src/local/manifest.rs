@@ -75,7 +75,8 @@ impl Manifest {
         };
         toml::from_str(&text).map(Some).map_err(|error| {
             anyhow::anyhow!(
-                "{} is not a valid cluster manifest: {}; choose another directory with --dir",
+                "cannot parse {}: {}. Undo any manual edits, or choose another directory with \
+                 --dir",
                 path.display(),
                 error.message()
             )

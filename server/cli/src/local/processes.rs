@@ -3,6 +3,7 @@
 use crate::local::manifest::Manifest;
 use anyhow::{Context, Result, bail};
 use std::fs::{self, File};
+use std::io::{Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -21,6 +22,8 @@ pub struct ReplicaProcess {
     pub config: PathBuf,
     /// Log output.
     pub log: PathBuf,
+    /// The offset in the log where this process's output starts. Earlier runs used the same file.
+    log_start: u64,
     child: Child,
     exit: Option<ExitStatus>,
 }
@@ -32,6 +35,7 @@ impl ReplicaProcess {
             .context("cannot find the path of this binary (check that /proc is mounted)")?;
         let output = File::options().create(true).append(true).open(&log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
+        let log_start = output.metadata().map_or(0, |metadata| metadata.len());
         let child = Command::new(binary)
             .args(["--log", log_filter, "serve", "--stop-with-stdin", "--config"])
             .arg(&config)
@@ -48,7 +52,7 @@ impl ReplicaProcess {
                      limits in `ulimit -a`)"
                 )
             })?;
-        Ok(Self { node, config, log, child, exit: None })
+        Ok(Self { node, config, log, log_start, child, exit: None })
     }
 
     /// Process ID.
@@ -70,6 +74,20 @@ impl ReplicaProcess {
         }
         self.exit = self.child.try_wait().ok().flatten();
         self.exit
+    }
+
+    /// The error that the process exited with, or else where to find its log.
+    #[must_use]
+    pub fn failure(&self) -> String {
+        let output = File::open(&self.log).and_then(|mut log| {
+            log.seek(SeekFrom::Start(self.log_start))?;
+            std::io::read_to_string(log)
+        });
+        // `main` prints the error last. It may span several lines, and end with a hint.
+        match format!("\n{}", output.unwrap_or_default()).rsplit_once("\nerror: ") {
+            Some((_, error)) => error.trim_end().replace("\nhint: ", ". "),
+            None => format!("see the log at {}", self.log.display()),
+        }
     }
 
     fn kill(&mut self) -> std::io::Result<()> {
@@ -171,12 +189,41 @@ fn check_ports(manifest: &Manifest) -> Result<()> {
             ("metrics", manifest.metrics_address(node)),
         ] {
             if let Err(error) = std::net::TcpListener::bind(&address) {
-                bail!(
-                    "replica {node} cannot listen for {what} on {address}: {error}. Stop the \
-                     process that uses the port, or choose other ports with --base-port"
-                );
+                let advice = match error.kind() {
+                    std::io::ErrorKind::AddrInUse => {
+                        ". Stop the process that uses the port, or choose other ports with \
+                         --base-port"
+                    }
+                    std::io::ErrorKind::PermissionDenied => ". Use a --base-port of 1024 or above",
+                    _ => "",
+                };
+                bail!("replica {node} cannot listen for {what} on {address}: {error}{advice}");
             }
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_earlier_runs_error_is_not_reported_again() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let earlier = "starting\nerror: two\nlines\nhint: Fix it\n";
+        fs::write(log.path(), earlier).unwrap();
+        let mut replica = ReplicaProcess {
+            node: 1,
+            config: PathBuf::new(),
+            log: log.path().into(),
+            log_start: 0,
+            child: Command::new("true").spawn().unwrap(),
+            exit: None,
+        };
+        replica.child.wait().unwrap();
+        assert_eq!(replica.failure(), "two\nlines. Fix it");
+        replica.log_start = earlier.len() as u64;
+        assert!(replica.failure().starts_with("see the log"));
+    }
 }

@@ -28,7 +28,7 @@ use crate::shell::quoted;
 use anyhow::{Context, Result, bail, ensure};
 use authority::Authority;
 use quorate_resp::files;
-use quorate_resp::tls::{CertificateFiles, Port, Validity};
+use quorate_resp::tls::{CertificateFiles, Port, TlsError, Validity};
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -143,7 +143,8 @@ impl Roster {
         let own = [ROSTER, CA_KEY, APP_PASSWORD, ADMIN_PASSWORD];
         ensure!(
             !own.iter().chain(&SHARED).any(|file| *file == name),
-            "{name} is also the name of a generated file: use the host's full name"
+            "cannot use {name} as a host name, because it is also the name of a generated file: \
+             use the host's full name"
         );
         let directory = args.host_directory(host);
         ensure!(
@@ -354,10 +355,14 @@ fn write_host(
                 Some(old) => drop(write(&files.certificate, &old, PUBLIC)?),
                 None => fs::remove_file(&files.certificate)?,
             }
-            bail!(
-                "cannot sign with {CA_KEY}: {error:#}. {CA_KEY} and {CA_CERTIFICATE} must be the \
-                 original files that `quorate setup` created"
-            );
+            if let TlsError::RejectedByPeers { error, .. } = &error {
+                bail!(
+                    "cannot sign with {CA_KEY}, because the new certificate fails verification \
+                     ({error}). {CA_KEY} and {CA_CERTIFICATE} must be the original files that \
+                     `quorate setup` created"
+                );
+            }
+            bail!("cannot issue a certificate for {host}: {error}");
         }
     }
 
@@ -426,8 +431,10 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
     let first = &roster.members[0].host;
     let config = quoted(&args.host_directory(first).join(CONFIG));
 
-    if is_new {
-        println!("\nNext:");
+    // Running the same command again is a natural way to get these instructions back.
+    let is_repeated = added.is_empty() && args.remove.is_empty() && !args.renew;
+    if is_new || is_repeated {
+        println!("\n{}", if is_new { "Next:" } else { "If the cluster is not running yet:" });
         if shares_machine {
             println!("  1. Start each replica: quorate serve --config {}/{CONFIG}", file("HOST"));
             println!("     Replicas that share a machine should each set limits.memory_bytes.");
@@ -444,6 +451,10 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
             file(CA_CERTIFICATE),
             file(APP_PASSWORD)
         );
+        if !is_new {
+            println!("\nIf it is running and you have added hosts, start their replicas, and run:");
+            println!("  quorate member ensure {config}");
+        }
         println!(
             "\nKeep {} private and back it up, because it contains the CA's key.",
             args.dir.display()
@@ -458,7 +469,7 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
             println!("  - Remove the old ones: quorate member remove NODE --config {config}");
         }
         println!("  - Copy each updated {CONFIG} to its host. No restart is needed.");
-    } else if args.renew {
+    } else {
         println!("\nNext: copy each replica.crt to its host. No restart is needed.");
     }
 }

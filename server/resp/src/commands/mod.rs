@@ -476,6 +476,10 @@ fn unknown_command(args: Args<'_>) -> ErrorText {
     };
 
     let name = quote(args.get(0).unwrap_or(b""), QUOTED_BYTES);
+    if ["save", "bgsave"].iter().any(|command| name.eq_ignore_ascii_case(command)) {
+        return format!("ERR unknown command '{name}'. To save a snapshot, run `quorate backup`")
+            .into();
+    }
     let mut quoted = String::new();
     for arg in args.from(1).iter() {
         if quoted.len() >= QUOTED_BYTES {

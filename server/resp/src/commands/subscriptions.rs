@@ -118,9 +118,9 @@ impl Session {
     fn missed_messages(&self) -> io::Error {
         tracing::warn!(
             peer = %self.client.address(),
-            "disconnected a subscriber that would otherwise miss messages. Either the client \
-             reads too slowly, or this replica is lagging or unavailable. The client must \
-             reconnect and subscribe again"
+            "disconnected a subscriber that would otherwise miss messages. The client reads too \
+             slowly, there are more messages or patterns than this replica can handle, or this \
+             replica is lagging or unavailable. The client must reconnect and subscribe again"
         );
         io::ErrorKind::TimedOut.into()
     }

@@ -65,7 +65,9 @@ impl Tls {
             if !self.is_required {
                 return Ok(Accepted::Plaintext(stream));
             }
-            warn(statistics, &stream, "this port requires TLS, but the client sent plaintext");
+            let reason = "this port requires TLS, but the client sent plaintext. Enable TLS in \
+                          that client";
+            warn(statistics, &stream, reason);
             let advice = "Enable it in your client, as in `redis-cli --tls --cacert ca.crt`";
             reject(&mut stream, &format!("{TLS_REQUIRED}. {advice}\r\n")).await?;
             return Err(io::ErrorKind::InvalidData.into());
@@ -75,7 +77,11 @@ impl Tls {
         match timeout(HANDSHAKE_TIMEOUT, handshake).await? {
             Ok(stream) => Ok(Accepted::Encrypted(Box::new(stream))),
             Err((error, mut stream)) => {
-                warn(statistics, &stream, &error.to_string());
+                let reason = format!(
+                    "the TLS handshake failed ({error}). If this persists, check the client's TLS \
+                     settings and this replica's certificate"
+                );
+                warn(statistics, &stream, &reason);
                 // The client receives the reason as a TLS alert.
                 close(&mut stream, DISCARDED_BYTES_MAX).await;
                 Err(error)
@@ -89,8 +95,7 @@ fn warn(statistics: &Statistics, stream: &TcpStream, reason: &str) {
         let client = stream.peer_addr().map_or_else(|_| "unknown".into(), |at| at.to_string());
         tracing::warn!(
             client,
-            "rejected a client connection: {reason}. Check the client's TLS settings (logged at \
-             most once a minute)"
+            "rejected a client connection: {reason} (logged at most once a minute)"
         );
     }
 }

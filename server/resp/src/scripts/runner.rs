@@ -136,11 +136,16 @@ impl Runner {
         let worker = self.worker.take().map_or_else(|| Worker::start(self.worker_arguments), Ok);
         worker.and_then(|mut it| it.set_working_bytes(working_bytes).map(|()| it)).map_err(
             |error| {
-                tracing::warn!(%error, "cannot start the script worker process. Scripts will \
-                     fail until it can be started, which is retried for each script");
+                tracing::warn!(
+                    %error,
+                    "a script failed because the script worker process could not be started. If \
+                     this persists, check this host's memory and process limits, and that it \
+                     allows seccomp filters"
+                );
                 format!(
                     "TRYAGAIN the leader cannot start its script worker process: {error}. Retry, \
-                     and if this persists, check the memory and process limits on the leader's host"
+                     and if this persists, check the memory and process limits on the leader's \
+                     host, and that it allows seccomp filters"
                 )
                 .into()
             },

@@ -114,8 +114,8 @@ impl Session {
             tracing::warn!(
                 peer = %self.client.address(),
                 total,
-                "failed login: wrong username or password. Check the credentials of the client at \
-                 this address (logged at most once a minute)"
+                "failed login: wrong username or password, or the user is disabled. Check the \
+                 credentials of the client at this address (logged at most once a minute)"
             );
         }
         let error = "WRONGPASS invalid username-password pair or user is disabled.";

@@ -24,6 +24,7 @@ use crate::statistics::Statistics;
 use crate::users::User;
 use crate::wire::errors::ErrorText;
 use crate::wire::keyword::is;
+use crate::wire::parser::size_advice;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
 use login::Login;
@@ -464,8 +465,8 @@ impl Session {
         if length > limit {
             batch.commands.truncate(start);
             let text = format!(
-                "ERR command of {length} bytes exceeds the limit of {limit} bytes. Split it, or \
-                 raise proto-max-bulk-len with CONFIG SET"
+                "ERR command of {length} bytes exceeds the limit of {limit} bytes. {}",
+                size_advice(limit)
             );
             return self.answer(batch, |writer| writer.error(&text));
         }

@@ -174,6 +174,8 @@ async fn unknown_commands_and_wrong_arities() {
     let text = "-ERR unknown command 'foo', with args beginning with: 'a' 'b' \r\n";
     c.check("foo a b", text).await;
     c.check("foo", "-ERR unknown command 'foo', with args beginning with: \r\n").await;
+    let text = "-ERR unknown command 'BGSAVE'. To save a snapshot, run `quorate backup`\r\n";
+    c.check("BGSAVE", text).await;
     let text = "-ERR unknown subcommand 'foo'. Try CLIENT HELP.\r\n";
     c.check("CLIENT foo", text).await;
 }

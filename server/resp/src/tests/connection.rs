@@ -49,7 +49,7 @@ async fn large_set_is_a_batch_of_its_own() {
 
     c.send(format!("{}STRLEN k\r\n", set(length + 100)).as_bytes()).await;
     let too_large = "-ERR command of 262254 bytes exceeds the limit of 262244 bytes. Split \
-                     it, or raise proto-max-bulk-len with CONFIG SET\r\n";
+                     it, or raise proto-max-bulk-len with CONFIG SET (up to 31mb)\r\n";
     c.expect(too_large).await;
     c.expect(&format!(":{}\r\n", length + 1)).await;
 }
@@ -267,7 +267,7 @@ async fn large_value_is_accepted_up_to_the_limit() {
     let request = format!("*3\r\n$3\r\nSET\r\n$3\r\nbig\r\n${}\r\n{value}\r\n", value.len());
     c.send(request.as_bytes()).await;
     let too_large = "-ERR command of 8388622 bytes exceeds the limit of 8388608 bytes. Split \
-                     it, or raise proto-max-bulk-len with CONFIG SET\r\n";
+                     it, or raise proto-max-bulk-len with CONFIG SET (up to 31mb)\r\n";
     c.expect(too_large).await;
     c.check("STRLEN big", ":8388508\r\n").await;
 }

@@ -40,12 +40,12 @@ impl ClientFiles {
     fn load(&self) -> Result<ClientConfig, TlsError> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(Pem::read("CA", self.ca.clone())?.roots()?);
+            .with_root_certificates(Pem::read("the CA", self.ca.clone())?.roots()?);
         let Some((certificate, key)) = self.identity.clone() else {
             return Ok(builder.with_no_client_auth());
         };
-        let certificate = Pem::read("client certificate", certificate)?;
-        let key = Pem::read("client key", key)?;
+        let certificate = Pem::read("the client certificate", certificate)?;
+        let key = Pem::read("the client key", key)?;
         builder
             .with_client_auth_cert(certificate.certificates()?, key.key()?)
             .map_err(|error| mismatch(&certificate, &key, error))
@@ -94,8 +94,8 @@ fn handshake_error(error: &io::Error, files: &ClientFiles) -> HandshakeError {
         // A replica without TLS may also stay silent, because it is waiting for the rest of what it
         // takes to be a request.
         return HandshakeError::NoReply(format!(
-            "no reply to the TLS handshake. Either the replica is hung, or it does not use TLS \
-             although {CA_VARIABLE} or the configuration says that it does. Check that it \
+            "no reply to the TLS handshake. The replica may be hung or restarting, or it may not \
+             use TLS although {CA_VARIABLE} or the configuration says that it does. Check that it \
              responds, and that it has client.tls_certificate set"
         ));
     }
@@ -105,18 +105,30 @@ fn handshake_error(error: &io::Error, files: &ClientFiles) -> HandshakeError {
              --renew`. The replica loads the new files without a restart";
         return HandshakeError::Rejected(advice.into());
     }
-    let error = match cause {
+    let reason = match cause {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            "the reply was not TLS".to_owned()
+            "the reply was not TLS. Check the address, and that the replica has \
+             client.tls_certificate set"
+                .to_owned()
         }
-        _ => error.to_string(),
+        Some(Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) => format!(
+            "the replica's certificate is not signed by a CA in {}. To use another CA file, set \
+             {CA_VARIABLE}",
+            files.ca.display()
+        ),
+        Some(Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
+            format!("{error}. Connect with a host name or address that the certificate lists")
+        }
+        Some(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => {
+            "the replica's certificate is not valid yet. Check the clocks of this host and of the \
+             host that issued it"
+                .to_owned()
+        }
+        _ => format!("{error}. Check the address, and the TLS certificates on both ends"),
     };
-    HandshakeError::Rejected(format!(
-        "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate \
-         set, that the certificate is valid for this address, and that its CA is in {}. To use \
-         another CA file, set {CA_VARIABLE}",
-        files.ca.display()
-    ))
+    HandshakeError::Rejected(format!("the TLS handshake failed: {reason}"))
 }
 
 /// Whether the replica closed the connection because the client presented no certificate.

@@ -17,8 +17,8 @@ pub enum UsersError {
     )]
     NoPassword { user: String },
     #[error(
-        "cannot read the users file {name}: {error}. Check the path in client.users and the \
-         file's permissions"
+        "cannot read the users file {name}: {error}. Check that client.users points to a text \
+         file that the replica's user can read"
     )]
     Read { name: PathBuf, error: io::Error },
     #[error("{place}: expected a line of the form `user NAME RULE…`")]
@@ -31,18 +31,27 @@ pub enum UsersError {
         "{place}: this user is already defined on an earlier line. Remove one of the two lines"
     )]
     Duplicate { place: String },
-    #[error("no users file is configured. Set `users` in the [client] section")]
+    #[error("no users file is configured. Set `users` under [client] and restart the replica")]
     NoFile,
     #[error("a username cannot be empty or contain spaces")]
     InvalidName,
     #[error("invalid ACL rule '{shown}…': {error}")]
     Rule { shown: String, error: RuleError },
-    #[error(
-        "cannot write the users file {}: {error}. Check that its directory is writable and has \
-         free space, then run ACL SAVE again",
-        .file.display()
-    )]
+    #[error("cannot write the users file {}: {}", .file.display(), write_problem(error))]
     Write { file: PathBuf, error: io::Error },
+}
+
+/// Explains why `ACL SAVE` failed.
+fn write_problem(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::ResourceBusy {
+        // This error has its own advice.
+        error.to_string()
+    } else {
+        format!(
+            "{error}. Check that its directory is writable and has free space, then run ACL SAVE \
+             again"
+        )
+    }
 }
 
 /// Why an ACL rule is invalid.
@@ -63,9 +72,9 @@ pub enum RuleError {
         "read-only and write-only key patterns are not supported. Use ~PATTERN, which grants both"
     )]
     ReadWritePattern,
-    #[error("unknown category. The valid categories are all, {}", category::NAMES.join(", "))]
+    #[error("unknown category. Use one of: @all, @{}", category::NAMES.join(", @"))]
     UnknownCategory,
-    #[error("there is no such command or subcommand. Check the spelling")]
+    #[error("Quorate has no such command or subcommand. Check the spelling, or remove the rule")]
     UnknownCommand,
     #[error("this command works without a login, so it cannot be denied. Remove the rule")]
     AlwaysAllowed,

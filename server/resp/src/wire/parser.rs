@@ -18,6 +18,8 @@ pub const MAX_ARGUMENTS: usize = 1024 * 1024;
 const MAX_ADDRESSABLE_BYTES: usize = 1 << 31;
 /// Maximum number of spans to allocate before the arguments arrive.
 const RESERVED_ARGUMENTS: usize = 1024;
+/// The highest `proto-max-bulk-len` that the server accepts.
+pub const HIGHEST_BULK_LIMIT: usize = 31 << 20;
 
 /// Limits of the parser.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,10 +38,7 @@ pub enum ProtocolError {
     InvalidArrayLength,
     #[error("invalid bulk length")]
     InvalidBulkLength,
-    #[error(
-        "invalid bulk length: an argument exceeds {0} bytes. Split it, or raise \
-         proto-max-bulk-len with CONFIG SET"
-    )]
+    #[error("invalid bulk length: an argument exceeds {} bytes. {}", .0, size_advice(*.0))]
     ArgumentTooLong(usize),
     #[error("too big mbulk count string")]
     ArrayLengthTooLong,
@@ -55,6 +54,15 @@ pub enum ProtocolError {
     UnbalancedQuotes,
     #[error("request exceeds {0} bytes. Split it into smaller requests")]
     RequestTooLong(usize),
+}
+
+/// What to do about an argument or a command that is longer than `limit`.
+pub(crate) fn size_advice(limit: usize) -> &'static str {
+    if limit < HIGHEST_BULK_LIMIT {
+        "Split it, or raise proto-max-bulk-len with CONFIG SET (up to 31mb)"
+    } else {
+        "Split it, because this limit cannot be raised any further"
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

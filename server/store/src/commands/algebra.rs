@@ -5,17 +5,19 @@
 //! to be one of the operands, and means that a command which exceeds a hard limit halfway has
 //! changed nothing.
 
-use super::call::{Call, Outcome, SYNTAX, at_least, integer, is};
+use super::call::{Call, Failure, Outcome, SYNTAX, at_least, integer, is};
 use super::members;
 use crate::data::collection::{Collection, Kind, score_of};
 use crate::data::database::Database;
 use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
-use crate::limits::budget::TOO_MUCH_SCRATCH;
 use crate::number::parse_double;
 use crate::store::Store;
 
 const OPERANDS_MAX: usize = 50_000;
+const TOO_MANY_OPERANDS: Failure = Failure::hard_limit(
+    "ERR the command combines more than 50,000 keys, so nothing was executed. Pass fewer keys",
+);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Algebra {
@@ -66,7 +68,7 @@ impl<'a> Calculation<'a> {
     fn new(store: &'a Database, algebra: Algebra, kind: Kind, keys: &[&[u8]]) -> Outcome<Self> {
         // The budget does not count the memory for the operands, so their number is limited.
         if keys.len() > OPERANDS_MAX {
-            return Err(TOO_MUCH_SCRATCH);
+            return Err(TOO_MANY_OPERANDS);
         }
         let source = |key: &&[u8]| {
             let collection = store.view(key, kind).or_else(|_| store.view(key, Kind::Set))?;

@@ -38,22 +38,18 @@ const VARINT_BYTES_MAX: usize = 10;
 pub enum CheckpointError {
     /// The data is not an image, or has a different format version.
     #[error(
-        "the checkpoint does not hold a key-value store in a format that this version can read. \
-         It was written by another Quorate version or another application. Use the version \
-         or application that wrote it"
+        "the data was written by another application or an incompatible Quorate version, and \
+         must be restored with that one"
     )]
     WrongFormat,
     /// A truncated or inconsistent image.
     #[error(
-        "the key-value data in the checkpoint is corrupt: {0}. Check the disk, or use another \
-         backup if you are restoring one"
+        "the key-value data is corrupt: {0}. Use another checkpoint or backup, and please report \
+         this as a bug"
     )]
     Corrupt(&'static str),
     /// An I/O error.
-    #[error(
-        "cannot read the key-value data in the checkpoint: {0}. Check the disk, or the backup \
-         file if you are restoring one"
-    )]
+    #[error("cannot read the key-value data: {0}")]
     Unreadable(String),
 }
 

@@ -284,7 +284,7 @@ impl Running<'_> {
                 if !self.parts.log.has_failed() {
                     self.parts.checkpoints.on_restore_failed();
                 }
-                self.leave_quorum(&format!("the state machine could not be restored from {error}"));
+                self.leave_quorum(&error.to_string());
             }
         }
     }

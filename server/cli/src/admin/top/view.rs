@@ -84,7 +84,9 @@ impl View {
             let mut clients =
                 admin::newest(polls).into_iter().flat_map(|status| status.client_addresses());
             let node = clients.find(|(_, client)| **client == poll.address).map(|(node, _)| node);
-            return format!("{:>4} {:<21.21} down", or_dash(node), poll.address);
+            let is_rejected = poll.status.as_ref().is_err_and(admin::AdminError::is_rejection);
+            let state = if is_rejected { "no access" } else { "down" };
+            return format!("{:>4} {:<21.21} {state}", or_dash(node), poll.address);
         };
 
         let leader = admin::leader(polls).map(|(_, leader)| leader);
@@ -159,7 +161,7 @@ fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::admin::AdminError;
     use serde_json::json;
@@ -214,7 +216,7 @@ pub(super) mod tests {
     }
 
     fn down(node: u16) -> Poll {
-        let error = AdminError::Io(io::Error::other("connection refused"));
+        let error = AdminError::Io(io::ErrorKind::ConnectionRefused.into());
         Poll { address: address(node), status: Err(error) }
     }
 
@@ -236,7 +238,7 @@ node address               role          commit     lag applied/s  reads/s link
    3 10.0.0.3:7000         down
 
 ! 10.0.0.3:7000 is unreachable (connection refused). If it is down, restart it with its \
-existing data directory
+existing data directory; otherwise check the network
 
 node        keys      memory   maxmemory  clients
    1        1200     3.0 MiB     1.0 GiB        1

@@ -82,7 +82,7 @@ mod tag {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The bytes violate the format.
-    #[error("the RDB file is corrupt ({0}). Save it again, and check it with redis-check-rdb")]
+    #[error("the RDB file is corrupt ({0}). Create a new one with `redis-cli --rdb FILE`")]
     Corrupt(&'static str),
     /// The checksum at the end is wrong.
     #[error("the RDB file is corrupt (checksum mismatch). Save or copy it again")]
@@ -94,7 +94,7 @@ pub enum Error {
     /// can be read.
     #[error(
         "{0} is not supported and cannot be skipped, so the rest of the file is unreadable. \
-         Delete it on the source server, then save the file again"
+         Create an RDB file that does not contain it"
     )]
     Unreadable(String),
     /// Decoding the value would exceed one command's work limit.
