@@ -46,8 +46,9 @@ def main():
                    check=True)
     binary = WORKSPACE / os.environ.get('CARGO_TARGET_DIR', 'target') / 'release' / PACKAGE
 
-    print('| clients, bytes | network | Quorate, µs of CPU | openraft | ratio '
-          '| Quorate, commands/s | openraft | ratio |\n' + '| --- ' * 8 + '|')
+    print('| clients | bytes per command | network | Quorate, µs of CPU | openraft, µs of CPU '
+          '| CPU ratio | Quorate, commands/s | openraft, commands/s | throughput ratio |\n'
+          + '| --- ' * 9 + '|')
     for load in args.loads:
         clients, size = load.split(':')
         samples = {name: [] for ours, theirs in ROWS.values() for name in [ours, *theirs]}
@@ -61,7 +62,7 @@ def main():
             rate, cpu = medians[ours]
             best_rate = max(medians[name][0] for name in theirs)
             best_cpu = min(medians[name][1] for name in theirs)
-            print(f'| {int(clients):,}, {int(size):,} | {network} | {cpu:.2f} | {best_cpu:.2f} '
+            print(f'| {int(clients):,} | {int(size):,} | {network} | {cpu:.2f} | {best_cpu:.2f} '
                   f'| {best_cpu / cpu:.2f} | {rate:,.0f} | {best_rate:,.0f} '
                   f'| {rate / best_rate:.2f} |', flush=True)
 
