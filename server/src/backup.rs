@@ -23,7 +23,7 @@
 //!
 //! See `replica/src/offline/restore.rs` for how a backup is restored.
 
-use crate::progress::{Progress, megabytes};
+use crate::progress::{Progress, format_size};
 use anyhow::{Context, Result, bail};
 use quorate::backup::{self, Source};
 use quorate::status::RoleName;
@@ -163,10 +163,10 @@ impl std::fmt::Display for Summary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{} as of {}, {} MB, all writes up to slot {} of cluster {:016x}",
+            "{} as of {}, {}, all writes up to slot {} of cluster {:016x}",
             quantity(self.keys, "key", "keys"),
             format_time(self.source.time_ms),
-            megabytes(self.bytes),
+            format_size(self.bytes),
             self.source.slot,
             self.source.cluster
         )

@@ -28,9 +28,9 @@ pub(crate) enum LinkError {
     )]
     WrongReplica { local: NodeId, to: NodeId },
     #[error(
-        "replica {} is not a peer of the replica that it connected to: check the member lists, or \
-         add it to the cluster",
-        .id
+        "replica {} is not a peer: the replica that it connected to does not list it as a member. \
+         Check the member lists, or add replica {} to the cluster",
+        .id, .id
     )]
     UnknownPeer { id: NodeId },
     #[error(

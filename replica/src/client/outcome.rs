@@ -129,8 +129,8 @@ pub enum Reason {
     /// The requested slots have been trimmed from this replica's log.
     #[error(
         "this replica's log has been trimmed and now starts at slot {first}; try another replica. \
-         To keep more of the log in future, raise `history` and `history_bytes` in the replica's \
-         options, or call `Handle::retain_log`"
+         To keep the log for a reader in future, call `Handle::retain_log` and set \
+         `NodeOptions::retain_log_from`"
     )]
     Trimmed {
         /// The first slot that can be read.

@@ -183,7 +183,7 @@ rows! {
     F109 Elsewhere(
         "load tests: `--overload`, and the benchmark in benches/src/cluster/overload"
     ) "clients send more load than the cluster can serve",
-    F110 Elsewhere("load tests") "many retries at once",
+    F110 Elsewhere("`quorate/tests/client.rs`") "many retries at once",
     F111 Elsewhere("load tests in tests/system/hostile") "a process runs out of memory",
     F112 Elsewhere("`server/tests/process_operations.rs`") "a process runs out of file descriptors",
     F113 Simulated "one replica offline for the whole run",

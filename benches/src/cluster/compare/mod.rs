@@ -67,7 +67,7 @@ pub(crate) struct CompareArgs {
 
 fn seconds(text: &str) -> Result<Duration> {
     let time = Duration::try_from_secs_f64(text.parse()?)?;
-    ensure!(!time.is_zero(), "--time must be greater than 0");
+    ensure!(!time.is_zero(), "--seconds must be greater than 0");
     Ok(time)
 }
 
