@@ -189,11 +189,15 @@ fn addresses(args: &BackupArgs) -> Result<Vec<String>> {
     // Without this check, `quorate backup HOST:PORT` would back up the default cluster into a file
     // called `HOST:PORT`.
     let name = args.file.to_string_lossy();
-    let has_port = name.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if args.replicas.is_none() && args.cluster.is_empty() && has_port && !name.contains('/') {
+    let is_address = |text: &str| {
+        let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+        matches!(port, Some(Ok(_))) && !text.contains('/')
+    };
+    let has_address = args.replicas.as_deref().is_some_and(is_address);
+    if !has_address && args.cluster.is_empty() && is_address(&name) {
         bail!(
-            "{name} looks like an address, not a file name: add the name of the backup file after \
-             it"
+            "{name} looks like an address, not a file name: put the address first, and then the \
+             name of the backup file"
         );
     }
 
@@ -239,6 +243,9 @@ impl Destination {
             Ok(entry) if !entry.is_file() => entry,
             _ => return Ok(Self::File(path.into())),
         };
+        if path.is_dir() {
+            bail!("it is a directory: add a file name to the path");
+        }
         if is_foreign(&entry) {
             bail!(
                 "it is not a regular file and belongs to another user, who could read the backup: \

@@ -73,7 +73,8 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
             serve::serve(&Config::read(&args.config)?, args.stop_with_stdin)?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Config(ConfigCommand::Check { file }) => {
+        Command::Config(ConfigCommand::Check { file, config }) => {
+            let file = config.as_ref().unwrap_or(file);
             let config = Config::read(file)?;
             serve::check_files(&config)?;
             permissions::check_service_can_read(file, &config)?;

@@ -148,6 +148,10 @@ fn backup_skips_a_stopped_replica_and_records_only_a_stored_backup() {
     assert!(!printed.contains("cannot back up from"), "{printed}");
     let printed = ran(&["backup", &cluster.address(follower)], 2);
     assert!(printed.contains("looks like an address"), "{printed}");
+    let printed = ran(&["backup", "nightly.backup", &cluster.address(follower)], 2);
+    assert!(printed.contains("put the address first"), "{printed}");
+    let printed = ran(&["backup", &cluster.address(follower), "."], 2);
+    assert!(printed.contains("add a file name"), "{printed}");
 
     let file = text(&cluster.root.path().join("backup"));
     let list = [stopped, follower].map(|node| cluster.address(node)).join(",");

@@ -125,6 +125,25 @@ fn local_cluster_in_memory_is_new_at_each_start() {
 }
 
 #[test]
+fn local_cluster_keeps_its_ports_and_size_when_restarted_without_options() {
+    let root = Directory::new("init-remembered");
+    let (port, output) = (free_base_port(), root.path().join("output"));
+    let base_port = format!("--base-port={port}");
+    for options in [&["--durability=memory", "--replicas=1", &base_port][..], &[]] {
+        let mut command = Command::new(QUORATE);
+        command.arg("cluster").args(options).arg("--dir").arg(root.path().join("cluster"));
+        command.stdout(File::create(&output).unwrap());
+        let mut process = Process::start(command).unwrap();
+        let printed = wait("a ready cluster", PATIENCE, || {
+            fs::read_to_string(&output).ok().filter(|printed| printed.contains("ready: 1/1 up"))
+        });
+        assert!(printed.contains(&format!("redis-cli -p {port} ")), "{printed}");
+        kill_process(Pid::from_raw(process.id() as i32).unwrap(), Signal::INT).unwrap();
+        assert!(process.wait().success());
+    }
+}
+
+#[test]
 fn nohup_keeps_a_local_cluster_running() {
     let root = Directory::new("init-nohup");
     let port = free_base_port();

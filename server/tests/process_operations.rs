@@ -278,6 +278,30 @@ fn second_cluster_command_does_not_touch_the_files_of_the_first() {
 }
 
 #[test]
+fn commands_do_not_act_on_another_cluster_that_uses_the_same_ports() {
+    let running = ClusterCommand::start("operations-same-ports", Stdio::null());
+    let root = Directory::new("operations-stopped");
+    let (stopped, alias) = (root.path().join("stopped"), root.path().join("alias"));
+    fs::create_dir(&stopped).expect("a directory");
+    fs::copy(running.directory.path().join("cluster.toml"), stopped.join("cluster.toml"))
+        .expect("a manifest");
+    let backup = root.path().join("backup").to_string_lossy().into_owned();
+
+    for command in [&["member", "remove", "3"][..], &["backup", &backup], &["status"]] {
+        let output = quorate(&[command, &["--dir", &stopped.to_string_lossy()]].concat());
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{command:?}: {printed}");
+        assert!(printed.contains("belongs to another cluster"), "{printed}");
+    }
+
+    // Any path that leads to the running cluster's directory works.
+    std::os::unix::fs::symlink(running.directory.path(), &alias).expect("a link");
+    let output = quorate(&["member", "list", "--dir", &alias.to_string_lossy()]);
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains(&running.address(3)), "{output:?}");
+}
+
+#[test]
 fn failed_first_start_of_a_cluster_leaves_nothing() {
     let root = Directory::new("operations-failed");
     let directory = root.path().join("new").join("cluster");

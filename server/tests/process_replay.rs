@@ -158,6 +158,9 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
     load.stop();
     cluster.converged();
     replayed(&["checkpoint", &cluster.address(2)]);
+    // Stopping the replica would not bring the slot back, so the error must not suggest it.
+    let printed = error_of(&["replay", &directory, "--to", "5"]);
+    assert!(!printed.contains("stop the replica"), "{printed}");
     let report = cluster.report(2).expect("it answers");
     cluster.kill(2);
     let printed = error_of(&["replay", &directory, "--to", "5"]);

@@ -71,8 +71,12 @@ fn configuration_is_checked_without_touching_the_data_directory() {
     assert!(!config.replica.directory.exists());
 
     let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/replica.toml");
-    let output = quorate(&["config", "check", installed]);
-    assert!(output.status.success(), "{}", printed(&output));
+    for arguments in
+        [&["config", "check", installed][..], &["config", "check", "--config", installed]]
+    {
+        let output = quorate(arguments);
+        assert!(output.status.success(), "{}", printed(&output));
+    }
 }
 
 #[test]

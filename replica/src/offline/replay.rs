@@ -87,19 +87,29 @@ pub enum ReplayError {
         /// Newest slot with an accepted value.
         accepted: Slot,
     },
-    /// A slot below the requested one is missing.
+    /// The log has been trimmed, and there is no intact checkpoint at or below the requested slot
+    /// that the rest of the log continues from.
     #[error(
-        "cannot replay to slot {asked}: slot {missing} is neither in the log nor in a checkpoint \
-         at or below slot {asked} ({why}). Choose another slot, or use another replica's \
-         directory. Reachable slots: {reachable}"
+        "cannot replay to slot {asked}: this replica's history no longer covers that slot. Choose \
+         another slot, use another replica's directory, or restore a backup. Reachable slots: \
+         {reachable}"
+    )]
+    Trimmed {
+        /// The requested slot.
+        asked: Slot,
+        /// The slots that a replay can reach.
+        reachable: String,
+    },
+    /// The log is corrupt or ends at or below the requested slot.
+    #[error(
+        "cannot replay to slot {asked}: the log is corrupt at slot {missing}, or ends before it. \
+         Choose another slot, or use another replica's directory. Reachable slots: {reachable}"
     )]
     Missing {
         /// The requested slot.
         asked: Slot,
         /// First missing slot.
         missing: Slot,
-        /// Why it is missing.
-        why: &'static str,
         /// The slots that a replay can reach.
         reachable: String,
     },
@@ -300,11 +310,11 @@ impl<'a> Contents<'a> {
             return Ok(());
         }
 
-        let why = match missing < self.first {
-            true => "the log was trimmed, or a checkpoint replaced it",
-            false => "the log is corrupt there, or ends before that slot",
-        };
-        Err(ReplayError::Missing { asked: to, missing, why, reachable: self.reachable() })
+        let reachable = self.reachable();
+        Err(match missing < self.first {
+            true => ReplayError::Trimmed { asked: to, reachable },
+            false => ReplayError::Missing { asked: to, missing, reachable },
+        })
     }
 
     /// Describes the slots that a replay reaches from the empty state or from any checkpoint.

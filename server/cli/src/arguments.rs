@@ -160,19 +160,18 @@ pub enum Command {
 /// `quorate cluster`
 #[derive(Clone, Debug, Args)]
 pub struct ClusterArgs {
-    /// Number of replicas.
-    #[arg(long, default_value_t = Manifest::REPLICAS,
-          value_parser = clap::value_parser!(u16).range(1..=9))]
-    pub replicas: u16,
+    /// Number of replicas [default: 3, or the existing cluster's setting].
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=9))]
+    pub replicas: Option<u16>,
     /// Data directory. If it already contains a cluster, that cluster is restarted [default: a
     /// subdirectory of your user data directory].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// Client port of replica 1. Each further replica uses the next port. A replica's peer port is
-    /// its client port plus 100, and its metrics port is its client port plus 200.
-    #[arg(long, default_value_t = Manifest::BASE_PORT, value_name = "PORT",
-          value_parser = clap::value_parser!(u16).range(1..=65_000))]
-    pub base_port: u16,
+    /// its client port plus 100, and its metrics port is its client port plus 200 [default: 7000,
+    /// or the existing cluster's setting].
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65_000))]
+    pub base_port: Option<u16>,
     /// Which failures an acknowledged write survives. With `file` or `dax` (which needs persistent
     /// memory), it survives a power failure. With `emulated`, it survives a crash of all replica
     /// processes. With `memory`, it only survives the loss of a minority of them [default: `file`,
@@ -265,6 +264,9 @@ pub enum ConfigCommand {
         /// Configuration file.
         #[arg(value_name = "FILE", env = CONFIG_VARIABLE, default_value = PACKAGED_CONFIG)]
         file: PathBuf,
+        /// The same as FILE, spelled as in the other commands.
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
     },
 }
 
@@ -300,7 +302,8 @@ impl ClusterAddressArgs {
     /// The client addresses of the cluster's replicas.
     ///
     /// # Errors
-    /// When the configuration cannot be read, or there is no cluster in the directory.
+    /// When the configuration cannot be read, there is no cluster in the directory, or another
+    /// cluster is running on the local cluster's ports.
     pub fn addresses(&self) -> Result<Vec<String>> {
         if !self.addr.is_empty() {
             return Ok(self.addr.clone());
@@ -323,6 +326,7 @@ impl ClusterAddressArgs {
                 directory.display()
             )
         })?;
+        manifest.check_ports_are_ours(&directory)?;
         Ok(manifest.client_addresses())
     }
 }

@@ -223,6 +223,8 @@ pub struct ServerStatus {
 pub struct ServerInfo {
     /// The version of the binary, such as `0.1.0`.
     pub version: String,
+    /// The absolute path of the replica's data directory; empty if it is unknown.
+    pub directory: String,
     /// The number of keys in all databases.
     pub keys: u64,
     /// The size of the keys and values in bytes, as `maxmemory` counts it.

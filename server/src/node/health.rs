@@ -38,7 +38,7 @@ const FLAGS: u32 = SOUND | CONNECTED;
 /// The things that a server monitors in addition to its replica. The default is empty.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// The data directory, unless the log is in memory.
+    /// The configured data directory. It may not exist if the log is in memory.
     pub directory: Option<PathBuf>,
     /// The certificates of both ports.
     pub certificates: CertificateHealth,
@@ -104,8 +104,10 @@ impl Health {
         let severity = |it: &ServerProblem| (it.is_warning(), !it.is_degradation());
         let mut status = ServerStatus::new(status, problems.into_iter().min_by_key(severity));
         let memory = self.keyspace.memory();
+        let directory = self.checked.directory.as_ref().and_then(|it| std::path::absolute(it).ok());
         status.server = ServerInfo {
             version: env!("CARGO_PKG_VERSION").into(),
+            directory: directory.unwrap_or_default().display().to_string(),
             keys: self.keyspace.counts().map(|[keys, _]| keys as u64).sum(),
             data_bytes: memory.used,
             data_bytes_max: memory.max,

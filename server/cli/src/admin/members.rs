@@ -219,7 +219,8 @@ impl Client {
         }
         if now - self.last_progress >= PROGRESS_INTERVAL {
             self.last_progress = now;
-            println!("waiting: {}", reason());
+            let seconds_left = (self.deadline - now).as_secs();
+            println!("waiting: {} (timeout in {seconds_left} s)", reason());
         }
         std::thread::sleep(POLL_INTERVAL);
         Ok(())

@@ -111,11 +111,11 @@ fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
         check_matches(args, existing, directory)?;
     }
 
-    let durability = args.durability.or(existing.map(|existing| existing.durability));
+    let defaults = existing.unwrap_or_default();
     let manifest = Manifest {
-        replicas: args.replicas,
-        base_port: args.base_port,
-        durability: durability.unwrap_or(MediumKind::File),
+        replicas: args.replicas.unwrap_or(defaults.replicas),
+        base_port: args.base_port.unwrap_or(defaults.base_port),
+        durability: args.durability.unwrap_or(defaults.durability),
         transport: args.transport,
         followers: args.followers,
         quiesce: true,
@@ -128,12 +128,13 @@ fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
 /// Rejects options that an existing cluster cannot change.
 fn check_matches(args: &ClusterArgs, existing: &Manifest, directory: &Path) -> Result<()> {
     let directory = directory.display();
-    if existing.replicas != args.replicas {
+    if let Some(replicas) = args.replicas
+        && replicas != existing.replicas
+    {
         bail!(
-            "the cluster in {directory} has {0} replicas, not {1}: use --replicas {0}, or choose \
-             another directory with --dir",
-            existing.replicas,
-            args.replicas
+            "the cluster in {directory} has {} replicas, not {replicas}: omit --replicas, or \
+             choose another directory with --dir",
+            existing.replicas
         );
     }
     if let Some(durability) = &args.durability

@@ -456,7 +456,7 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
             println!("  quorate member ensure {config}");
         }
         println!(
-            "\nKeep {} private and back it up, because it contains the CA's key.",
+            "\nKeep the directory {} private and back it up, because it contains the CA's key.",
             args.dir.display()
         );
     } else if !added.is_empty() || !args.remove.is_empty() {
