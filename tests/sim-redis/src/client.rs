@@ -239,6 +239,11 @@ impl Client {
 
     fn classify(&self, node: usize, reply: Reply) -> Outcome {
         let Reply::Error(text) = reply else { return Outcome::Reply(reply) };
+        // The workload causes this error on purpose, so it is not a sign of an outage.
+        if text.contains("exceeded the limit on nested calls") {
+            self.world.count("aborted scripts");
+            return Outcome::Rejected;
+        }
         self.world.on_failure(node, &text);
         if text.starts_with("UNKNOWN") {
             self.world.count("unknown outcomes");

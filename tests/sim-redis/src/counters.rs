@@ -14,10 +14,14 @@ use std::time::Duration;
 /// time within which service must resume, so such a client only moves if the server makes it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(15);
 
-/// The effects of two of these scripts do not fit in one log entry, so the connection has to resend
-/// the second.
+/// The effects of two of these scripts are larger than the size limit for a batch.
 const LARGE_SCRIPT: &str = "redis.call('set', KEYS[2], string.rep('x', 40000)) \
                             return redis.call('incr', KEYS[1])";
+
+/// Increments a counter and then overflows the stack, so the increment must be undone. The leader
+/// postpones the batch's remaining scripts, and their connections have to resend them.
+const ABORTED_SCRIPT: &str =
+    "redis.call('incr', KEYS[1]) local function f() return 1 + f() end return f()";
 
 /// The operations of all clients on the counters.
 #[derive(Default)]
@@ -38,7 +42,9 @@ impl Counters {
             // Each write without an outcome makes its key more expensive to check.
             let key = format!("count:{}", world.now().as_secs() / 4);
             let script = format!("EVAL \"{LARGE_SCRIPT}\" 2 {key} large");
+            let aborted = format!("EVAL \"{ABORTED_SCRIPT}\" 1 {key}");
             let requests = match world.below(40) {
+                0 if world.aborts_scripts => vec![script.clone(), aborted, script],
                 0 => vec![script.clone(), script],
                 1..4 => vec![format!("EVAL \"return redis.call('incr', KEYS[1])\" 1 {key}")],
                 _ => {
@@ -63,6 +69,8 @@ impl Counters {
         let is_read = request.starts_with("GET");
         let output = match outcome {
             Outcome::Rejected => return,
+            // Whatever the client learned, this script never takes effect.
+            Outcome::Unknown | Outcome::Lost if request.contains(ABORTED_SCRIPT) => return,
             Outcome::Unknown | Outcome::Lost if is_read => return,
             Outcome::Unknown | Outcome::Lost => None,
             Outcome::Reply(Reply::Nil) if is_read => Some(KvOutput::absent()),

@@ -39,6 +39,9 @@ pub(crate) struct World {
     pub(crate) outages: RefCell<Vec<Period>>,
     /// Whether the clients begin further requests.
     pub(crate) is_active: Cell<bool>,
+    /// Whether clients send scripts that exceed a limit. Only odd seeds do, so that the regression
+    /// seeds in `tests/`, which are even, still repeat their original runs.
+    pub(crate) aborts_scripts: bool,
     random: RefCell<fastrand::Rng>,
     pub(crate) violation: RefCell<Option<String>>,
     /// Counts the interesting situations that a search should reach.
@@ -55,6 +58,7 @@ impl World {
             results: Default::default(),
             outages: RefCell::default(),
             is_active: Cell::new(true),
+            aborts_scripts: seed % 2 == 1,
             random: RefCell::new(fastrand::Rng::with_seed(seed)),
             violation: RefCell::default(),
             counts: RefCell::default(),

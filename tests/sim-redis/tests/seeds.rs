@@ -13,7 +13,14 @@ fn clients_get_through_outages_and_a_seed_repeats_its_run() {
         printed
     };
     let printed = run();
-    for reached in ["rejections", "large scripts", "jobs of idle workers", "messages", "results"] {
+    for reached in [
+        "rejections",
+        "large scripts",
+        "aborted scripts",
+        "jobs of idle workers",
+        "messages",
+        "results",
+    ] {
         assert!(printed.contains(reached), "{printed}");
     }
     assert_eq!(printed, run());
