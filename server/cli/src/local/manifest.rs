@@ -1,13 +1,11 @@
 //! The manifest file that describes a local cluster, stored in its data directory.
 
-use crate::admin;
 use crate::config::memory::available_bytes;
 use crate::config::{
     Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TimerConfig,
     TransportKind, UnstableConfig,
 };
-use crate::output::escape;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use quorate_resp::files;
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -120,39 +118,6 @@ impl Manifest {
     #[must_use]
     pub fn client_addresses(&self) -> Vec<String> {
         (1..=self.replicas).map(|node| self.client_address(node)).collect()
-    }
-
-    /// Checks that every replica that answers on this cluster's ports has its data in `directory`.
-    ///
-    /// All local clusters use the same ports by default. Without this check, a command for a
-    /// stopped cluster would back up or change whichever cluster is running.
-    ///
-    /// # Errors
-    /// When a replica of another cluster answers.
-    pub(crate) fn check_ports_are_ours(&self, directory: &Path) -> Result<()> {
-        let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
-        // Control characters in a reply are escaped, so such a path can only be compared as text.
-        let is_ours = |path: &Path| {
-            resolve(path) == resolve(directory)
-                || path == Path::new(&escape(&directory.to_string_lossy()))
-        };
-        for poll in admin::poll(&self.client_addresses()) {
-            let Ok(status) = poll.status else { continue };
-            // Each replica keeps its data in DIRECTORY/replica-N/log.
-            let data = Path::new(&status.server.directory);
-            if !status.server.directory.is_empty() && !data.ancestors().nth(2).is_some_and(is_ours)
-            {
-                bail!(
-                    "the replica at {address} belongs to another cluster: its data is in {}, not \
-                     in {}. Stop that cluster and start this one, or use --addr {address} if you \
-                     meant the running cluster",
-                    data.display(),
-                    directory.display(),
-                    address = poll.address
-                );
-            }
-        }
-        Ok(())
     }
 
     /// Client address of replica `node`.
