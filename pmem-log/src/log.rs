@@ -687,7 +687,7 @@ impl Drop for Log {
             tracing::warn!(
                 %error,
                 "could not record where the log ends while closing it; this does not affect the \
-                 records already written"
+                 records already written, but check the disk for errors and free space"
             );
         }
     }

@@ -4,7 +4,7 @@
 use clap::Parser;
 use quorate_cli::admin::{checkpoint, init, members, rebuild, reset_time, status, top, transfer};
 use quorate_cli::arguments::{Cli, Command, ConfigCommand};
-use quorate_cli::config::{Config, permissions};
+use quorate_cli::config::{Config, location, permissions};
 use quorate_cli::local::cluster;
 use quorate_cli::{command_docs, doctor, hint, logging, setup};
 use quorate_ffi::allocator::avoid_stalls;
@@ -74,7 +74,8 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
             Ok(ExitCode::SUCCESS)
         }
         Command::Config(ConfigCommand::Check { file, config }) => {
-            let file = config.as_ref().unwrap_or(file);
+            let named = file.clone().or_else(|| config.clone());
+            let file = &named.unwrap_or_else(location::default_file);
             let config = Config::read(file)?;
             serve::check_files(&config)?;
             permissions::check_service_can_read(file, &config)?;

@@ -283,15 +283,21 @@ fn commands_do_not_act_on_another_cluster_that_uses_the_same_ports() {
     let root = Directory::new("operations-stopped");
     let (stopped, alias) = (root.path().join("stopped"), root.path().join("alias"));
     fs::create_dir(&stopped).expect("a directory");
-    fs::copy(running.directory.path().join("cluster.toml"), stopped.join("cluster.toml"))
-        .expect("a manifest");
+    let (source, config) = (running.directory.path(), stopped.join("replica.toml"));
+    fs::copy(source.join("cluster.toml"), stopped.join("cluster.toml")).expect("a manifest");
+    let text = fs::read_to_string(source.join("replica-1/replica.toml")).expect("a file");
+    let text = text.replace(&*source.to_string_lossy(), &stopped.to_string_lossy());
+    fs::write(&config, text).expect("a configuration");
+    let (stopped, config) = (stopped.to_string_lossy(), config.to_string_lossy());
     let backup = root.path().join("backup").to_string_lossy().into_owned();
 
     for command in [&["member", "remove", "3"][..], &["backup", &backup], &["status"]] {
-        let output = quorate(&[command, &["--dir", &stopped.to_string_lossy()]].concat());
-        let printed = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{command:?}: {printed}");
-        assert!(printed.contains("belongs to another cluster"), "{printed}");
+        for cluster in [["--dir", &stopped], ["--config", &config]] {
+            let output = quorate(&[command, &cluster].concat());
+            let printed = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(2), "{command:?} {cluster:?}: {printed}");
+            assert!(printed.contains("belongs to another cluster"), "{printed}");
+        }
     }
 
     // Any path that leads to the running cluster's directory works.
@@ -299,6 +305,40 @@ fn commands_do_not_act_on_another_cluster_that_uses_the_same_ports() {
     let output = quorate(&["member", "list", "--dir", &alias.to_string_lossy()]);
     assert!(output.status.success(), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).contains(&running.address(3)), "{output:?}");
+
+    // The other cluster only starts to answer while the command is waiting.
+    let signal_all = |processes: &[u32], signal| {
+        for process in processes {
+            kill_process(Pid::from_raw(*process as i32).expect("a PID"), signal).expect("a signal");
+        }
+    };
+    let (processes, output) = (running.processes(), root.path().join("output"));
+    signal_all(&processes, Signal::STOP);
+    let mut remove = Command::new(QUORATE);
+    remove.args(["member", "remove", "3", "--dir", &stopped]);
+    let mut remove = remove.stdout(File::create(&output).expect("a file")).spawn().expect("runs");
+    wait("the command waits", process::PATIENCE, || {
+        fs::read_to_string(&output).ok().filter(|printed| printed.contains("quorate cluster --dir"))
+    });
+    signal_all(&processes, Signal::CONT);
+    assert_eq!(remove.wait().expect("it exits").code(), Some(2));
+}
+
+#[test]
+fn new_member_cannot_take_the_peer_address_of_a_running_one() {
+    let cluster = ClusterCommand::start("operations-same-peer", Stdio::null());
+    let (address, timeout) = (cluster.address(1), "--timeout=5");
+    for node in 0..REPLICAS {
+        let peer = format!("127.0.0.1:{}", cluster.base_port + 100 + node);
+        // The leader only knows that a member is running once they are connected.
+        wait("all connections", process::PATIENCE, || {
+            let polls = admin::poll_members(std::slice::from_ref(&address));
+            admin::leader(&polls)?.1.peers.iter().all(|it| it.link.control_up).then_some(())
+        });
+        let output = quorate(&["member", "add", "5", &peer, "--addr", &address, timeout]);
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(printed.contains("is running at the peer address"), "{printed}");
+    }
 }
 
 #[test]

@@ -416,7 +416,7 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     for (arguments, expected) in [
         (["log", "inspect", &directory, "--command=FLUSHAL"], "not a write command"),
         (["replay", &directory, "--to", "2020-01-01T00:00:00Z"], "before the first write"),
-        (["replay", &directory, "--before", "3.99"], "no command number 99"),
+        (["replay", &directory, "--before", "3.99"], "number 99. Find the position with"),
     ] {
         let printed = error_of(&arguments);
         assert!(printed.contains(expected), "{printed}");

@@ -4,6 +4,7 @@ use crate::config::location::{self, CONFIG_VARIABLE, PACKAGED_CONFIG};
 use crate::config::{Config, Followers, TimerConfig, TransportKind};
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
+use crate::local::selection;
 use crate::point_in_time;
 use crate::setup::{CA_DAYS, Host};
 use anyhow::{Context, Result};
@@ -261,9 +262,10 @@ pub enum ConfigCommand {
     ///
     /// Exits with code 0 if the file is valid, and with 2 if it is not.
     Check {
-        /// Configuration file.
-        #[arg(value_name = "FILE", env = CONFIG_VARIABLE, default_value = PACKAGED_CONFIG)]
-        file: PathBuf,
+        /// Configuration file [default: `QUORATE_CONFIG` if set, otherwise
+        /// /etc/quorate/replica.toml].
+        #[arg(value_name = "FILE", conflicts_with = "config")]
+        file: Option<PathBuf>,
         /// The same as FILE, spelled as in the other commands.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
@@ -302,8 +304,7 @@ impl ClusterAddressArgs {
     /// The client addresses of the cluster's replicas.
     ///
     /// # Errors
-    /// When the configuration cannot be read, there is no cluster in the directory, or another
-    /// cluster is running on the local cluster's ports.
+    /// When the configuration cannot be read, or there is no cluster in the directory.
     pub fn addresses(&self) -> Result<Vec<String>> {
         if !self.addr.is_empty() {
             return Ok(self.addr.clone());
@@ -326,7 +327,7 @@ impl ClusterAddressArgs {
                 directory.display()
             )
         })?;
-        manifest.check_ports_are_ours(&directory)?;
+        selection::select(&directory, &manifest);
         Ok(manifest.client_addresses())
     }
 }

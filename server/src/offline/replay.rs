@@ -92,13 +92,17 @@ fn open(directory: &Path, target: Target) -> Result<Replay<KvMachine>> {
     }
 }
 
-/// Adds advice to an error that a running replica may have caused.
+/// Adds advice that only applies to this command, or to a replica that is running.
 fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
     let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
     match error {
         ReplayError::NotChosen { asked, chosen, accepted } if asked > accepted => anyhow!(
             "slot {asked} is past the end of this log, whose last committed slot is {chosen}. \
              Find the position with `quorate log inspect`, or try another replica's directory"
+        ),
+        ReplayError::NoSuchCommand { slot, number } => anyhow!(
+            "slot {slot} has no command number {number}. Find the position with `quorate log \
+             inspect DIR --command NAME`"
         ),
         ReplayError::Open(_)
         | ReplayError::Log(_)

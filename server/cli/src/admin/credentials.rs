@@ -6,8 +6,7 @@
 //! to a different cluster.
 
 use super::AdminError;
-use crate::config::Config;
-use crate::config::location::{self, PACKAGED_CONFIG};
+use crate::config::{Config, location};
 use quorate_resp::tls::client::{
     CA_VARIABLE, CERTIFICATE_VARIABLE, ClientFiles, KEY_VARIABLE, LOGIN_VARIABLE,
 };
@@ -26,8 +25,7 @@ pub fn select(config: &Config) {
 /// The configuration with the credentials for `address`.
 fn config_for(address: &str) -> Option<&'static Config> {
     static DEFAULT: OnceLock<Option<Config>> = OnceLock::new();
-    let read =
-        || Config::read(&location::from_environment().unwrap_or(PACKAGED_CONFIG.into())).ok();
+    let read = || Config::read(&location::default_file()).ok();
     SELECTED.get().or_else(|| {
         let default = DEFAULT.get_or_init(read).as_ref()?;
         let is_listed = default.members.iter().any(|member| member.client == address);

@@ -134,6 +134,24 @@ fn check_peer_address(leader: &Status, new: &Address) -> Result<()> {
     }
 }
 
+/// Rejects a new member's peer address if a running member already listens there. The address of a
+/// member that is down is allowed, because a replacement often runs on the same host.
+fn check_peer_address_is_free(leader: &Status, new: &Address) -> Result<()> {
+    let is_running = |node| {
+        node == leader.node || leader.peers.iter().any(|it| it.node == node && it.link.control_up)
+    };
+    let mut others = leader.addresses.iter().filter(|at| at.node != new.node);
+    match others.find(|at| !at.peer.is_empty() && at.peer == new.peer && is_running(at.node)) {
+        Some(Address { node, peer, .. }) => bail!(
+            "replica {node} is running at the peer address {peer}, so replica {} cannot use it: \
+             give the new replica its own address, or stop replica {node} first if you are \
+             replacing it",
+            new.node
+        ),
+        None => Ok(()),
+    }
+}
+
 fn is_voter(members: &Configuration, node: NodeId) -> bool {
     members.voters.iter().any(|member| member.node == node)
 }
@@ -230,6 +248,7 @@ impl Client {
     fn leader(&mut self) -> Result<(String, Status, Configuration)> {
         loop {
             let polls = admin::poll(&self.addresses);
+            admin::check_cluster(&polls)?;
             for status in polls.iter().filter_map(admin::Poll::reachable) {
                 self.learn_addresses(status);
             }
@@ -293,6 +312,9 @@ impl Client {
             | MemberChange::Replace { new, .. } = goal
             {
                 check_peer_address(&leader, new)?;
+                if !members.names(new.node) {
+                    check_peer_address_is_free(&leader, new)?;
+                }
             }
             match goal.staying() {
                 Some(at) if members.names(at.node) => has_joined = true,

@@ -12,6 +12,7 @@ pub mod status;
 pub mod top;
 pub mod transfer;
 
+use crate::local::selection;
 use crate::output::escape;
 use crate::problem::ServerStatus;
 use crate::verdict::{EVIDENCE_TIMEOUT, Verdict};
@@ -132,6 +133,19 @@ pub enum AdminError {
          Redis or a Sentinel port): use a replica's client address"
     )]
     NotAReplica,
+    /// A replica of another local cluster answered on the selected cluster's port.
+    #[error(
+        "this port belongs to another cluster, which runs in {}. Stop that cluster and start the \
+         one in {}, or pass the running cluster's directory with --dir",
+        .found.display(),
+        .expected.display()
+    )]
+    OtherCluster {
+        /// The directory of the cluster that answered.
+        found: PathBuf,
+        /// The directory of the cluster that the user selected.
+        expected: PathBuf,
+    },
     /// The reply is an unexpected error, or the peer is not a compatible replica.
     #[error("{}", explain_reply(.0))]
     Reply(String),
@@ -453,9 +467,11 @@ fn fetch_status(
 
     let mut text = vec![0; length];
     reader.read_exact(&mut text)?;
-    serde_json::from_slice(&text)
+    let status = serde_json::from_slice(&text)
         .and_then(|json| ServerStatus::from_json(&escape_json(json)))
-        .map_err(|error| AdminError::Reply(error.to_string()))
+        .map_err(|error| AdminError::Reply(error.to_string()))?;
+    selection::check(address, &status)?;
+    Ok(status)
 }
 
 /// Result of polling one replica.
@@ -531,6 +547,21 @@ pub fn rejection(polls: &[Poll]) -> Option<String> {
     rejections.next().map(|(address, error)| format!("{address}: {error}"))
 }
 
+/// Fails if the only replicas that answered belong to another local cluster. Waiting would not
+/// help, and the selected cluster's state is unknown.
+fn check_cluster(polls: &[Poll]) -> Result<()> {
+    let other = polls.iter().find_map(|poll| match &poll.status {
+        Err(error @ AdminError::OtherCluster { .. }) => Some((&poll.address, error)),
+        _ => None,
+    });
+    match other {
+        Some((address, error)) if polls.iter().all(|poll| poll.status.is_err()) => {
+            bail!("{address}: {error}")
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Why the polls say nothing reliable about the cluster: a replica rejects this client, or none
 /// answered.
 fn access_problem(polls: &[Poll]) -> Option<String> {
@@ -540,7 +571,10 @@ fn access_problem(polls: &[Poll]) -> Option<String> {
     }
     let has_replied = polls.iter().any(|poll| matches!(poll.status, Err(AdminError::Reply(_))));
     let what = if has_replied { "cannot get a status from" } else { "no replica answered at" };
-    let advice = if all_have_advice(polls) { "" } else { CHECK_REPLICA };
+    let advice = match all_have_advice(polls) {
+        true => String::new(),
+        false => selection::start_advice().unwrap_or_else(|| CHECK_REPLICA.into()),
+    };
     Some(format!("{what} {}{advice}", failures(polls.iter()).join("; ")))
 }
 

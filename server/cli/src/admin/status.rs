@@ -3,6 +3,7 @@
 
 use crate::admin::{self, AdminError, Poll};
 use crate::arguments::{Requirement, StatusArgs};
+use crate::local::selection;
 use crate::problem::{ServerProblem, ServerStatus, explain};
 use anyhow::{Result, bail};
 use bytesize::ByteSize;
@@ -20,7 +21,7 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// Runs the command.
 ///
 /// # Errors
-/// When there are no addresses to ask, or the login file cannot be read.
+/// When there are no addresses to ask, the login file cannot be read, or another cluster answers.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
     let mut polls = admin::poll_members(&args.cluster.addresses_or(&args.replicas)?);
     // Without a login we know nothing about the cluster, so don't report an outage.
@@ -28,6 +29,7 @@ pub fn run(args: &StatusArgs) -> Result<ExitCode> {
     if let Some(error) = errors.find(|error| matches!(error, AdminError::LoginFile { .. })) {
         bail!("{error}");
     }
+    admin::check_cluster(&polls)?;
     admin::add_verdicts(&mut polls);
     if args.json {
         println!("{}", json(&polls));
@@ -377,12 +379,12 @@ fn explanations(polls: &[Poll]) -> Vec<String> {
             problems.push("no replica sent its status, so the cluster's state is unknown".into());
             return problems;
         }
-        return vec![
-            "no replica answered, so the cluster's state is unknown. Check that each address is a \
-             replica's client address and that the replica is up and reachable, or ask another \
-             replica with --addr"
-                .into(),
-        ];
+        let advice = selection::start_advice().unwrap_or_else(|| {
+            ". Check that each address is a replica's client address and that the replica is up \
+             and reachable, or ask another replica with --addr"
+                .into()
+        });
+        return vec![format!("no replica answered, so the cluster's state is unknown{advice}")];
     }
 
     let newest = admin::newest(polls);

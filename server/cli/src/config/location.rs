@@ -20,6 +20,12 @@ pub fn from_environment() -> Option<PathBuf> {
     std::env::var_os(CONFIG_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
+/// The file in [`CONFIG_VARIABLE`], or else [`PACKAGED_CONFIG`].
+#[must_use]
+pub fn default_file() -> PathBuf {
+    from_environment().unwrap_or(PACKAGED_CONFIG.into())
+}
+
 impl Config {
     /// Makes all paths absolute, and fills in the default data directory. `base` is the absolute
     /// path of the directory with the configuration file.

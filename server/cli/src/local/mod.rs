@@ -4,3 +4,4 @@ pub mod cluster;
 pub mod cluster_directory;
 pub mod manifest;
 pub mod processes;
+pub(crate) mod selection;

@@ -1,0 +1,65 @@
+//! Keeps a command for one local cluster from acting on another.
+//!
+//! All local clusters use the same ports by default, so the replica that answers may belong to a
+//! different cluster than the one the user named. That can even change while a command is waiting.
+//! Every command reads a replica's status just before it acts, so we check each status.
+
+use crate::admin::AdminError;
+use crate::config::Config;
+use crate::local::manifest::Manifest;
+use crate::output::escape;
+use crate::problem::ServerStatus;
+use crate::shell::quoted;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+/// The directory and client addresses of the local cluster that this process administers, if any.
+static SELECTED: OnceLock<(PathBuf, Vec<String>)> = OnceLock::new();
+
+/// Records that this process administers the local cluster in `directory`.
+pub(crate) fn select(directory: &Path, manifest: &Manifest) {
+    SELECTED.get_or_init(|| (directory.into(), manifest.client_addresses()));
+}
+
+/// Selects the local cluster that `config` was written for. Does nothing for any other
+/// configuration.
+pub(crate) fn select_owner_of(config: &Config) {
+    if let Some(directory) = cluster_directory(&config.replica.directory)
+        && let Ok(Some(manifest)) = Manifest::read(directory)
+    {
+        select(directory, &manifest);
+    }
+}
+
+/// A local cluster's replicas keep their data in `DIRECTORY/replica-N/log`.
+fn cluster_directory(data: &Path) -> Option<&Path> {
+    data.ancestors().nth(2)
+}
+
+/// Fails if `status` came from one of the selected cluster's ports, but not from its replica.
+pub(crate) fn check(address: &str, status: &ServerStatus) -> Result<(), AdminError> {
+    let Some((expected, addresses)) = SELECTED.get() else { return Ok(()) };
+    // A member that was added by hand has its own port, and may keep its data anywhere.
+    if status.server.directory.is_empty() || addresses.iter().all(|it| it != address) {
+        return Ok(());
+    }
+
+    let data = Path::new(&status.server.directory);
+    let found = cluster_directory(data).unwrap_or(data);
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
+    // Control characters in a reply are escaped, so such a path can only be compared as text.
+    let escaped = PathBuf::from(escape(&expected.to_string_lossy()));
+    if resolve(found) == resolve(expected) || found == escaped {
+        return Ok(());
+    }
+    Err(AdminError::OtherCluster { found: found.into(), expected: expected.clone() })
+}
+
+/// Advice to append to an error if none of the selected cluster's replicas answers.
+pub(crate) fn start_advice() -> Option<String> {
+    let (directory, _) = SELECTED.get()?;
+    Some(format!(
+        ". If the cluster is not running, start it with `quorate cluster --dir {}`",
+        quoted(directory)
+    ))
+}
