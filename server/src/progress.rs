@@ -50,7 +50,7 @@ pub(crate) fn megabytes(bytes: u64) -> String {
     format!("{:.1}", bytes as f64 / 1e6)
 }
 
-/// Formats a size with its unit, using bytes where megabytes would round to "0.0 MB".
+/// Formats a size with its unit, in bytes if it is below 0.1 MB.
 pub(crate) fn format_size(bytes: u64) -> String {
     if bytes < BYTES_MIN { format!("{bytes} bytes") } else { format!("{} MB", megabytes(bytes)) }
 }

@@ -291,7 +291,9 @@ fn commands_do_not_act_on_another_cluster_that_uses_the_same_ports() {
     let (stopped, config) = (stopped.to_string_lossy(), config.to_string_lossy());
     let backup = root.path().join("backup").to_string_lossy().into_owned();
 
-    for command in [&["member", "remove", "3"][..], &["backup", &backup], &["status"]] {
+    let running_config = source.join("replica-1/replica.toml").to_string_lossy().into_owned();
+    let ensure = ["member", "ensure", &running_config];
+    for command in [&["member", "remove", "3"][..], &ensure, &["backup", &backup], &["status"]] {
         for cluster in [["--dir", &stopped], ["--config", &config]] {
             let output = quorate(&[command, &cluster].concat());
             let printed = String::from_utf8_lossy(&output.stderr);
@@ -316,12 +318,18 @@ fn commands_do_not_act_on_another_cluster_that_uses_the_same_ports() {
     signal_all(&processes, Signal::STOP);
     let mut remove = Command::new(QUORATE);
     remove.args(["member", "remove", "3", "--dir", &stopped]);
-    let mut remove = remove.stdout(File::create(&output).expect("a file")).spawn().expect("runs");
+    remove.stdout(File::create(&output).expect("a file")).stderr(Stdio::piped());
+    let remove = remove.spawn().expect("quorate runs");
     wait("the command waits", process::PATIENCE, || {
         fs::read_to_string(&output).ok().filter(|printed| printed.contains("quorate cluster --dir"))
     });
     signal_all(&processes, Signal::CONT);
-    assert_eq!(remove.wait().expect("it exits").code(), Some(2));
+    let error = remove.wait_with_output().expect("it exits").stderr;
+    let error = String::from_utf8_lossy(&error);
+    assert!(
+        error.contains("belongs to another cluster") && !error.contains("timed out"),
+        "{error}"
+    );
 }
 
 #[test]

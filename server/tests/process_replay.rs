@@ -159,7 +159,9 @@ fn unreachable_slots_are_rejected_with_the_available_range() {
     cluster.converged();
     replayed(&["checkpoint", &cluster.address(2)]);
     // Stopping the replica would not bring the slot back, so the error must not suggest it.
-    let printed = error_of(&["replay", &directory, "--to", "5"]);
+    let printed = cluster.wait("a read that does not race with trimming", || {
+        Some(error_of(&["replay", &directory, "--to", "5"])).filter(|it| it.contains("to slot 5"))
+    });
     assert!(!printed.contains("stop the replica"), "{printed}");
     let report = cluster.report(2).expect("it answers");
     cluster.kill(2);

@@ -123,8 +123,8 @@ pub enum ReplayError {
     },
     /// The slot has fewer commands than [`Target::Before`] assumes.
     #[error(
-        "slot {slot} has no command number {number}, because it holds fewer commands than that. \
-         Look up the command's position in the log; commands are numbered from 1 within each slot"
+        "slot {slot} has no command number {number}. Look up the command's position in the log; \
+         commands are numbered from 1 within each slot"
     )]
     NoSuchCommand {
         /// The requested slot.

@@ -266,7 +266,7 @@ pub enum ConfigCommand {
         /// /etc/quorate/replica.toml].
         #[arg(value_name = "FILE", conflicts_with = "config")]
         file: Option<PathBuf>,
-        /// The same as FILE, spelled as in the other commands.
+        /// Alternative to the positional argument.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
     },
@@ -313,6 +313,7 @@ impl ClusterAddressArgs {
         // conflict with `--addr` and `--dir`.
         let default = || if self.is_empty() { default_config() } else { None };
         if let Some(path) = &self.config.clone().or_else(default) {
+            selection::select_owner_of(path);
             return Ok(Config::read_members(path)?
                 .into_iter()
                 .map(|member| member.client)

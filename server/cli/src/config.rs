@@ -484,7 +484,6 @@ impl Config {
     pub fn read_members(path: &Path) -> Result<Vec<MemberConfig>> {
         let config = Self::read(path)?;
         crate::admin::credentials::select(&config);
-        crate::local::selection::select_owner_of(&config);
         Ok(config.members)
     }
 

@@ -92,7 +92,7 @@ fn open(directory: &Path, target: Target) -> Result<Replay<KvMachine>> {
     }
 }
 
-/// Adds advice that only applies to this command, or to a replica that is running.
+/// Adds CLI-specific advice, and a hint if a running replica may have caused the error.
 fn explain(error: ReplayError, directory: &Path) -> anyhow::Error {
     let is_running = matches!(FileMedium::open_read_only(directory), Err(OpenError::Locked { .. }));
     match error {

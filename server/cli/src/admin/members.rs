@@ -9,6 +9,7 @@ pub mod request;
 use crate::admin::{self, ChangeReply};
 use crate::arguments::{MemberArgs, MemberCommand};
 use crate::config::{Config, MemberConfig};
+use crate::local::selection;
 use anyhow::{Result, bail};
 use quorate::NodeId;
 use quorate::members::{Address, Configuration, Member, MemberChange};
@@ -364,6 +365,7 @@ impl Client {
 fn ensure(file: &Path, prune: bool, args: &MemberArgs) -> Result<()> {
     let wanted = Config::read_members(file)?;
     let mut cluster = if args.cluster.is_empty() {
+        selection::select_owner_of(file);
         let addresses = wanted.iter().map(|member| member.client.clone()).collect();
         Client::at(addresses, args)
     } else {

@@ -133,15 +133,15 @@ pub enum AdminError {
          Redis or a Sentinel port): use a replica's client address"
     )]
     NotAReplica,
-    /// A replica of another local cluster answered on the selected cluster's port.
+    /// A replica of another cluster answered on the selected cluster's port.
     #[error(
-        "this port belongs to another cluster, which runs in {}. Stop that cluster and start the \
-         one in {}, or pass the running cluster's directory with --dir",
+        "this replica belongs to another cluster (its data is in {}). Stop that cluster and start \
+         the one in {}, or use --addr if you meant the running cluster",
         .found.display(),
         .expected.display()
     )]
     OtherCluster {
-        /// The directory of the cluster that answered.
+        /// The data directory of the replica that answered.
         found: PathBuf,
         /// The directory of the cluster that the user selected.
         expected: PathBuf,

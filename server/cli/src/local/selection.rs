@@ -21,10 +21,11 @@ pub(crate) fn select(directory: &Path, manifest: &Manifest) {
     SELECTED.get_or_init(|| (directory.into(), manifest.client_addresses()));
 }
 
-/// Selects the local cluster that `config` was written for. Does nothing for any other
-/// configuration.
-pub(crate) fn select_owner_of(config: &Config) {
-    if let Some(directory) = cluster_directory(&config.replica.directory)
+/// Selects the local cluster that the configuration `file` was written for. Does nothing for any
+/// other file.
+pub(crate) fn select_owner_of(file: &Path) {
+    if let Ok(config) = Config::read(file)
+        && let Some(directory) = cluster_directory(&config.replica.directory)
         && let Ok(Some(manifest)) = Manifest::read(directory)
     {
         select(directory, &manifest);
@@ -36,23 +37,28 @@ fn cluster_directory(data: &Path) -> Option<&Path> {
     data.ancestors().nth(2)
 }
 
-/// Fails if `status` came from one of the selected cluster's ports, but not from its replica.
+/// Fails if the replica at `address`, which sent `status`, is not part of the selected cluster.
 pub(crate) fn check(address: &str, status: &ServerStatus) -> Result<(), AdminError> {
     let Some((expected, addresses)) = SELECTED.get() else { return Ok(()) };
-    // A member that was added by hand has its own port, and may keep its data anywhere.
-    if status.server.directory.is_empty() || addresses.iter().all(|it| it != address) {
-        return Ok(());
-    }
-
     let data = Path::new(&status.server.directory);
-    let found = cluster_directory(data).unwrap_or(data);
+    let Some(found) = cluster_directory(data).or(data.parent()) else { return Ok(()) };
+
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
-    // Control characters in a reply are escaped, so such a path can only be compared as text.
+    // Control characters in replies are escaped, so also accept the escaped form of the path.
     let escaped = PathBuf::from(escape(&expected.to_string_lossy()));
     if resolve(found) == resolve(expected) || found == escaped {
         return Ok(());
     }
-    Err(AdminError::OtherCluster { found: found.into(), expected: expected.clone() })
+
+    // A member that was added by hand may keep its data anywhere. We can still rule out a replica
+    // of another local cluster, and one that has both the ID and the port of an original member.
+    let mut original_members = (1..).zip(addresses);
+    if found.join(Manifest::FILE_NAME).exists()
+        || original_members.any(|(node, original)| node == status.node.0 && original == address)
+    {
+        return Err(AdminError::OtherCluster { found: data.into(), expected: expected.clone() });
+    }
+    Ok(())
 }
 
 /// Advice to append to an error if none of the selected cluster's replicas answers.
