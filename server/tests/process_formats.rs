@@ -110,7 +110,7 @@ fn corruption_below_the_checkpoint_is_reported_and_does_not_affect_a_replay() {
 
 #[test]
 fn a_replay_does_not_stop_silently_at_corruption() {
-    for (segment, expected) in [(5, "the log is corrupt there"), (6, "the end of the log")] {
+    for (segment, expected) in [(5, "the log is corrupt at slot"), (6, "the end of the log")] {
         let (_cluster, directory) = replica();
         copy_files(&recorded("directory"), &directory);
         fs::remove_file(directory.join(format!("segment-{segment:016}"))).unwrap();
