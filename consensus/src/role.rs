@@ -194,11 +194,6 @@ impl Leader {
         self.progress(member.node).filter(|progress| progress.incarnation == member.incarnation)
     }
 
-    /// `node`'s durable vote, regardless of which disk it uses.
-    pub(crate) fn matched(&self, node: NodeId) -> Slot {
-        self.progress(node).map_or(Slot::ZERO, |progress| progress.matched)
-    }
-
     /// The newest proposed slot.
     pub(crate) fn newest_slot(&self) -> Slot {
         self.next_slot.previous()

@@ -10,7 +10,7 @@ use super::read_index::Reads;
 use super::state::State;
 use super::timers::Timers;
 use super::transitions::Transitions;
-use crate::role::{Role, Transfer};
+use crate::role::{Leader, Role, Transfer};
 use crate::{Member, Message, Nanos, NodeId, RowFlags};
 
 /// Proposals pause once the successor is at most this many slots behind.
@@ -100,12 +100,14 @@ impl LeadershipTransfer<'_> {
 
     /// Performs the next step of a transfer, if it is due.
     pub(super) fn continue_transfer(&mut self) {
-        let Role::Leader(leader) = &mut self.state.role else { return };
+        let Some(leader) = self.state.role.leader() else { return };
+        let Some(Transfer { to, .. }) = leader.transfer else { return };
         let ballot = leader.ballot;
         let newest = leader.newest_slot();
-        let Some(to) = leader.transfer.map(|transfer| transfer.to) else { return };
-        let matched = leader.matched(to);
-        let Some(transfer) = &mut leader.transfer else { return };
+        let replicated = self.state.replicated_slot(to);
+        let Role::Leader(Leader { transfer: Some(transfer), .. }) = &mut self.state.role else {
+            return;
+        };
         if self.state.now >= transfer.deadline {
             self.abort_transfer();
             return;
@@ -114,8 +116,8 @@ impl LeadershipTransfer<'_> {
             return;
         }
 
-        transfer.closing |= newest.0 <= matched.0 + CLOSE_SLOTS;
-        if !transfer.closing || matched < newest {
+        transfer.closing |= newest.0 <= replicated.0 + CLOSE_SLOTS;
+        if replicated < newest {
             return;
         }
         transfer.requested = true;
@@ -268,7 +270,7 @@ impl State {
         let ranks = candidates.map(|progress| {
             let peer = self.peers.get(progress.node);
             let priority = peer.map_or(0, |peer| peer.row.flags.priority());
-            (priority, progress.matched, core::cmp::Reverse(progress.node))
+            (priority, self.replicated_slot(progress.node), core::cmp::Reverse(progress.node))
         });
         ranks.max().map(|(priority, _, node)| (priority, node.0))
     }
@@ -288,8 +290,9 @@ impl State {
 
     /// Whether `node` has almost caught up with this leader.
     fn is_close(&self, node: NodeId) -> bool {
+        let replicated = self.replicated_slot(node);
         self.role
             .leader()
-            .is_some_and(|leader| leader.newest_slot().0 <= leader.matched(node).0 + CLOSE_SLOTS)
+            .is_some_and(|leader| leader.newest_slot().0 <= replicated.0 + CLOSE_SLOTS)
     }
 }

@@ -5,7 +5,6 @@
 
 use super::state::State;
 use crate::configuration::ConfigurationError;
-use crate::role::Leader;
 use crate::{Address, Configuration, Incarnation, Member, NodeId, RowFlags, Slot};
 use alloc::vec::Vec;
 use core::fmt;
@@ -252,17 +251,16 @@ impl Readiness<'_> {
     /// Checks that the new voters can take over (rule C5).
     pub(super) fn check_ready(
         &self,
-        leader: &Leader,
         latest: &Configuration,
         next: &Configuration,
     ) -> Result<(), ReconfigurationError> {
         for &member in &next.voters {
             if !latest.voters.contains(&member) {
-                self.check_new_voter(leader, next, member)?;
+                self.check_new_voter(next, member)?;
             }
         }
 
-        let ready = next.voters.iter().filter(|voter| self.is_ready(leader, **voter)).count();
+        let ready = next.voters.iter().filter(|voter| self.is_ready(**voter)).count();
         let needed = next.quorum();
         if ready < needed {
             return Err(ReconfigurationError::QuorumUnavailable { ready, needed });
@@ -272,7 +270,6 @@ impl Readiness<'_> {
 
     fn check_new_voter(
         &self,
-        leader: &Leader,
         next: &Configuration,
         member: Member,
     ) -> Result<(), ReconfigurationError> {
@@ -298,26 +295,23 @@ impl Readiness<'_> {
         let needed = self.state.configurations.latest_slot().max(Slot(1));
         let has_state =
             self.state.is_me(member) || row.is_some_and(|row| row.applied_slot >= needed);
-        if !has_state || !self.is_ready(leader, member) {
-            let behind = self.slots_behind(leader, node);
+        if !has_state || !self.is_ready(member) {
+            let behind = self.slots_behind(node);
             return Err(ReconfigurationError::NotCaughtUp { node, behind });
         }
         Ok(())
     }
 
     /// Whether `member` is in contact and has caught up.
-    fn is_ready(&self, leader: &Leader, member: Member) -> bool {
+    fn is_ready(&self, member: Member) -> bool {
         let within = self.state.settings.election_timeout_min;
         self.state.is_me(member)
             || self.state.is_voter_alive(member, within)
-                && self.slots_behind(leader, member.node) <= CAUGHT_UP_SLOTS
+                && self.slots_behind(member.node) <= CAUGHT_UP_SLOTS
     }
 
-    fn slots_behind(&self, leader: &Leader, node: NodeId) -> u64 {
-        // Also use the peer's commit slot. Slots learned by catch-up do not count as votes, and an
-        // idle cluster asks for no new votes.
-        let learned = self.state.peers.get(node).map_or(Slot::ZERO, |peer| peer.row.commit_slot);
-        self.state.commit_slot.0.saturating_sub(leader.matched(node).max(learned).0)
+    fn slots_behind(&self, node: NodeId) -> u64 {
+        self.state.commit_slot.0.saturating_sub(self.state.replicated_slot(node).0)
     }
 
     /// The newest protocol version that `node` supports, as of its last row (rule V1).

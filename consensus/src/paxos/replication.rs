@@ -50,7 +50,7 @@ impl Shipment<'_> {
 pub struct Lag {
     /// The follower.
     pub node: NodeId,
-    /// The number of proposed slots for which the follower has no durable vote yet.
+    /// The number of proposed slots that the follower has not stored yet.
     pub slots: u64,
     /// How many of those slots have already been sent to the follower.
     pub in_flight: u64,
@@ -433,6 +433,19 @@ impl State {
         })
     }
 
+    /// The newest slot that `node` has stored, either because it voted for the slot or because it
+    /// learned that the slot is chosen. Never use this to count votes.
+    ///
+    /// Votes alone don't show whether a follower has caught up. A follower doesn't vote for the
+    /// slots that it learns by catching up, and an idle cluster proposes nothing new to vote on.
+    pub(super) fn replicated_slot(&self, node: NodeId) -> Slot {
+        let progress = self.role.leader().and_then(|leader| leader.progress(node));
+        let voted = progress.map_or(Slot::ZERO, |progress| progress.matched);
+        // A follower's commit slot can run ahead of its disk, but its accepted slot is durable.
+        let learned = self.peers.get(node).map(|it| it.row.commit_slot.min(it.row.accepted_slot));
+        voted.max(learned.unwrap_or_default())
+    }
+
     /// How far each follower is behind. Empty unless this replica is the leader.
     #[must_use]
     pub fn lags(&self) -> Vec<Lag> {
@@ -440,10 +453,11 @@ impl State {
         let newest = leader.newest_slot();
         let lag = |progress: &Progress| {
             let sent = progress.next.unwrap_or(Slot::ZERO).previous();
+            let replicated = self.replicated_slot(progress.node);
             Lag {
                 node: progress.node,
-                slots: newest.0.saturating_sub(progress.matched.0),
-                in_flight: sent.0.saturating_sub(progress.matched.0),
+                slots: newest.0.saturating_sub(replicated.0),
+                in_flight: sent.0.saturating_sub(replicated.0),
                 passive: progress.passive,
             }
         };
@@ -528,7 +542,7 @@ impl Replication<'_> {
             return Err(ReconfigurationError::Unchanged);
         }
         if !keeps_voters {
-            self.readiness().check_ready(leader, latest, &next)?;
+            self.readiness().check_ready(latest, &next)?;
         }
         Ok(next)
     }

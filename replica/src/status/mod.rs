@@ -254,7 +254,7 @@ pub struct PeerStatus {
     pub commit_slot: Slot,
     /// The peer's applied slot.
     pub applied_slot: Slot,
-    /// How many slots the peer has not voted for yet. `None` unless this replica is the leader.
+    /// How many slots the peer is behind the leader. `None` unless this replica is the leader.
     pub lag: Option<u64>,
     /// How many of those slots have already been sent to the peer. `None` unless this replica is
     /// the leader.

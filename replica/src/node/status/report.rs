@@ -290,7 +290,6 @@ impl Node {
         let is_voter =
             core.is_some_and(|core| core.configurations().latest().votes(peer, row.incarnation));
         let votes = contact.is_some() && !row.flags.has(RowFlags::STATE_LOST) && is_voter;
-        let uncommitted = core.map_or(0, |it| it.last_slot().0.saturating_sub(row.commit_slot.0));
         PeerStatus {
             node: peer,
             link: self.parts.links.transport.status(peer),
@@ -298,8 +297,7 @@ impl Node {
             outdated: core.is_none_or(|core| !core.row_is_current(peer)),
             commit_slot: row.commit_slot,
             applied_slot: row.applied_slot,
-            // A peer that catches up casts no votes meanwhile, but its commit slot advances.
-            lag: lag.map(|lag| lag.slots.min(uncommitted)),
+            lag: lag.map(|lag| lag.slots),
             in_flight: lag.map(|lag| lag.in_flight),
             passive: lag.is_some_and(|lag| lag.passive),
             vote: (row.accepted_ballot, row.accepted_slot),
