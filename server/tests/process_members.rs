@@ -326,6 +326,20 @@ fn transfer_is_retried_until_the_successor_can_lead() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn transfer_to_a_suspended_replica_names_it() {
+    let mut cluster = Cluster::start("members-suspended", "file");
+    let successor = cluster.follower(&[]);
+    let addresses = cluster.addresses().join(",");
+    cluster.pause(successor);
+
+    let to = successor.to_string();
+    let output =
+        process::quorate(&["transfer", "--to", &to, "--timeout", "1", "--addr", &addresses]);
+    assert!(text(&output).contains(&format!(". Replica {to} ")), "{output:?}");
+}
+
+#[test]
 fn transfer_to_a_non_member_fails_immediately() {
     let mut cluster = Cluster::start("members-unknown", "file");
     let mut command = std::process::Command::new(process::QUORATE);

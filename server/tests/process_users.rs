@@ -39,6 +39,9 @@ fn administration_needs_a_login() {
     });
     let (code, text) = run(Some("app:word"), &["transfer"]);
     assert!(code != Some(0) && text.contains("NOPERM"), "{text}");
+    // Retrying cannot help, so the command doesn't wait for its timeout.
+    let (code, text) = run(Some("app:word"), &["member", "remove", "3", "--timeout", "5"]);
+    assert!(code != Some(0) && text.contains("NOPERM") && !text.contains("timed out"), "{text}");
     let (code, text) = run(Some("ops:key"), &["transfer"]);
     assert_eq!(code, Some(0), "{text}");
 

@@ -122,6 +122,7 @@ fn address(node: u16, peer: Option<&String>, client: Option<&String>) -> Address
 /// Rejects a peer address that we know to be a client address, because no replica could connect to
 /// it.
 fn check_peer_address(leader: &Status, new: &Address) -> Result<()> {
+    // Compare with the client addresses as they will be after the change.
     let kept =
         leader.client_addresses().filter(|(node, _)| *node != new.node || new.client.is_empty());
     let mut clients = kept.chain([(new.node, &new.client)]);
@@ -276,7 +277,8 @@ impl Client {
         }
     }
 
-    /// Waits until the leader reports a finalized configuration with at least this ID.
+    /// Waits until the leader reports a finalized configuration with at least this ID. An ID of 0
+    /// accepts any finalized configuration.
     fn finalized(&mut self, id: u64) -> Result<Configuration> {
         loop {
             let (_, _, members) = self.leader()?;
@@ -344,6 +346,7 @@ impl Client {
                 Ok(ChangeReply::Unchanged) => {
                     (true, "the leader reports that there is nothing to change".into())
                 }
+                Err(error @ admin::AdminError::NoPermission(_)) => bail!("{address}: {error}"),
                 Err(error) => (false, format!("the request to {address} failed: {error}")),
             };
 
@@ -410,6 +413,7 @@ fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
     }
 
     let (_, leader, _) = cluster.leader()?;
+    // A connected voter with a working log only loses its vote if it has lost its original data.
     let has_new_disk = |peer: &PeerStatus| !peer.outdated && !peer.votes && !peer.log_failed;
     if leader.peers.iter().any(|peer| peer.node == wanted.node && has_new_disk(peer)) {
         return readmit(cluster, wanted).map(|()| true);

@@ -183,8 +183,8 @@ impl AdminError {
         )
     }
 
-    /// False if the caller should append general advice. The I/O errors that we create have the
-    /// kind `Other` and include their own advice, unlike those from the operating system.
+    /// Whether the message already says what to do. The I/O errors that we create have the kind
+    /// `Other` and include their own advice, unlike those from the operating system.
     fn has_advice(&self) -> bool {
         match self {
             Self::Io(error) => error.kind() == io::ErrorKind::Other,

@@ -70,6 +70,10 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         Some(to) if is_unreachable(&polls, NodeId(to)) => format!(
             "Replica {to} is unreachable: start it if it is down, otherwise check the network"
         ),
+        Some(to) if !has_answered(&polls, NodeId(to)) => format!(
+            "Replica {to} did not answer this command either: check whether its process is \
+             suspended or its host is overloaded"
+        ),
         _ => "To see why, check `quorate status` and the leader's log output".to_owned(),
     };
     eprintln!("error: leadership transfer timed out, and {outcome}. {advice}");
@@ -79,8 +83,12 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
 /// Whether neither this command nor the leader can reach `node`.
 fn is_unreachable(polls: &[Poll], node: NodeId) -> bool {
     let Some((_, leader)) = admin::leader(polls) else { return false };
-    polls.iter().filter_map(Poll::reachable).all(|status| status.node != node)
+    !has_answered(polls, node)
         && leader.peers.iter().any(|peer| peer.node == node && !peer.link.control_up)
+}
+
+fn has_answered(polls: &[Poll], node: NodeId) -> bool {
+    polls.iter().filter_map(Poll::reachable).any(|status| status.node == node)
 }
 
 /// Client address and ID of the leader.

@@ -41,6 +41,7 @@ fn cluster_directory(data: &Path) -> Option<&Path> {
 pub(crate) fn check(address: &str, status: &ServerStatus) -> Result<(), AdminError> {
     let Some((expected, addresses)) = SELECTED.get() else { return Ok(()) };
     let data = Path::new(&status.server.directory);
+    // Also check a short path such as `/data`, which cannot belong to the selected cluster.
     let Some(found) = cluster_directory(data).or(data.parent()) else { return Ok(()) };
 
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
