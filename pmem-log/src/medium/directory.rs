@@ -177,9 +177,12 @@ fn lock_holder(directory: &File) -> Option<u32> {
     let metadata = directory.metadata().ok()?;
     let (major, minor) = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
     let file = format!(" {major:02x}:{minor:02x}:{} ", metadata.ino());
-    let locks = fs::read_to_string("/proc/locks").ok()?;
-    let (before, _) = locks.split_once(&file)?;
-    before.rsplit(' ').next()?.parse().ok().filter(|process| *process > 0)
+    // The kernel may skip an entry if another lock is released between two reads, so we try again.
+    (0..10).find_map(|_| {
+        let locks = fs::read_to_string("/proc/locks").ok()?;
+        let (before, _) = locks.split_once(&file)?;
+        before.rsplit(' ').next()?.parse().ok().filter(|process| *process > 0)
+    })
 }
 
 pub(super) fn io_error(action: &'static str, path: &Path, source: io::Error) -> OpenError {
