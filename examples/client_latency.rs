@@ -7,7 +7,7 @@
 //! column measures a `Handle` inside the child process, which is a lower bound for any client.
 
 use quorate::client::ClientNetwork;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{BytesMut, Client, ClientOptions, Context, Pending, Replica, StateMachine};
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write, stdin};
@@ -62,9 +62,9 @@ fn serve(name: &str, file: &str) -> Result<(), Box<dyn Error>> {
     let start = |number| {
         Replica::builder(number)
             .members(&members)
-            .medium(MediumKind::Memory)
+            .storage_backend(StorageBackend::Memory)
             .shared_memory(file)
-            .adjust(move |options| options.passive = is_passive)
+            .adjust(move |options| options.unstable.passive = is_passive)
             .leader_eligible(move || number == 1)
             .clients("127.0.0.1:0")
             .start(Echo)

@@ -2,7 +2,7 @@
 //!
 //! `cargo run --bin counter` starts three replicas on this machine. If your hosts have RDMA
 //! devices, replace `.shared_memory(…)` with `.rdma()`.
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{Replica, Typed, TypedClient, TypedContext, TypedStateMachine};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for node in 1..=3 {
         let replica = Replica::builder(node)
             .members(["127.0.0.1:7181", "127.0.0.1:7182", "127.0.0.1:7183"])
-            .medium(MediumKind::Memory)
+            .storage_backend(StorageBackend::Memory)
             .shared_memory(&file)
             .start(Typed::new(Counter::default()))?;
         replicas.push(replica);

@@ -7,7 +7,7 @@
 //! the followers and the caller share a core, and thread switches dominate the latency.
 
 use quorate::front_end::{FrontEnd, LocalClient};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{BytesMut, Context, Replica, StateMachine};
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -96,7 +96,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for number in 1..=3 {
         let mut builder = Replica::builder(number)
             .members(addresses)
-            .medium(MediumKind::Memory)
+            .storage_backend(StorageBackend::Memory)
             .shared_memory(&file)
             .leader_eligible(move || number == 1);
         if let Some(core) = spare_cores.next() {

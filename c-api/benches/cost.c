@@ -16,7 +16,7 @@ int main(int argc, char **argv) {
     quorate_queue *queues[3];
     for (int i = 0; i < 3; i++) {
         quorate_options *options = local_options(i + 1, 3, atoi(argv[4]));
-        OK(quorate_options_set(options, "spin", "0s"));
+        OK(quorate_options_set(options, "unstable.spin", "0s"));
         quorate_machine machine = {sizeof machine, counts[i], apply, apply, save, restore};
         OK(quorate_start(options, &machine, &replicas[i]));
         OK(quorate_queue_new(replicas[i], &queues[i]));

@@ -1,6 +1,6 @@
 //! The Rust half of `compare.py`: `cost COMMANDS WINDOW BYTES PORT` does the same job as `cost.c`.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{BytesMut, CheckpointView, Context, Replica, StateMachine};
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -40,8 +40,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut replicas = Vec::new();
     for id in 1..=3 {
         let members = (1..=3).map(|id| format!("127.0.0.1:{}", port + id));
-        let builder = Replica::builder(id).members(members).medium(MediumKind::Memory);
-        replicas.push(builder.adjust(|it| it.spin = Default::default()).start(Counter(0))?);
+        let builder = Replica::builder(id).members(members).storage_backend(StorageBackend::Memory);
+        replicas
+            .push(builder.adjust(|it| it.unstable.spin = Default::default()).start(Counter(0))?);
     }
     replicas[0].handle().init().wait()?;
     replicas[0].ready().wait()?;

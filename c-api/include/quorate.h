@@ -246,8 +246,8 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // Sets an option. Write durations like "200ms" or "5s", and sizes like "64MiB".
 //
 // name                  default  meaning
-// directory                      The log's directory. Required unless the medium is "memory".
-// medium                file     "file" and "dax" (persistent memory) survive a power failure,
+// directory                      The log's directory. Required unless the backend is "memory".
+// storage_backend       file     "file" and "dax" (persistent memory) survive a power failure,
 //                                "emulated" a process crash, and "memory" neither.
 // transport             tcp      "tcp", "rdma", or "shm:FILE" for processes on one machine.
 // secret                         At least 16 random bytes, the same on all replicas. Required
@@ -263,13 +263,16 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // lease                 0s       Lets the leader serve reads locally. At most election_timeout.
 // priority              100      From 0 to 255. The replica with the highest priority leads.
 // readmit                        "true" lets a replica that lost its log regain its vote
-//                                automatically. That is the default only for the medium "memory".
+//                                automatically. That is the default only for the "memory" backend.
 // command_bytes_max     8.25MiB  A new cluster's command size limit. Must be below 32MiB.
 // checkpoint_log_bytes  256MiB   How much the log may grow between checkpoints.
-// log_tail_bytes        64MiB    Additional log to keep for replicas that lag.
 // segment_bytes         64MiB    The size of each log file.
-// spin                  100us    How long the replica's thread polls before it sleeps.
 // dedicated_core                 A CPU number. The replica's thread polls there and never sleeps.
+//
+// Any release may change or remove these expert options:
+//
+// unstable.log_tail_bytes  64MiB  Additional log to keep for replicas that lag.
+// unstable.spin            100us  How long the replica's thread polls before it sleeps.
 quorate_code quorate_options_set(quorate_options *options, const char *name, const char *value);
 
 // Frees the options. A running replica does not need them.

@@ -85,7 +85,7 @@ impl From<Failure> for Error {
                 Busy => Code::QUORATE_BUSY,
                 TooLarge { .. } => Code::QUORATE_TOO_LARGE,
                 NoCluster | NotInitialized(_) => Code::QUORATE_NO_CLUSTER,
-                EpochEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
+                LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
                 QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
                 LogFailed | StateMachineFailed | Diverged => Code::QUORATE_REPLICA_FAILED,
                 Stopped => Code::QUORATE_STOPPED,

@@ -3,7 +3,7 @@
 use crate::arguments::{output, required, string};
 use crate::error::{Code, Error, Result, entry, free};
 use quorate::Builder;
-use quorate::options::{MediumKind, NodeOptions};
+use quorate::options::{NodeOptions, StorageBackend};
 use quorate::rdma::AdapterOptions;
 use std::ffi::c_char;
 use std::mem::MaybeUninit;
@@ -15,7 +15,7 @@ pub struct Options {
     id: u16,
     members: Vec<(u16, String)>,
     directory: Option<PathBuf>,
-    medium: Option<MediumKind>,
+    storage_backend: Option<StorageBackend>,
     segment_bytes: Option<u64>,
     listen: Option<String>,
     secret: Option<String>,
@@ -45,7 +45,7 @@ impl Options {
         let node = &mut self.node;
         match name {
             "directory" => self.directory = Some(std::path::absolute(value)?),
-            "medium" => self.medium = Some(value.parse()?),
+            "storage_backend" => self.storage_backend = Some(value.parse()?),
             "segment_bytes" => self.segment_bytes = Some(size()?),
             "listen" => self.listen = Some(value.into()),
             "secret" if value.len() < 16 => {
@@ -71,15 +71,14 @@ impl Options {
             "heartbeat_interval" => node.heartbeat_interval = duration()?,
             "election_timeout" => {
                 node.election_timeout_min = duration()?;
-                node.election_timeout_max = node.election_timeout_min.saturating_mul(2);
             }
             "lease" => node.lease = duration()?,
             "priority" => node.priority = byte()?,
             "readmit" => node.readmit = Some(value.parse()?),
             "command_bytes_max" => node.command_bytes_max = size()?.try_into()?,
             "checkpoint_log_bytes" => node.checkpoint_log_bytes = size()?,
-            "log_tail_bytes" => node.log_tail_bytes = size()?,
-            "spin" => node.spin = duration()?,
+            "unstable.log_tail_bytes" => node.unstable.log_tail_bytes = size()?,
+            "unstable.spin" => node.unstable.spin = duration()?,
             "dedicated_core" => {
                 node.dedicated_core = Some(value.parse().map_err(|_| "expected a CPU number")?);
             }
@@ -97,7 +96,7 @@ impl Options {
         let mut builder = quorate::Replica::builder(self.id).options(self.node.clone());
         builder = self.members.iter().fold(builder, |it, (id, address)| it.member(*id, address));
         builder = self.directory.iter().fold(builder, Builder::directory);
-        builder = self.medium.into_iter().fold(builder, Builder::medium);
+        builder = self.storage_backend.into_iter().fold(builder, Builder::storage_backend);
         builder = self.segment_bytes.into_iter().fold(builder, Builder::segment_bytes);
         builder = self.listen.iter().fold(builder, Builder::listen);
         builder = self.secret.as_deref().into_iter().fold(builder, Builder::secret);
@@ -155,8 +154,8 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// Sets an option. Write durations like "200ms" or "5s", and sizes like "64MiB".
 ///
 /// name                  default  meaning
-/// directory                      The log's directory. Required unless the medium is "memory".
-/// medium                file     "file" and "dax" (persistent memory) survive a power failure,
+/// directory                      The log's directory. Required unless the backend is "memory".
+/// storage_backend       file     "file" and "dax" (persistent memory) survive a power failure,
 ///                                "emulated" a process crash, and "memory" neither.
 /// transport             tcp      "tcp", "rdma", or "shm:FILE" for processes on one machine.
 /// secret                         At least 16 random bytes, the same on all replicas. Required
@@ -172,13 +171,16 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// lease                 0s       Lets the leader serve reads locally. At most election_timeout.
 /// priority              100      From 0 to 255. The replica with the highest priority leads.
 /// readmit                        "true" lets a replica that lost its log regain its vote
-///                                automatically. That is the default only for the medium "memory".
+///                                automatically. That is the default only for the "memory" backend.
 /// command_bytes_max     8.25MiB  A new cluster's command size limit. Must be below 32MiB.
 /// checkpoint_log_bytes  256MiB   How much the log may grow between checkpoints.
-/// log_tail_bytes        64MiB    Additional log to keep for replicas that lag.
 /// segment_bytes         64MiB    The size of each log file.
-/// spin                  100us    How long the replica's thread polls before it sleeps.
 /// dedicated_core                 A CPU number. The replica's thread polls there and never sleeps.
+///
+/// Any release may change or remove these expert options:
+///
+/// unstable.log_tail_bytes  64MiB  Additional log to keep for replicas that lag.
+/// unstable.spin            100us  How long the replica's thread polls before it sleeps.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_options_set(
     options: Option<&mut Options>,

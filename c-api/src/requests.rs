@@ -143,7 +143,7 @@ pub unsafe extern "C" fn quorate_propose_as_leader(
         let command = unsafe { payload(handle, command, size, "command") }?;
         let leadership = handle.try_leadership().filter(|it| it.ballot().pack() == token);
         Ok(Request::Reply(
-            leadership.ok_or(Failure::Rejected(Reason::EpochEnded))?.propose(command),
+            leadership.ok_or(Failure::Rejected(Reason::LeadershipEnded))?.propose(command),
         ))
     })
 }

@@ -106,9 +106,9 @@ static void bad_arguments_are_errors(void) {
     quorate_completion done;
     size_t count;
     INVALID(quorate_options_new(1, NULL));
-    INVALID(quorate_options_set(NULL, "spin", "1ms"));
+    INVALID(quorate_options_set(NULL, "unstable.spin", "1ms"));
     INVALID(quorate_options_set(options, NULL, NULL));
-    INVALID(quorate_options_set(options, "spinn", "1ms"));
+    INVALID(quorate_options_set(options, "unstable.spinn", "1ms"));
     INVALID(quorate_options_set(options, "request_timeout", "5"));
     INVALID(quorate_options_add_member(options, 2, "no port"));
     INVALID(quorate_set_logger(0, NULL, NULL));
@@ -206,7 +206,7 @@ static void backup_and_restore(Node *node) {
     REQUIRE(AWAIT(*node, quorate_backup, "backup", 0).value > 0);
     stop(node);
     quorate_options *options = local_options(1, 1, PORT);
-    OK(quorate_options_set(options, "medium", "emulated"));
+    OK(quorate_options_set(options, "storage_backend", "emulated"));
     OK(quorate_options_set(options, "directory", "restored"));
     OK(quorate_restore(options, "backup"));
     start(node, options);

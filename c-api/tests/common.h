@@ -32,7 +32,7 @@ static inline int restore(void *state, quorate_reader *input) {
 static inline quorate_options *local_options(int id, int members, int port) {
     quorate_options *options;
     OK(quorate_options_new(id, &options));
-    OK(quorate_options_set(options, "medium", "memory"));
+    OK(quorate_options_set(options, "storage_backend", "memory"));
     for (int member = 1; member <= members; member++) {
         char address[32];
         snprintf(address, sizeof address, "127.0.0.1:%d", port + member);

@@ -32,7 +32,7 @@ pub enum Durability {
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "lowercase"))]
-pub enum MediumKind {
+pub enum StorageBackend {
     /// Ordinary preallocated files, written with aligned, batched `pwrite` calls and
     /// group-committed with `fdatasync`. Provides [`Durability::PowerFailure`].
     File,
@@ -46,7 +46,7 @@ pub enum MediumKind {
     Memory,
 }
 
-impl MediumKind {
+impl StorageBackend {
     /// The durability that this backend provides.
     #[must_use]
     pub const fn durability(self) -> Durability {
@@ -58,7 +58,7 @@ impl MediumKind {
     }
 }
 
-impl fmt::Display for MediumKind {
+impl fmt::Display for StorageBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::File => "file",
@@ -69,20 +69,20 @@ impl fmt::Display for MediumKind {
     }
 }
 
-/// The error for a name that is not a [`MediumKind`].
+/// The error for a name that is not a [`StorageBackend`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("unknown durability '{0}': use file, dax, emulated or memory")]
-pub struct UnknownMedium(String);
+#[error("unknown storage backend '{0}': use file, dax, emulated or memory")]
+pub struct UnknownStorageBackend(String);
 
-impl FromStr for MediumKind {
-    type Err = UnknownMedium;
-    fn from_str(word: &str) -> Result<Self, UnknownMedium> {
+impl FromStr for StorageBackend {
+    type Err = UnknownStorageBackend;
+    fn from_str(word: &str) -> Result<Self, UnknownStorageBackend> {
         match word {
             "file" => Ok(Self::File),
             "dax" => Ok(Self::Dax),
             "emulated" => Ok(Self::Emulated),
             "memory" => Ok(Self::Memory),
-            _ => Err(UnknownMedium(word.into())),
+            _ => Err(UnknownStorageBackend(word.into())),
         }
     }
 }
@@ -125,10 +125,10 @@ pub struct Identity {
 /// Options for opening a log.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
-    /// The data directory. [`MediumKind::Memory`] ignores it.
+    /// The data directory. [`StorageBackend::Memory`] ignores it.
     pub directory: PathBuf,
     /// The storage backend.
-    pub medium: MediumKind,
+    pub medium: StorageBackend,
     /// The replica that is opening the log. Opening another replica's directory fails.
     pub node: NodeId,
     /// The segment size in bytes, used when creating a new log. A record that is larger than this
@@ -140,7 +140,7 @@ impl LogOptions {
     /// Whether a log has been created in the directory.
     #[must_use]
     pub fn has_log(&self) -> bool {
-        self.medium != MediumKind::Memory && self.directory.join(SUPERBLOCK_NAME).exists()
+        self.medium != StorageBackend::Memory && self.directory.join(SUPERBLOCK_NAME).exists()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The log's errors, classified by who has to act on them.
 
-use crate::api::MediumKind;
+use crate::api::StorageBackend;
 use quorate_consensus::{NodeId, Slot};
 use std::io;
 use std::path::PathBuf;
@@ -88,13 +88,13 @@ pub enum OpenError {
          '{asked}'; switch back to '{found}'",
         directory.display()
     )]
-    OtherMedium {
+    OtherStorageBackend {
         /// The directory.
         directory: PathBuf,
         /// The backend that the log was created with.
-        found: MediumKind,
+        found: StorageBackend,
         /// The requested backend.
-        asked: MediumKind,
+        asked: StorageBackend,
     },
     /// A pre-release build wrote the log. The directory was not changed.
     #[error(
@@ -150,7 +150,7 @@ pub enum OpenError {
         /// The file system.
         filesystem: String,
         /// The requested backend.
-        asked: MediumKind,
+        asked: StorageBackend,
     },
     /// The directory is not on persistent memory with DAX.
     #[error(

@@ -1,6 +1,6 @@
 //! Inspects a log offline, while no replica has it open. Nothing here modifies the log.
 
-use crate::api::{Corruption, End, Identity, MediumKind};
+use crate::api::{Corruption, End, Identity, StorageBackend};
 use crate::boot::Boot;
 use crate::checkpoint::CheckpointStore;
 use crate::error::OpenError;
@@ -48,7 +48,7 @@ pub struct Report {
     /// The owner of the log.
     pub identity: Identity,
     /// The storage backend, according to the superblock.
-    pub medium: MediumKind,
+    pub medium: StorageBackend,
     /// Segment size in bytes.
     pub segment_bytes: u64,
     /// The number of times the log was opened.
@@ -302,7 +302,7 @@ impl Report {
             unsafe_shutdown: store.findings.unsafe_shutdown,
 
             // Without a boot ID, assume that the machine has rebooted.
-            lost_by_reboot: superblock.kind == MediumKind::Emulated
+            lost_by_reboot: superblock.kind == StorageBackend::Emulated
                 && Boot::current().ok() != Some(superblock.boot),
         }
     }

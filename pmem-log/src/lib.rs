@@ -2,16 +2,16 @@
 //!
 //! [`Log::append`] stages a [`Record`], [`Log::flush`] starts persisting all staged records, and
 //! [`Log::durable`] returns the last durable one. Only then does a replica acknowledge the record.
-//! The log can live in ordinary files, in persistent memory or in RAM; see [`MediumKind`].
+//! The log can live in ordinary files, in persistent memory or in RAM; see [`StorageBackend`].
 //!
 //! ```
 //! use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value};
-//! use quorate_pmem_log::{Log, LogOptions, MediumKind, Record};
+//! use quorate_pmem_log::{Log, LogOptions, StorageBackend, Record};
 //! use std::sync::Arc;
 //!
 //! let options = LogOptions {
 //!     directory: "/var/lib/quorate/log".into(), // Ignored by this backend.
-//!     medium: MediumKind::Memory,
+//!     medium: StorageBackend::Memory,
 //!     node: NodeId(1),
 //!     segment_bytes: 1 << 20,
 //! };
@@ -73,8 +73,8 @@ mod sync;
 mod watermark;
 
 pub use api::{
-    Corruption, Durability, End, Identity, LogOptions, LogStatistics, Lsn, MediumKind, Record,
-    Recovered, UnknownMedium,
+    Corruption, Durability, End, Identity, LogOptions, LogStatistics, Lsn, Record, Recovered,
+    StorageBackend, UnknownStorageBackend,
 };
 pub use boot::Boot;
 pub use checkpoint::{

@@ -1,6 +1,6 @@
 //! [`LogReader`], which reads a log's contents as recovery would find them, without modifying it.
 
-use crate::api::{MediumKind, Recovered};
+use crate::api::{Recovered, StorageBackend};
 use crate::boot::Boot;
 use crate::checkpoint::CheckpointStore;
 use crate::error::{LogError, OpenError};
@@ -95,7 +95,7 @@ impl LogReader {
 
     /// The storage backend, according to the superblock.
     #[must_use]
-    pub fn kind(&self) -> MediumKind {
+    pub fn kind(&self) -> StorageBackend {
         self.contents.kind
     }
 

@@ -27,7 +27,7 @@ mod payloads;
 mod prefill;
 mod reading;
 
-use crate::api::{Durability, MediumKind};
+use crate::api::{Durability, StorageBackend};
 use crate::boot::Boot;
 use crate::error::OpenError;
 use crate::shutdowns::UnsafeShutdowns;
@@ -45,7 +45,7 @@ pub(crate) use reading::{pad, read_around_errors, read_or_zero, read_padded};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Profile {
     /// The kind of medium, recorded in the superblock.
-    pub kind: MediumKind,
+    pub kind: StorageBackend,
     /// The alignment of batches in bytes: a power of two, at least 8.
     pub alignment: u64,
     /// Whether persisting is slow enough to need its own thread.
@@ -187,12 +187,12 @@ pub trait Area: Send + Sync + Debug {
 ///
 /// # Errors
 /// If the directory cannot be created, is in use, or is on an unsuitable file system.
-pub fn open_medium(kind: MediumKind, directory: &Path) -> Result<Arc<dyn Medium>, OpenError> {
+pub fn open_medium(kind: StorageBackend, directory: &Path) -> Result<Arc<dyn Medium>, OpenError> {
     Ok(match kind {
-        MediumKind::File => Arc::new(FileMedium::open(directory)?),
-        MediumKind::Dax => Arc::new(MappedMedium::dax(directory)?),
-        MediumKind::Emulated => Arc::new(MappedMedium::open(directory)?),
-        MediumKind::Memory => Arc::new(MappedMedium::memory()),
+        StorageBackend::File => Arc::new(FileMedium::open(directory)?),
+        StorageBackend::Dax => Arc::new(MappedMedium::dax(directory)?),
+        StorageBackend::Emulated => Arc::new(MappedMedium::open(directory)?),
+        StorageBackend::Memory => Arc::new(MappedMedium::memory()),
     })
 }
 

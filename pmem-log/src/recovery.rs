@@ -1,6 +1,6 @@
 //! Opens a log, either by formatting an empty directory or by recovering an existing log.
 
-use crate::api::{Corruption, Durability, LogOptions, MediumKind, Recovered};
+use crate::api::{Corruption, Durability, LogOptions, Recovered, StorageBackend};
 use crate::boot::Boot;
 use crate::checkpoint::is_checkpoint;
 use crate::error::OpenError;
@@ -87,7 +87,7 @@ pub(crate) fn open(
 /// The contents of a log that was opened read-only.
 pub(crate) struct Contents {
     pub(crate) geometry: Geometry,
-    pub(crate) kind: MediumKind,
+    pub(crate) kind: StorageBackend,
     pub(crate) segments: VecDeque<Segment>,
     pub(crate) index: Index,
     pub(crate) recovered: Recovered,
@@ -258,7 +258,7 @@ fn check(
     if superblock.kind != asked.kind || superblock.alignment != asked.alignment {
         let found = superblock.kind;
         let asked = asked.kind;
-        return Err(OpenError::OtherMedium { directory, found, asked });
+        return Err(OpenError::OtherStorageBackend { directory, found, asked });
     }
 
     Ok(())

@@ -9,7 +9,7 @@
 //! least one is always valid. We overwrite the known good copy last, because an earlier crash may
 //! have left the other one torn.
 
-use crate::api::{Identity, MediumKind};
+use crate::api::{Identity, StorageBackend};
 use crate::boot::Boot;
 use crate::error::OpenError;
 use crate::format::{
@@ -50,7 +50,7 @@ pub(crate) struct Superblock {
     /// Incremented by each write. The copy with the higher generation is current.
     pub(crate) generation: u64,
     pub(crate) node: NodeId,
-    pub(crate) kind: MediumKind,
+    pub(crate) kind: StorageBackend,
     pub(crate) alignment: u64,
     pub(crate) segment_bytes: u64,
     pub(crate) incarnation: Incarnation,
@@ -124,10 +124,10 @@ impl Superblock {
         bytes[16..24].copy_from_slice(&self.generation.to_le_bytes());
         bytes[24..26].copy_from_slice(&self.node.0.to_le_bytes());
         bytes[26] = match self.kind {
-            MediumKind::File => 1,
-            MediumKind::Emulated => 2,
-            MediumKind::Memory => 3,
-            MediumKind::Dax => 4,
+            StorageBackend::File => 1,
+            StorageBackend::Emulated => 2,
+            StorageBackend::Memory => 3,
+            StorageBackend::Dax => 4,
         };
 
         bytes[27] = u8::from(self.bootstrap_record.is_some());
@@ -181,10 +181,10 @@ impl Superblock {
         }
 
         let kind = match bytes[26] {
-            1 => MediumKind::File,
-            2 => MediumKind::Emulated,
-            3 => MediumKind::Memory,
-            4 => MediumKind::Dax,
+            1 => StorageBackend::File,
+            2 => StorageBackend::Emulated,
+            3 => StorageBackend::Memory,
+            4 => StorageBackend::Dax,
             _ => return Err(Unreadable::Corrupt),
         };
 
@@ -266,9 +266,9 @@ fn checksum_of(copy: &[u8]) -> u64 {
 /// sync also drains the memory controller.
 pub(crate) fn unsafe_shutdowns(
     medium: &dyn Medium,
-    kind: MediumKind,
+    kind: StorageBackend,
 ) -> Result<Option<UnsafeShutdowns>, OpenError> {
-    if kind != MediumKind::Dax {
+    if kind != StorageBackend::Dax {
         return Ok(None);
     }
     let action = "read the unsafe shutdown count of the persistent memory under";
@@ -431,7 +431,7 @@ mod tests {
         Superblock {
             generation: 4,
             node: NodeId(3),
-            kind: MediumKind::Memory,
+            kind: StorageBackend::Memory,
             alignment: 8,
             segment_bytes: 1 << 20,
             incarnation: Incarnation(0x1234_5678_9abc_def0),
@@ -532,10 +532,15 @@ mod tests {
 
     #[test]
     fn superblocks_have_the_recorded_format() {
-        let kinds = [MediumKind::File, MediumKind::Emulated, MediumKind::Memory, MediumKind::Dax];
+        let kinds = [
+            StorageBackend::File,
+            StorageBackend::Emulated,
+            StorageBackend::Memory,
+            StorageBackend::Dax,
+        ];
         let encodings = kinds.map(|kind| {
-            let end_lost = kind == MediumKind::File;
-            let diverged = kind == MediumKind::Emulated;
+            let end_lost = kind == StorageBackend::File;
+            let diverged = kind == StorageBackend::Emulated;
             let sample = Superblock { generation: 11, kind, end_lost, diverged, ..superblock() };
             let bytes = sample.encode();
             assert_eq!(Superblock::decode(&bytes), Ok(sample));

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate_consensus::Slot;
-use quorate_pmem_log::{Log, LogOptions, MediumKind, Record};
+use quorate_pmem_log::{Log, LogOptions, Record, StorageBackend};
 use std::sync::Arc;
 
 const RECORDS: u64 = 6400;
@@ -11,7 +11,7 @@ const ALLOCATIONS_MAX: u64 = RECORDS / 64;
 
 #[test]
 fn appending_and_flushing_allocate_nothing_per_record() {
-    let kinds = directory_kinds().into_iter().chain([MediumKind::Memory]);
+    let kinds = directory_kinds().into_iter().chain([StorageBackend::Memory]);
     for kind in kinds {
         let directory = directory_for(kind);
         let options = LogOptions {

@@ -5,7 +5,7 @@ use crate::support::{Disk, PAGED, PROFILES, Random};
 use quorate_consensus::{Incarnation, NodeId, Slot};
 use quorate_pmem_log::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, Checkpoint, CheckpointError, CheckpointId, CheckpointStore,
-    FileMedium, Log, LogOptions, MappedMedium, Medium, MediumKind, NewLog, OpenError,
+    FileMedium, Log, LogOptions, MappedMedium, Medium, NewLog, OpenError, StorageBackend,
 };
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -467,7 +467,7 @@ fn a_new_log_with_a_checkpoint_is_usable_only_when_it_is_complete() {
     let directory = tempfile::TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let options = LogOptions {
         directory: directory.path().to_owned(),
-        medium: MediumKind::Emulated,
+        medium: StorageBackend::Emulated,
         node: NodeId(1),
         segment_bytes: 64 << 10,
     };

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use quorate_consensus::{Incarnation, NodeId, Slot};
-use quorate_pmem_log::{Log, LogOptions, MediumKind, Record, Recovered};
+use quorate_pmem_log::{Log, LogOptions, Record, Recovered, StorageBackend};
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 fn open(directory: &Path) -> (Log, Recovered) {
     let options = LogOptions {
         directory: directory.into(),
-        medium: MediumKind::Dax,
+        medium: StorageBackend::Dax,
         node: NodeId(1),
         segment_bytes: 64 << 10,
     };
@@ -45,7 +45,7 @@ fn poison(file: &Path, page: u64) {
 #[test]
 #[ignore = "needs a disposable /dev/pmem0"]
 fn a_full_device_does_not_prevent_a_restart() {
-    let directory = directory_for(MediumKind::Dax);
+    let directory = directory_for(StorageBackend::Dax);
     append(&mut open(directory.path()).0, 1..=30);
     let mut ballast = tempfile::tempfile_in(directory.path()).unwrap();
     for bytes in [1 << 20, 4096] {
@@ -69,7 +69,7 @@ fn bad_blocks_are_reported_and_never_accessed_through_a_mapping() {
         ("superblock", 0, false),
         ("superblock", 15, false),
     ] {
-        let directory = directory_for(MediumKind::Dax);
+        let directory = directory_for(StorageBackend::Dax);
         append(&mut open(directory.path()).0, 1..=30);
         drop(open(directory.path()));
         let mut files = fs::read_dir(directory.path()).unwrap().map(Result::unwrap);

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate_consensus::Slot;
-use quorate_pmem_log::{Log, LogError, LogOptions, MediumKind, Record, Recovered, open_medium};
+use quorate_pmem_log::{Log, LogError, LogOptions, Record, Recovered, StorageBackend, open_medium};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ struct Disk {
 impl Disk {
     /// Returns `None`, and prints a line that CI counts, where mounting is not possible.
     fn mount(file_system: &str) -> Option<Self> {
-        let root = directory_for(MediumKind::File);
+        let root = directory_for(StorageBackend::File);
         let disk = Self { root };
         let image = disk.root.path().join("image");
         File::create(&image).unwrap().set_len(IMAGE_BYTES).unwrap();
@@ -83,7 +83,7 @@ fn run(command: &mut Command) -> Result<(), String> {
     }
 }
 
-fn open_at(directory: &Path, kind: MediumKind) -> (Log, Recovered) {
+fn open_at(directory: &Path, kind: StorageBackend) -> (Log, Recovered) {
     let options = LogOptions { segment_bytes: SEGMENT_BYTES, ..options() };
     let medium = open_medium(kind, directory).unwrap();
     Log::open_on(medium, &options, FRESH, Arc::new(|| {})).unwrap()
@@ -109,7 +109,7 @@ fn fill_log(log: &mut Log, mut slot: u64) -> u64 {
     }
 }
 
-fn full_and_free_again(file_system: &str, kind: MediumKind) {
+fn full_and_free_again(file_system: &str, kind: StorageBackend) {
     let Some(disk) = Disk::mount(file_system) else { return };
     let place = disk.root().join("log");
     let (mut log, _) = open_at(&place, kind);
@@ -153,7 +153,7 @@ fn full_and_free_again(file_system: &str, kind: MediumKind) {
 #[test]
 #[ignore = "needs root, for mounts"]
 fn the_log_continues_when_a_full_disk_has_space_again() {
-    for kind in [MediumKind::File, MediumKind::Emulated] {
+    for kind in [StorageBackend::File, StorageBackend::Emulated] {
         full_and_free_again("ext4", kind);
     }
 }
@@ -163,5 +163,5 @@ fn the_log_continues_when_a_full_disk_has_space_again() {
 #[test]
 #[ignore = "needs root, for mounts"]
 fn a_short_write_on_a_full_disk_is_not_corruption() {
-    full_and_free_again("ext2", MediumKind::File);
+    full_and_free_again("ext2", StorageBackend::File);
 }

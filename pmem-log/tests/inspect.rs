@@ -3,8 +3,8 @@
 use crate::support::*;
 use quorate_consensus::{Incarnation, Slot, Value};
 use quorate_pmem_log::{
-    Boot, End, Log, LogOptions, Lsn, MappedMedium, Medium, MediumKind, OpenError, Record,
-    Recovered, export, inspect, open_medium, truncation, verify,
+    Boot, End, Log, LogOptions, Lsn, MappedMedium, Medium, OpenError, Record, Recovered,
+    StorageBackend, export, inspect, open_medium, truncation, verify,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,21 +13,22 @@ use tempfile::TempDir;
 
 const FIXTURE_SEGMENT: u64 = 16 << 10;
 /// All format versions and their media.
-const FIXTURES: [(u32, &[MediumKind]); 1] = [(4, &[MediumKind::File, MediumKind::Emulated])];
+const FIXTURES: [(u32, &[StorageBackend]); 1] =
+    [(4, &[StorageBackend::File, StorageBackend::Emulated])];
 /// The boot ID in the fixtures.
 const FIXTURE_BOOT: Boot = Boot(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
 
 fn disk() -> TempDir {
-    directory_for(MediumKind::File)
+    directory_for(StorageBackend::File)
 }
 
-fn open_at(directory: &Path, kind: MediumKind) -> Log {
+fn open_at(directory: &Path, kind: StorageBackend) -> Log {
     open_in(directory, kind, FIXTURE_BOOT).0
 }
 
-fn open_in(directory: &Path, kind: MediumKind, boot: Boot) -> (Log, Recovered) {
+fn open_in(directory: &Path, kind: StorageBackend, boot: Boot) -> (Log, Recovered) {
     let medium: Arc<dyn Medium> = match kind {
-        MediumKind::Emulated => Arc::new(MappedMedium::open_in(directory, boot).unwrap()),
+        StorageBackend::Emulated => Arc::new(MappedMedium::open_in(directory, boot).unwrap()),
         _ => open_medium(kind, directory).unwrap(),
     };
     let options = LogOptions { segment_bytes: FIXTURE_SEGMENT, ..options() };
@@ -35,7 +36,7 @@ fn open_in(directory: &Path, kind: MediumKind, boot: Boot) -> (Log, Recovered) {
 }
 
 /// The contents of the fixtures: two openings, a promise, slots written twice, a second segment.
-fn write_history(directory: &Path, kind: MediumKind) {
+fn write_history(directory: &Path, kind: StorageBackend) {
     let mut log = open_at(directory, kind);
     log.set_bootstrap_record("quorate fixture, format 1".into()).unwrap();
     log.append(&Record::Promise(ballot(5)), Slot::ZERO).unwrap();
@@ -56,7 +57,7 @@ fn write_history(directory: &Path, kind: MediumKind) {
     log.close().unwrap();
 }
 
-fn check_history(directory: &Path, kind: MediumKind) {
+fn check_history(directory: &Path, kind: StorageBackend) {
     let report = verify(directory).unwrap();
     assert!(report.is_whole(), "{report:?}");
     assert_eq!((report.medium, report.openings, &report.end), (kind, 2, &End::Clean));
@@ -90,7 +91,7 @@ fn inspection_reports_the_contents_and_changes_nothing() {
 #[test]
 fn verify_reports_the_file_and_offset_of_corruption() {
     let directory = disk();
-    write_history(directory.path(), MediumKind::Emulated);
+    write_history(directory.path(), StorageBackend::Emulated);
     let file = directory.path().join("segment-0000000000000001");
     let mut bytes = fs::read(&file).unwrap();
     bytes[3 * HEADER + 700] ^= 1; // In the value of slot 1.
@@ -107,14 +108,14 @@ fn verify_distinguishes_corruption_that_was_repaired() {
     // In the header and in the value of slot 1.
     for offset in [2 * HEADER + 8, 3 * HEADER + 100] {
         let directory = disk();
-        write_history(directory.path(), MediumKind::Emulated);
+        write_history(directory.path(), StorageBackend::Emulated);
         let file = directory.path().join("segment-0000000000000001");
         let mut bytes = fs::read(&file).unwrap();
         bytes[offset] ^= 1;
         fs::write(&file, bytes).unwrap();
         assert!(!verify(directory.path()).unwrap().is_whole());
 
-        let mut log = open_at(directory.path(), MediumKind::Emulated);
+        let mut log = open_at(directory.path(), StorageBackend::Emulated);
         for slot in 1..=8 {
             log.append(&Record::Entry(entry(slot, 9, 40)), Slot::ZERO).unwrap();
         }
@@ -127,13 +128,13 @@ fn verify_distinguishes_corruption_that_was_repaired() {
 #[test]
 fn corruption_is_not_reported_again_after_its_repair() {
     let directory = disk();
-    write_history(directory.path(), MediumKind::Emulated);
+    write_history(directory.path(), StorageBackend::Emulated);
     let file = directory.path().join("segment-0000000000000001");
     let mut bytes = fs::read(&file).unwrap();
     // The header of slot 1.
     bytes[2 * HEADER + 8] ^= 1;
     fs::write(&file, bytes).unwrap();
-    let open = || open_in(directory.path(), MediumKind::Emulated, FIXTURE_BOOT);
+    let open = || open_in(directory.path(), StorageBackend::Emulated, FIXTURE_BOOT);
     let (mut log, recovered) = open();
     assert!(!recovered.corrupted.is_empty());
     for slot in 1..=8 {
@@ -155,7 +156,7 @@ fn inspection_rejects_a_log_in_use_and_other_directories() {
     let directory = disk();
     let refused = verify(directory.path()).unwrap_err();
     assert!(matches!(refused, OpenError::NotALog { .. }), "{refused}");
-    let log = open_at(directory.path(), MediumKind::File);
+    let log = open_at(directory.path(), StorageBackend::File);
     let refused = verify(directory.path()).unwrap_err();
     assert!(matches!(refused, OpenError::Locked { holder: Some(_), .. }), "{refused}");
     drop(log);
@@ -195,13 +196,13 @@ fn contents(directory: &Path) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-fn fixture(format: u32, kind: MediumKind) -> PathBuf {
+fn fixture(format: u32, kind: StorageBackend) -> PathBuf {
     let name = format!("tests/fixtures/format-{format}-{kind}");
     Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
 }
 
 /// A writable copy of a fixture.
-fn copy_of_fixture(format: u32, kind: MediumKind) -> TempDir {
+fn copy_of_fixture(format: u32, kind: StorageBackend) -> TempDir {
     let directory = directory_for(kind);
     for (name, bytes) in contents(&fixture(format, kind)) {
         fs::write(directory.path().join(name), bytes).unwrap();
@@ -226,8 +227,8 @@ fn every_format_version_opens() {
 #[test]
 fn an_emulated_log_is_intact_only_in_its_boot() {
     for (boot, lost_by_reboot) in [(FIXTURE_BOOT, false), (Boot(7), true)] {
-        let directory = copy_of_fixture(4, MediumKind::Emulated);
-        let (_, recovered) = open_in(directory.path(), MediumKind::Emulated, boot);
+        let directory = copy_of_fixture(4, StorageBackend::Emulated);
+        let (_, recovered) = open_in(directory.path(), StorageBackend::Emulated, boot);
         assert_eq!(recovered.lost_by_reboot, lost_by_reboot);
     }
 }
@@ -251,7 +252,7 @@ fn write_the_fixtures() {
 #[test]
 fn export_returns_the_appended_records() {
     let disk = disk();
-    write_history(disk.path(), MediumKind::Emulated);
+    write_history(disk.path(), StorageBackend::Emulated);
     let before = contents(disk.path());
     let mut values = 0;
     let mut payload = 0;
@@ -275,7 +276,7 @@ fn report_position(record: &quorate_pmem_log::RecordSummary) -> u64 {
 
 #[test]
 fn truncation_predicts_what_opening_removes() {
-    for kind in [MediumKind::Emulated, MediumKind::File] {
+    for kind in [StorageBackend::Emulated, StorageBackend::File] {
         let disk = disk();
         let mut log = open_at(disk.path(), kind);
         for slot in 1..=3 {

@@ -5,8 +5,8 @@ use crate::support::*;
 use quorate_consensus::{Entry, Incarnation, NodeId, Slot, Value};
 use quorate_ffi::cache;
 use quorate_pmem_log::{
-    Boot, Durability, End, Fault, Log, LogError, LogOptions, Lsn, MappedMedium, Medium, MediumKind,
-    OpenError, Record, Recovered, open_medium,
+    Boot, Durability, End, Fault, Log, LogError, LogOptions, Lsn, MappedMedium, Medium, OpenError,
+    Record, Recovered, StorageBackend, open_medium,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 /// A location where a log can be reopened.
 enum Place {
-    Directory(TempDir, MediumKind),
+    Directory(TempDir, StorageBackend),
     Memory(Arc<MappedMedium>),
     Simulated(Arc<Disk>),
 }
@@ -138,7 +138,7 @@ fn a_read_stops_at_a_gap_and_at_the_size_limit() {
 /// Values from a file are not copied again: they are slices of the read-ahead window.
 #[test]
 fn values_from_a_file_share_the_read_ahead_window() {
-    let place = Place::Directory(directory_for(MediumKind::File), MediumKind::File);
+    let place = Place::Directory(directory_for(StorageBackend::File), StorageBackend::File);
     let (mut log, _) = place.open();
     for slot in 1..=20 {
         log.append(&Record::Entry(entry(slot, 1, 104)), Slot::ZERO).unwrap();
@@ -346,8 +346,8 @@ fn faults() -> u64 {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_prepared_segment_causes_no_page_faults() {
-    let directory = directory_for(MediumKind::Emulated);
-    let medium = open_medium(MediumKind::Emulated, directory.path()).unwrap();
+    let directory = directory_for(StorageBackend::Emulated);
+    let medium = open_medium(StorageBackend::Emulated, directory.path()).unwrap();
     let options = LogOptions { segment_bytes: 4 << 20, ..options() };
     let (mut log, _) = Log::open_on(medium, &options, FRESH, Arc::new(|| {})).unwrap();
     let maintenance = log.maintenance(Arc::new(|| {}));
@@ -449,22 +449,22 @@ fn a_locked_directory_is_rejected_with_the_process_id_of_the_holder() {
 fn foreign_directories_other_media_and_invalid_sizes_are_rejected() {
     let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     std::fs::write(directory.path().join("thesis.tex"), "x").unwrap();
-    let place = Place::Directory(directory, MediumKind::File);
+    let place = Place::Directory(directory, StorageBackend::File);
     let refused = place.try_open(NODE).unwrap_err();
 
     assert!(matches!(&refused, OpenError::NotALog { found, .. } if found == "thesis.tex"));
     let Place::Directory(directory, _) = place else { unreachable!() };
     std::fs::remove_file(directory.path().join("thesis.tex")).unwrap();
-    let place = Place::Directory(directory, MediumKind::File);
+    let place = Place::Directory(directory, StorageBackend::File);
     drop(place.open());
     let Place::Directory(directory, _) = place else { unreachable!() };
-    let place = Place::Directory(directory, MediumKind::Emulated);
+    let place = Place::Directory(directory, StorageBackend::Emulated);
     let refused = place.try_open(NODE).unwrap_err();
-    assert!(matches!(refused, OpenError::OtherMedium { .. }), "{refused}");
+    assert!(matches!(refused, OpenError::OtherStorageBackend { .. }), "{refused}");
     for segment_bytes in [0, 1000, 4096, 33_000, 1 << 31] {
         let options = LogOptions {
             directory: PathBuf::new(),
-            medium: MediumKind::Memory,
+            medium: StorageBackend::Memory,
             node: NODE,
             segment_bytes,
         };
@@ -479,22 +479,22 @@ fn foreign_directories_other_media_and_invalid_sizes_are_rejected() {
 fn persistent_memory_is_tested_where_available() {
     let directory = std::env::var_os(DAX_DIRECTORY).expect(DAX_DIRECTORY);
     let refused =
-        || open_medium(MediumKind::Dax, directory.as_ref()).map(|medium| medium.durability());
+        || open_medium(StorageBackend::Dax, directory.as_ref()).map(|medium| medium.durability());
     assert_eq!(refused().expect("MAP_SYNC is granted"), Durability::PowerFailure);
     let suite = Place::all();
-    let is_dax = |place: &&Place| matches!(place, Place::Directory(_, MediumKind::Dax));
+    let is_dax = |place: &&Place| matches!(place, Place::Directory(_, StorageBackend::Dax));
     assert_eq!(suite.iter().filter(is_dax).count(), 1);
 }
 
 #[test]
 fn dax_without_persistent_memory_fails_with_advice() {
-    let disk = directory_for(MediumKind::File);
+    let disk = directory_for(StorageBackend::File);
     let mut places = vec![(disk.path(), "ext")];
     let memory = TempDir::new_in("/dev/shm").ok();
 
     places.extend(memory.as_ref().map(|memory| (memory.path(), "tmpfs")));
     for (place, filesystem) in places {
-        let opened = open_medium(MediumKind::Dax, place).map(|_| ());
+        let opened = open_medium(StorageBackend::Dax, place).map(|_| ());
         let refused = opened.expect_err("this is no persistent memory");
         let OpenError::NotDax { filesystem: named, why, .. } = &refused else {
             panic!("{refused}")
@@ -508,7 +508,7 @@ fn dax_without_persistent_memory_fails_with_advice() {
         let names: Vec<_> =
             std::fs::read_dir(place).unwrap().map(|it| it.unwrap().file_name()).collect();
         assert!(names.is_empty(), "{names:?}");
-        open_medium(MediumKind::Emulated, place).unwrap();
+        open_medium(StorageBackend::Emulated, place).unwrap();
     }
 }
 
@@ -520,7 +520,7 @@ fn open_in_boot(directory: &Path, boot: u128) -> (Log, Recovered) {
 
 #[test]
 fn an_emulated_log_is_never_intact_after_a_reboot() {
-    let directory = directory_for(MediumKind::Emulated);
+    let directory = directory_for(StorageBackend::Emulated);
     let (mut log, recovered) = open_in_boot(directory.path(), 1);
     assert!(!recovered.lost_by_reboot, "nothing is forgotten yet");
     append_durably(&mut log, Record::Entry(entry(1, 1, 100)), 0);
@@ -544,9 +544,9 @@ fn the_boot_id_is_available_and_stable() {
     let boot = Boot::current().unwrap();
     assert_ne!(boot, Boot::default());
     assert_eq!(Boot::current().unwrap(), boot);
-    let directory = directory_for(MediumKind::Emulated);
+    let directory = directory_for(StorageBackend::Emulated);
     for _ in 0..2 {
-        let medium = open_medium(MediumKind::Emulated, directory.path()).unwrap();
+        let medium = open_medium(StorageBackend::Emulated, directory.path()).unwrap();
         assert_eq!(medium.boot(), boot);
         let (_, recovered) = Log::open_on(medium, &options(), FRESH, Arc::new(|| {})).unwrap();
         assert!(!recovered.lost_by_reboot);
@@ -557,7 +557,7 @@ fn the_boot_id_is_available_and_stable() {
 
 #[test]
 fn durable_media_ignore_the_boot_id() {
-    for kind in directory_kinds().into_iter().filter(|kind| *kind != MediumKind::Emulated) {
+    for kind in directory_kinds().into_iter().filter(|kind| *kind != StorageBackend::Emulated) {
         let directory = directory_for(kind);
         assert_eq!(open_medium(kind, directory.path()).unwrap().boot(), Boot::default(), "{kind}");
     }
@@ -565,7 +565,7 @@ fn durable_media_ignore_the_boot_id() {
 
 #[test]
 fn a_commit_needs_one_fence_and_no_write_back() {
-    for kind in directory_kinds().into_iter().filter(|kind| *kind != MediumKind::File) {
+    for kind in directory_kinds().into_iter().filter(|kind| *kind != StorageBackend::File) {
         let directory = directory_for(kind);
         let place = Place::Directory(directory, kind);
         let (mut log, _) = place.open();
@@ -597,18 +597,18 @@ fn a_commit_needs_one_fence_and_no_write_back() {
 #[test]
 fn a_file_system_in_memory_is_rejected_for_the_file_medium() {
     let Ok(directory) = TempDir::new_in("/dev/shm") else { return };
-    let opened = open_medium(MediumKind::File, directory.path()).map(|_| ());
+    let opened = open_medium(StorageBackend::File, directory.path()).map(|_| ());
     let refused = opened.expect_err("/dev/shm does not survive power failure");
     assert!(matches!(refused, OpenError::WeakFileSystem { .. }), "{refused}");
-    open_medium(MediumKind::Emulated, directory.path()).unwrap();
+    open_medium(StorageBackend::Emulated, directory.path()).unwrap();
 }
 
 #[test]
 fn reads_without_waiting_load_entries_that_left_the_page_cache() {
-    let home = directory_for(MediumKind::File);
+    let home = directory_for(StorageBackend::File);
     let options = LogOptions {
         directory: home.path().join("log"),
-        medium: MediumKind::File,
+        medium: StorageBackend::File,
         node: NODE,
         segment_bytes: 16 << 20,
     };

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate_consensus::Slot;
-use quorate_pmem_log::{LogReader, MediumKind, Profile, Record, UnsafeShutdowns};
+use quorate_pmem_log::{LogReader, Profile, Record, StorageBackend, UnsafeShutdowns};
 use std::sync::Arc;
 
 /// A disk with one acknowledged entry, after a process crash.
@@ -43,7 +43,7 @@ fn one_lost_watermark_is_rewritten_and_two_make_the_end_unknown() {
 #[test]
 fn an_unsafe_shutdown_keeps_the_entries_and_gives_up_the_votes() {
     let profile =
-        Profile { kind: MediumKind::Dax, alignment: 8, sync_thread: false, zero_fill: false };
+        Profile { kind: StorageBackend::Dax, alignment: 8, sync_thread: false, zero_fill: false };
     let counter = |dimms, count| Some(UnsafeShutdowns { dimms, count });
     let disk = crashed(&Disk::new(profile));
     let mut identity = open(&disk).unwrap().1.identity;

@@ -3,7 +3,8 @@
 use crate::support::*;
 use quorate_consensus::Slot;
 use quorate_pmem_log::{
-    Fault, Log, LogError, LogOptions, MediumKind, OpenError, Record, Recovered, open_medium, verify,
+    Fault, Log, LogError, LogOptions, OpenError, Record, Recovered, StorageBackend, open_medium,
+    verify,
 };
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -161,7 +162,7 @@ const CHILD: &str = "QUORATE_TEST_MAPPED_CHILD";
 
 fn open_mapped(directory: &Path) -> (Log, Recovered) {
     let options = LogOptions { segment_bytes: 1 << 20, ..options() };
-    let medium = open_medium(MediumKind::Emulated, directory).unwrap();
+    let medium = open_medium(StorageBackend::Emulated, directory).unwrap();
     Log::open_on(medium, &options, FRESH, Arc::new(|| {})).unwrap()
 }
 
@@ -184,7 +185,7 @@ fn child_with_a_truncated_mapping() {
 /// was truncated. This happens before the process can acknowledge a record.
 #[test]
 fn a_truncated_mapping_kills_the_process_before_it_acknowledges() {
-    let directory = directory_for(MediumKind::Emulated);
+    let directory = directory_for(StorageBackend::Emulated);
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "--nocapture", "unreadable::child_with_a_truncated_mapping"])
         .env(CHILD, directory.path())

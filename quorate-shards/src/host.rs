@@ -20,21 +20,20 @@ use std::time::Duration;
 /// [`Builder::options`] and [`Builder::adjust`] override them.
 fn shard_options(options: &mut NodeOptions) {
     options.command_bytes_max = 256 << 10;
-    options.batch_bytes_max = 64 << 10;
+    options.unstable.batch_bytes_max = 64 << 10;
     options.ring_bytes = 512 << 10;
-    options.window_bytes_max = 4 << 20;
+    options.unstable.window_bytes_max = 4 << 20;
     options.window_slots_max = 1024;
-    options.cache_bytes_max = 1 << 20;
+    options.unstable.cache_bytes_max = 1 << 20;
     options.checkpoint_log_bytes = 8 << 20;
-    options.log_tail_bytes = 2 << 20;
+    options.unstable.log_tail_bytes = 2 << 20;
 
     // When all shards are active, a heartbeat waits for every other shard to run, on both hosts.
     options.heartbeat_interval = Duration::from_millis(100);
     options.election_timeout_min = Duration::from_millis(500);
-    options.election_timeout_max = Duration::from_millis(1_000);
     // Randomize elections, or a single host would take over all the shards that a crashed host led.
     options.campaign_delay_max = Duration::from_millis(100);
-    options.quiesce_after_heartbeats = 2;
+    options.unstable.quiesce_after_heartbeats = 2;
 }
 
 /// Number of threads that run fsyncs for all shards.
@@ -97,7 +96,7 @@ impl Host {
             let message = "shards do not support a dedicated core: remove `dedicated_core`";
             return Err(StartError::option("dedicated_core", message));
         }
-        if options.passive {
+        if options.unstable.passive {
             return Err(StartError::option(
                 "passive",
                 "shards do not support passive followers, because they share their connections: \
@@ -124,7 +123,7 @@ impl Host {
         let listener = builder.listen(handles.clone())?;
         Ok(Self {
             listener,
-            runner: HostRunner::start(multiplexer, options.spin)?,
+            runner: HostRunner::start(multiplexer, options.unstable.spin)?,
             syncs,
             handles,
             builder: Mutex::new(builder),

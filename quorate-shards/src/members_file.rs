@@ -6,7 +6,7 @@
 
 use quorate::StartError;
 use quorate_consensus::NodeId;
-use quorate_pmem_log::{LogOptions, MediumKind};
+use quorate_pmem_log::{LogOptions, StorageBackend};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -45,7 +45,7 @@ pub(super) struct MembersFile {
 
 impl MembersFile {
     pub(super) fn read(log: &LogOptions) -> Result<Self, StartError> {
-        if log.medium == MediumKind::Memory {
+        if log.medium == StorageBackend::Memory {
             return Ok(Self { path: None, found: Members::default(), has_log: false });
         }
         let path = log.directory.with_extension("members");

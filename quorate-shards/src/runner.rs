@@ -21,7 +21,7 @@ pub struct HostRunner {
 
 impl HostRunner {
     /// Starts the thread, which uses `multiplexer` for its connections. `spin` works like
-    /// [`quorate::options::NodeOptions::spin`].
+    /// [`quorate::options::UnstableOptions::spin`].
     ///
     /// # Errors
     /// Fails if the thread cannot be created.

@@ -1,6 +1,6 @@
 //! Tests remote clients, each of which talks to one shard.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{Builder, Client, ClientOptions, Consistency, Failure, Replica, Secret};
 use quorate_rig::machines::Counter;
 use quorate_rig::{loopback_addresses, until};
@@ -11,7 +11,7 @@ use std::time::Duration;
 const SECRET: &str = "a secret of 32 bytes, not random";
 
 fn builder(node: u16, peers: &[String]) -> Builder {
-    let builder = Replica::builder(node).members(peers).medium(MediumKind::Memory);
+    let builder = Replica::builder(node).members(peers).storage_backend(StorageBackend::Memory);
     builder.client_secret(SECRET).clients("127.0.0.1:0")
 }
 

@@ -10,7 +10,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
-use quorate::options::{MediumKind, NodeOptions};
+use quorate::options::{NodeOptions, StorageBackend};
 use quorate::{BytesMut, Context, Handle, Pending, Replica};
 use quorate_rig::loopback_addresses;
 use quorate_rig::machines::Counter;
@@ -34,7 +34,6 @@ fn adjust(options: &mut NodeOptions) {
     options.request_timeout = TIMEOUT;
     options.heartbeat_interval *= SLOWDOWN;
     options.election_timeout_min *= SLOWDOWN;
-    options.election_timeout_max *= SLOWDOWN;
 }
 
 fn resident_kib() -> u64 {
@@ -91,7 +90,7 @@ fn long_a_thousand_shards_reply_are_small_and_idle_and_survive_a_host() {
         let builder = Replica::builder(node).members(&peers);
         let builder = match &directory {
             Some(directory) => builder.directory(directory.path().join(node.to_string())),
-            None => builder.medium(MediumKind::Memory),
+            None => builder.storage_backend(StorageBackend::Memory),
         };
         Host::start(builder.adjust(adjust)).unwrap()
     };

@@ -68,10 +68,10 @@ fn run(host: &HostRunner, node: u16, shard: u16, members: &[u16], join: bool) ->
     options.internal.contacts = nodes(members);
     options.request_timeout = Duration::from_secs(1);
     options.command_bytes_max = 16 << 10;
-    options.batch_bytes_max = 16 << 10;
+    options.unstable.batch_bytes_max = 16 << 10;
     options.ring_bytes = 64 << 10;
-    options.cache_bytes_max = 32 << 10;
-    options.log_tail_bytes = 0;
+    options.unstable.cache_bytes_max = 32 << 10;
+    options.unstable.log_tail_bytes = 0;
     options.checkpoints_kept = 1;
     host.run(ShardId(shard), start.node(transport, List::default()))
 }

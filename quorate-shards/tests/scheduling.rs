@@ -1,6 +1,6 @@
 //! How the shards of a host share its threads.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::Problem;
 use quorate::{
     Builder, BytesMut, Context, Failure, Handle, Pending, Reason, Replica, Slot, StartError,
@@ -57,7 +57,8 @@ impl StateMachine for Journal {
 
 /// A host whose shards have one member.
 fn builder() -> Builder {
-    let builder = Replica::builder(1).members(["127.0.0.1:0"]).medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).members(["127.0.0.1:0"]).storage_backend(StorageBackend::Memory);
     builder.adjust(|options| options.request_timeout = Duration::from_secs(60))
 }
 
@@ -93,7 +94,7 @@ fn commands_are_applied_although_the_protocol_takes_longer_than_a_turn() {
             true
         }
     };
-    let builder = builder().adjust(|options| options.quiesce_after_heartbeats = 0);
+    let builder = builder().adjust(|options| options.unstable.quiesce_after_heartbeats = 0);
     let host = Host::start(builder.leader_eligible(is_eligible)).unwrap();
     let handles = open(&host, SHARDS, &Journal::default());
     is_slow.store(true, Ordering::Relaxed);

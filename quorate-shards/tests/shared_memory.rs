@@ -1,6 +1,6 @@
 //! Tests that an active shard doesn't wake idle ones when the transport uses one-sided writes.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{Handle, Replica};
 use quorate_rig::machines::Counter;
 use quorate_rig::{loopback_addresses, until};
@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 fn start(device: &Path, count: u16) -> (Vec<Host>, Vec<Vec<Handle>>) {
     let addresses = loopback_addresses(3);
     let host = |node| {
-        let builder = Replica::builder(node).members(&addresses).medium(MediumKind::Memory);
+        let builder =
+            Replica::builder(node).members(&addresses).storage_backend(StorageBackend::Memory);
         Host::start(builder.shared_memory(device)).unwrap()
     };
     let hosts: Vec<Host> = (1..=3).map(host).collect();

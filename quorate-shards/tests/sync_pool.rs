@@ -5,7 +5,7 @@
 
 use quorate::Bytes;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
-use quorate_pmem_log::{Log, LogOptions, Lsn, MediumKind, Record};
+use quorate_pmem_log::{Log, LogOptions, Lsn, Record, StorageBackend};
 use quorate_shards::SyncPool;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const FRESH: Incarnation = Incarnation(7);
 
 fn options(directory: PathBuf) -> LogOptions {
-    LogOptions { directory, medium: MediumKind::File, node: NodeId(1), segment_bytes: 64 << 10 }
+    LogOptions { directory, medium: StorageBackend::File, node: NodeId(1), segment_bytes: 64 << 10 }
 }
 
 fn entry(slot: u64, length: usize) -> Record {

@@ -76,10 +76,10 @@ fn directories(replicas: &[Builder]) -> Result<Vec<LogOptions>, StartError> {
         ));
     }
     let logs = replicas.iter().map(Builder::log_options).collect::<Result<Vec<_>, _>>()?;
-    if logs.iter().any(|log| log.medium == crate::options::MediumKind::Memory) {
+    if logs.iter().any(|log| log.medium == crate::options::StorageBackend::Memory) {
         let why = "cannot restore a backup to the `memory` storage backend, which always starts empty: \
              use `file` instead";
-        return Err(StartError::option("medium", why));
+        return Err(StartError::option("storage_backend", why));
     }
     Ok(logs)
 }

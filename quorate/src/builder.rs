@@ -1,6 +1,6 @@
 //! Configuring a replica with [`Builder`], and running it as a [`Replica`].
 
-use crate::options::{Durability, MediumKind, NodeOptions};
+use crate::options::{Durability, NodeOptions, StorageBackend};
 use crate::status::Status;
 use crate::{AnyStateMachine, Handle, NodeId, Pending, StartError};
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ pub struct Builder {
     pub(crate) members: Vec<(NodeId, String)>,
     member_data: BTreeMap<NodeId, String>,
     pub(crate) directory: Option<PathBuf>,
-    medium: MediumKind,
+    storage_backend: StorageBackend,
     min_durability: Option<Durability>,
     pub(crate) segment_bytes: Option<u64>,
     pub(crate) listen: Option<String>,
@@ -118,7 +118,7 @@ impl Replica {
             member_data: BTreeMap::new(),
             members: Vec::new(),
             directory: None,
-            medium: MediumKind::File,
+            storage_backend: StorageBackend::File,
             min_durability: None,
             segment_bytes: None,
             listen: None,
@@ -234,17 +234,17 @@ impl Builder {
     }
 
     /// Sets the directory that holds the log. This is required unless you use
-    /// [`MediumKind::Memory`].
+    /// [`StorageBackend::Memory`].
     #[must_use]
     pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
         self
     }
 
-    /// Sets the log's storage backend. The default is [`MediumKind::File`].
+    /// Sets the log's storage backend. The default is [`StorageBackend::File`].
     #[must_use]
-    pub fn medium(mut self, medium: MediumKind) -> Self {
-        self.medium = medium;
+    pub fn storage_backend(mut self, storage_backend: StorageBackend) -> Self {
+        self.storage_backend = storage_backend;
         self
     }
 
@@ -439,7 +439,7 @@ impl Builder {
             );
             return Err(StartError::option("member_data", message));
         }
-        if options.passive {
+        if options.unstable.passive {
             self.check_passive()?;
         }
 
@@ -449,7 +449,7 @@ impl Builder {
         let (log, recovered) = Log::open(&self.log_options()?, Incarnation(crate::random()), wake)?;
         #[cfg(feature = "client")]
         let options = self.with_client_address(options);
-        let spin = options.spin;
+        let spin = options.unstable.spin;
         let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
         #[cfg(feature = "client")]
         let listener = match &self.clients {
@@ -598,23 +598,28 @@ impl Builder {
     }
 
     pub(crate) fn log_options(&self) -> Result<LogOptions, StartError> {
-        let provided = self.medium.durability();
+        let provided = self.storage_backend.durability();
         if let Some(required) = self.min_durability.filter(|required| *required > provided) {
-            return Err(StartError::Durability { medium: self.medium, provided, required });
+            return Err(StartError::Durability {
+                storage_backend: self.storage_backend,
+                provided,
+                required,
+            });
         }
 
-        let directory = match (&self.directory, self.medium) {
+        let directory = match (&self.directory, self.storage_backend) {
             (Some(directory), _) => directory.clone(),
-            (None, MediumKind::Memory) => PathBuf::new(),
-            (None, medium) => {
+            (None, StorageBackend::Memory) => PathBuf::new(),
+            (None, storage_backend) => {
                 let text = format!(
-                    "the `{medium}` storage backend needs a directory for the log: set `directory`"
+                    "the `{storage_backend}` storage backend needs a directory for the log: set \
+                     `directory`"
                 );
                 return Err(StartError::option("directory", text));
             }
         };
         let segment_bytes = self.segment_bytes.unwrap_or(SEGMENT_BYTES);
-        Ok(LogOptions { directory, medium: self.medium, node: self.node, segment_bytes })
+        Ok(LogOptions { directory, medium: self.storage_backend, node: self.node, segment_bytes })
     }
 
     #[cfg(feature = "tcp")]
@@ -676,14 +681,14 @@ impl Builder {
     #[cfg(feature = "rdma")]
     fn check_passive(&mut self) -> Result<(), StartError> {
         use quorate_transport_rdma::proof::FenceProof;
-        if self.medium != MediumKind::Memory {
+        if self.storage_backend != StorageBackend::Memory {
             return Err(StartError::option(
                 "passive",
                 format!(
                     "passive followers acknowledge writes that are only in memory, which would \
                      weaken the durability of the `{}` storage backend: use `memory`, or turn off \
                      `passive`",
-                    self.medium
+                    self.storage_backend
                 ),
             ));
         }

@@ -184,8 +184,8 @@ pub mod durable {
 pub mod options {
     pub use crate::builder::SEGMENT_BYTES;
     pub use quorate_consensus::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
-    pub use quorate_pmem_log::{Durability, MediumKind};
-    pub use quorate_replica::{NodeOptions, OptionError};
+    pub use quorate_pmem_log::{Durability, StorageBackend};
+    pub use quorate_replica::{NodeOptions, OptionError, UnstableOptions};
 }
 
 /// Cluster membership, membership changes and leadership.
@@ -216,7 +216,9 @@ pub mod log {
 pub mod front_end {
     #[cfg(feature = "tokio")]
     pub use crate::executor::Executor;
-    pub use quorate_replica::{Commands, FrontEnd, LocalClient, Reply};
+    #[doc(hidden)]
+    pub use quorate_replica::Commands;
+    pub use quorate_replica::{FrontEnd, LocalClient, Reply};
 }
 
 /// Transports, errors and limits for a [`Client`].
@@ -233,7 +235,9 @@ pub mod repair {
 
 /// The underlying errors that a [`StartError`] can wrap.
 pub mod errors {
-    pub use quorate_pmem_log::{CheckpointError, Fault, LogError, OpenError, UnknownMedium};
+    pub use quorate_pmem_log::{
+        CheckpointError, Fault, LogError, OpenError, UnknownStorageBackend,
+    };
     pub use quorate_replica::NodeError;
 }
 
@@ -268,6 +272,7 @@ pub mod replay {
 /// Helpers for opening your own port in a replica's process. They resolve listen addresses the way
 /// the replica does, and keep your clients from using up the file descriptors that it needs.
 #[cfg(feature = "tcp")]
+#[doc(hidden)]
 pub mod sockets {
     #[cfg(feature = "tokio")]
     pub use crate::pending_logins::{PendingLogin, PendingLogins};

@@ -1,6 +1,6 @@
 //! [`StartError`], which explains why a replica failed to start.
 
-use crate::options::{Durability, MediumKind};
+use crate::options::{Durability, StorageBackend};
 use quorate_pmem_log::OpenError;
 use quorate_replica::{NodeError, OptionError, RestoreError};
 use std::io;
@@ -16,12 +16,13 @@ pub enum StartError {
     /// The storage backend is less durable than
     /// [`Builder::min_durability`](crate::Builder::min_durability) requires.
     #[error(
-        "the `{medium}` storage backend is not durable enough: its durability is '{provided}', but \
-         '{required}' is required. Choose another backend, or lower `min_durability`"
+        "the `{storage_backend}` storage backend is not durable enough: its durability is \
+         '{provided}', but '{required}' is required. Choose another backend, or lower \
+         `min_durability`"
     )]
     Durability {
         /// The configured storage backend.
-        medium: MediumKind,
+        storage_backend: StorageBackend,
         /// The durability that this backend provides.
         provided: Durability,
         /// The required durability.

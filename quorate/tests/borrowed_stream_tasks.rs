@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use quorate::client::ClientNetwork;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{BytesMut, Client, ClientOptions, Context, Replica, StateMachine};
 use quorate_rig::{loopback_addresses, until};
 use std::time::Duration;
@@ -63,7 +63,8 @@ fn call(client: &Client) {
 fn each_command_applies_once_however_its_caller_waits() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("shm");
-    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory);
     let builder = builder.shared_memory(&file).clients("127.0.0.1:0");
     let replica = builder
         .start(Counter::default())

@@ -2,7 +2,7 @@
 //! leaders, and that they report the right outcome.
 
 #![cfg(feature = "client")]
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::RoleName;
 use quorate::{
     BytesMut, Client, ClientOptions, Consistency, Context, Failure, Reason, Replica, StateMachine,
@@ -49,7 +49,7 @@ fn cluster(count: u16) -> Vec<Replica> {
     let start = |node| {
         Replica::builder(node)
             .members(&peers)
-            .medium(MediumKind::Memory)
+            .storage_backend(StorageBackend::Memory)
             .clients("127.0.0.1:0")
             .start(Sum::default())
             .inspect(crate::init)
@@ -315,7 +315,8 @@ fn vanished_clients_are_probed() {
 
 #[test]
 fn client_port_beyond_loopback_needs_a_secret() {
-    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory);
     let error = builder.clients("0.0.0.0:0").start(Sum::default()).unwrap_err();
     assert!(error.to_string().contains("`Builder::client_secret`"), "{error}");
 }
@@ -358,7 +359,8 @@ fn tls_config(name: Option<&str>) -> quorate::tls::TlsConfig {
 #[cfg(feature = "tls")]
 fn client_port_with_tls_demands_a_certificate_of_its_authority() {
     let config = tls_config(Some("replica"));
-    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory);
     let builder = builder.tls(quorate::tls::Tls::new(move || config.clone()));
     let replica =
         [builder.clients("127.0.0.1:0").start(Sum::default()).inspect(crate::init).unwrap()];
@@ -435,7 +437,8 @@ fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
     let secret = "a secret of at least thirty-two bytes";
     let peers = loopback_addresses(3);
     let start = |node| {
-        let builder = Replica::builder(node).members(&peers).medium(MediumKind::Memory);
+        let builder =
+            Replica::builder(node).members(&peers).storage_backend(StorageBackend::Memory);
         builder
             .shared_memory(&file)
             .client_secret(secret)

@@ -1,12 +1,12 @@
 //! Tests that a remote client tracks changes to its own cluster and never switches to another one.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{Client, Failure, Reason, Replica};
 use quorate_rig::{loopback_addresses, machines::Counter, until};
 use std::time::Duration;
 
 fn start(node: u16, peers: &[String], clients: &str) -> Replica {
-    let builder = Replica::builder(node).members(peers).medium(MediumKind::Memory);
+    let builder = Replica::builder(node).members(peers).storage_backend(StorageBackend::Memory);
     builder.clients(clients).start(Counter::default()).unwrap()
 }
 

@@ -1,6 +1,6 @@
 //! Tests authentication on the client port.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{Builder, Client, ClientOptions, Replica, Secret};
 use quorate_rig::machines::Counter;
 use quorate_rig::{TIMEOUT, loopback_addresses};
@@ -12,7 +12,8 @@ const OLD: &str = "the former secret of the clients";
 const NEW: &str = "the secret of the clients";
 
 fn builder() -> Builder {
-    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory);
     builder.secret(OF_REPLICAS).clients("127.0.0.1:0")
 }
 

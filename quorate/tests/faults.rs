@@ -6,7 +6,7 @@
 use quorate::durable::{
     Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
 };
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{
     AnyView, Builder, Bytes, BytesMut, CheckpointView, Client, CommandFilter, Consistency, Context,
     Describer, Failure, Handle, Reason, Replica, StartError, StateMachine,
@@ -361,7 +361,7 @@ fn a_call_that_cannot_change_the_state_fails_only_its_request() {
 fn a_call_that_can_change_the_state_takes_the_replica_out_of_service() {
     let durable = "apply advance end_batch commit sync";
     for_each_fault("apply advance end_batch resolve", durable, |machine, builder| {
-        let replica = machine.start(builder.adjust(|it| it.checkpoint_slots = 2)).unwrap();
+        let replica = machine.start(builder.adjust(|it| it.unstable.checkpoint_slots = 2)).unwrap();
         exercise(&replica.handle());
         assert_out_of_service(&replica);
     });
@@ -542,7 +542,8 @@ fn a_view_of_the_wrong_type_fails_its_read_even_if_its_destructor_panics() {
 
 #[test]
 fn a_privileged_command_or_a_panic_in_the_filter_fails_only_that_command() {
-    let builder = Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).member(1, "127.0.0.1:0").storage_backend(StorageBackend::Memory);
     let replica = Faulty::default().start(builder.clients("127.0.0.1:0")).unwrap();
     let client = Client::connect([replica.clients_address().unwrap().to_string()]).unwrap();
     let pending = ["a", "!", "b", "", "c"].map(|command| client.propose(command.as_bytes()));

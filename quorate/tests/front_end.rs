@@ -1,7 +1,7 @@
 //! Tests front ends, which run on the replica's thread, and the other low-latency features.
 
 use quorate::front_end::{FrontEnd, LocalClient, Reply};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::Problem;
 use quorate::{Builder, Failure, Pending, Reason, Replica};
 use quorate_rig::{TIMEOUT, loopback_addresses, machines::Counter, until};
@@ -15,7 +15,7 @@ use std::time::Duration;
 type Outcome = (u64, Result<Reply, Failure>);
 
 fn builder(node: u16, addresses: &[String]) -> Builder {
-    Replica::builder(node).members(addresses).medium(MediumKind::Memory)
+    Replica::builder(node).members(addresses).storage_backend(StorageBackend::Memory)
 }
 
 /// A socket for the test, and a non-blocking one for its front end.
@@ -270,7 +270,7 @@ fn local_proposals_get_their_own_replies_in_order_at_the_leader_and_at_followers
 fn local_proposals_beyond_the_limits_are_rejected() {
     let service = Service::start(builder(1, &loopback_addresses(1)).adjust(|options| {
         options.command_bytes_max = 1_000;
-        options.requests_max = 16;
+        options.unstable.requests_max = 16;
     }));
     service.replica.handle().barrier().wait().unwrap();
 

@@ -2,7 +2,7 @@
 //! only itself, so the other members must find it (rule N10), even if the operator sends another
 //! init request.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::Problem;
 use quorate::{Builder, Consistency, Handle, NodeId, Replica};
 use quorate_rig::{loopback_addresses, machines::Counter, until};
@@ -28,7 +28,7 @@ impl Growing {
 
     /// Returns a builder that starts with an empty disk every time.
     fn builder(&self, node: u16) -> Builder {
-        let builder = Replica::builder(node).medium(MediumKind::Memory);
+        let builder = Replica::builder(node).storage_backend(StorageBackend::Memory);
         let builder = builder.secret("the secret of this cluster").member(node, self.address(node));
         match node == self.founder {
             true => builder,

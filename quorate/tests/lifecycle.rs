@@ -1,6 +1,6 @@
 //! Tests readiness and shutdown of a replica inside an async service.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{
     BytesMut, CheckpointView, Consistency, Failure, NodeId, Reason, Replica, StateMachine,
 };
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 fn start(node: u16, addresses: &[String], request_timeout: Duration) -> Replica {
     Replica::builder(node)
         .members(addresses)
-        .medium(MediumKind::Memory)
+        .storage_backend(StorageBackend::Memory)
         .adjust(move |options| options.request_timeout = request_timeout)
         .start(Counter::default())
         .inspect(crate::init)
@@ -80,7 +80,8 @@ fn a_rolling_restart_keeps_a_cluster_whose_logs_are_in_memory() {
         let refusal = replicas[0].handle().with_timeout(BRIEF).safe_to_stop().wait();
         assert!(matches!(refusal, Err(Failure::Rejected(Reason::QuorumAtRisk { needed: 2, .. }))));
 
-        let builder = Replica::builder(node).members(&addresses).medium(MediumKind::Memory);
+        let builder =
+            Replica::builder(node).members(&addresses).storage_backend(StorageBackend::Memory);
         replicas.push(builder.start(Counter::default()).unwrap());
         replicas[2].handle().with_timeout(PATIENT).ready().wait().unwrap();
     }
@@ -183,7 +184,8 @@ async fn watches_honour_an_explicit_timeout_and_the_status_is_current_when_ready
 #[test]
 fn a_backup_is_not_restored_for_a_replica_that_would_ignore_it() {
     let directory = tempfile::tempdir().unwrap();
-    let builder = Replica::builder(1).medium(MediumKind::Memory).directory(directory.path());
+    let builder =
+        Replica::builder(1).storage_backend(StorageBackend::Memory).directory(directory.path());
     let error = builder.restore(std::io::empty()).unwrap_err().to_string();
     assert!(error.contains("always starts empty"), "{error}");
 }

@@ -3,7 +3,7 @@
 
 use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
 use quorate::log::LogEvent;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::Problem;
 use quorate::{AnyView, Builder, Bytes, BytesMut, CheckpointView, Consistency, Context, Failure};
 use quorate::{Reason, Replica, Slot, StartError, StateMachine};
@@ -17,7 +17,7 @@ use std::task::{Wake, Waker};
 use std::time::{Duration, UNIX_EPOCH};
 
 fn alone() -> Builder {
-    Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory)
+    Replica::builder(1).member(1, "127.0.0.1:0").storage_backend(StorageBackend::Memory)
 }
 
 /// Records its calls. Each command sets a deadline.
@@ -142,7 +142,9 @@ fn a_view_or_a_checkpoint_that_fails_leaves_the_replica_in_service() {
 fn the_data_of_members_is_there_from_the_start_and_reaches_a_new_one() {
     let peers = loopback_addresses(2);
     let builder = |node: u16| {
-        Replica::builder(node).members(&peers[..node.into()]).medium(MediumKind::Memory)
+        Replica::builder(node)
+            .members(&peers[..node.into()])
+            .storage_backend(StorageBackend::Memory)
     };
     let has_data = |replica: &Replica| {
         replica
@@ -246,10 +248,12 @@ fn commands_and_views_continue_during_a_sync_and_its_failure_is_that_of_the_stor
     let directory = tempfile::tempdir().unwrap();
     let machine = Stored::default();
     let disk = Arc::clone(&machine.disk);
-    let builder =
-        alone().medium(MediumKind::File).directory(directory.path()).segment_bytes(1 << 20);
+    let builder = alone()
+        .storage_backend(StorageBackend::File)
+        .directory(directory.path())
+        .segment_bytes(1 << 20);
     let replica = builder
-        .adjust(|options| options.checkpoint_slots = 5)
+        .adjust(|options| options.unstable.checkpoint_slots = 5)
         .start(Durable::new(machine))
         .unwrap();
     let hanging = disk.lock.lock().unwrap();
@@ -280,7 +284,8 @@ fn a_wrapper_that_delegates_inner_mechanically_is_noticed() {
         }
     }
 
-    let builder = Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).member(1, "127.0.0.1:0").storage_backend(StorageBackend::Memory);
     let error = builder.start(Delegating(Default::default())).unwrap_err().to_string();
     assert!(error.contains("inner_mut"), "{error}");
 }

@@ -1,6 +1,6 @@
 //! Passive followers require the memory backend, RDMA and a working fence.
 
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{Builder, BytesMut, Context, Replica, StateMachine};
 use quorate_shards::Host;
 
@@ -15,10 +15,11 @@ impl StateMachine for Nothing {
     }
 }
 
-fn passive(medium: MediumKind) -> Builder {
+fn passive(medium: StorageBackend) -> Builder {
     let members: Vec<String> = (1..=3).map(|port| format!("127.0.0.1:{port}")).collect();
-    let builder = Replica::builder(1).members(&members).medium(medium).listen("127.0.0.1:0");
-    builder.adjust(|options| options.passive = true)
+    let builder =
+        Replica::builder(1).members(&members).storage_backend(medium).listen("127.0.0.1:0");
+    builder.adjust(|options| options.unstable.passive = true)
 }
 
 fn start_error(builder: Builder) -> String {
@@ -28,13 +29,13 @@ fn start_error(builder: Builder) -> String {
 #[test]
 fn durable_media_and_transports_without_a_fence_are_rejected() {
     let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    for medium in [MediumKind::File, MediumKind::Emulated, MediumKind::Dax] {
+    for medium in [StorageBackend::File, StorageBackend::Emulated, StorageBackend::Dax] {
         let error = start_error(passive(medium).directory(home.path()).rdma());
         assert!(error.contains(&format!("`{medium}`")) && error.contains("memory"), "{error}");
     }
-    let error = start_error(passive(MediumKind::Memory));
+    let error = start_error(passive(StorageBackend::Memory));
     assert!(error.contains("require RDMA"), "{error}");
 
-    let error = Host::start(passive(MediumKind::Memory)).unwrap_err().to_string();
+    let error = Host::start(passive(StorageBackend::Memory)).unwrap_err().to_string();
     assert!(error.contains("share their connections"), "{error}");
 }

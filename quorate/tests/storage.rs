@@ -160,10 +160,10 @@ impl Site {
             .segment_bytes(64 << 10)
             .adjust(|options| {
                 options.command_bytes_max = 16 << 10;
-                options.batch_bytes_max = 16 << 10;
+                options.unstable.batch_bytes_max = 16 << 10;
                 options.checkpoint_log_bytes = 32 << 10;
-                options.log_tail_bytes = 0;
-                options.cache_bytes_max = 1;
+                options.unstable.log_tail_bytes = 0;
+                options.unstable.cache_bytes_max = 1;
             });
         match usize::from(node) > self.size {
             true => builder.member(node, &self.addresses[usize::from(node) - 1]),
@@ -309,8 +309,10 @@ fn storage_and_directory_must_belong_together() {
     assert!(matches!(error, StartError::Node(NodeError::ForeignState { .. })), "{error}");
 
     let volatile = Replica::builder(1).members(&site.addresses[..1]);
-    let error =
-        volatile.medium(quorate::options::MediumKind::Memory).start(site.machine(1)).unwrap_err();
+    let error = volatile
+        .storage_backend(quorate::options::StorageBackend::Memory)
+        .start(site.machine(1))
+        .unwrap_err();
     assert!(error.to_string().contains("survives a restart"), "{error}");
 }
 
@@ -657,7 +659,7 @@ fn a_former_leader_cannot_propose_under_its_epoch() {
     assert_eq!(runtime.block_on(handle.leadership()).unwrap().ballot(), first.ballot());
     until("a transfer", || handle.transfer(None).wait().is_ok());
     runtime.block_on(first.ended());
-    assert_eq!(first.propose(b"x").wait(), Err(Failure::Rejected(Reason::EpochEnded)));
+    assert_eq!(first.propose(b"x").wait(), Err(Failure::Rejected(Reason::LeadershipEnded)));
 
     let (index, second) = leadership(&replicas);
     assert!(second.ballot() > first.ballot());
@@ -716,8 +718,9 @@ const PAUSED_LEADER: &str = "QUORATE_PAUSED_LEADER";
 
 fn counter(node: u16, addresses: &[String], is_eligible: &Arc<AtomicBool>) -> Replica {
     let is_eligible = Arc::clone(is_eligible);
-    let builder =
-        Replica::builder(node).members(addresses).medium(quorate::options::MediumKind::Memory);
+    let builder = Replica::builder(node)
+        .members(addresses)
+        .storage_backend(quorate::options::StorageBackend::Memory);
     let builder = builder.leader_eligible(move || is_eligible.load(Ordering::Relaxed));
     builder.start(Counter::default()).inspect(crate::init).unwrap()
 }
@@ -767,6 +770,6 @@ fn a_paused_leader_cannot_commit_under_its_epoch() {
     let third = replicas[0].handle().propose(b"add").wait();
     drop(input);
     leader.wait().unwrap();
-    assert!(outcome.contains("EpochEnded"), "{outcome}");
+    assert!(outcome.contains("LeadershipEnded"), "{outcome}");
     assert_eq!((second.unwrap(), third.unwrap()), ("2".into(), "3".into()));
 }

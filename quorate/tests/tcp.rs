@@ -1,6 +1,6 @@
 //! Tests the public API with three replicas over TCP and file logs, and the errors at startup.
 
-use quorate::options::{Durability, MediumKind};
+use quorate::options::{Durability, StorageBackend};
 use quorate::status::RoleName;
 use quorate::{BytesMut, Consistency, Context, Replica, StartError, StateMachine};
 use quorate_rig::loopback_addresses;
@@ -86,7 +86,8 @@ fn cluster_of_one_replica_works() {
 
 #[test]
 fn medium_with_less_than_the_required_durability_is_rejected() {
-    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory);
     let error = builder.min_durability(Durability::ProcessCrash).start(Sum::default()).unwrap_err();
     assert!(matches!(error, StartError::Durability { .. }), "{error}");
     assert!(error.to_string().contains("is not durable enough"), "{error}");
@@ -96,11 +97,12 @@ fn medium_with_less_than_the_required_durability_is_rejected() {
 fn port_in_use_and_missing_member_are_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let builder = Replica::builder(1).members([&address]).medium(MediumKind::Memory);
+    let builder = Replica::builder(1).members([&address]).storage_backend(StorageBackend::Memory);
     let error = builder.start(Sum::default()).unwrap_err().to_string();
     assert!(error.contains(&address), "{error}");
 
-    let builder = Replica::builder(7).members(loopback_addresses(3)).medium(MediumKind::Memory);
+    let builder =
+        Replica::builder(7).members(loopback_addresses(3)).storage_backend(StorageBackend::Memory);
     let error = builder.start(Sum::default()).unwrap_err().to_string();
     assert!(error.contains("replica 7 is not in the member list"), "{error}");
 }

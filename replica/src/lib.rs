@@ -63,7 +63,8 @@ pub use offline::restore::{
 };
 pub use offline::skip::Skip;
 pub use options::{
-    COMMAND_BYTES_LIMIT, Internals, LeaderEligibility, NodeOptions, OptionError, REQUESTS_MAX, SPIN,
+    COMMAND_BYTES_LIMIT, Internals, LeaderEligibility, NodeOptions, OptionError, REQUESTS_MAX,
+    SPIN, UnstableOptions,
 };
 pub use random::random;
 pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};

@@ -12,9 +12,9 @@ use quorate_transport::ring::is_ring_length;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The default for [`NodeOptions::requests_max`].
+/// The default for [`UnstableOptions::requests_max`].
 pub const REQUESTS_MAX: usize = 65_536;
-/// The default for [`NodeOptions::spin`].
+/// The default for [`UnstableOptions::spin`].
 pub const SPIN: Duration = Duration::from_micros(100);
 
 /// Largest value of `clock_drift_ppm`.
@@ -38,16 +38,9 @@ pub struct NodeOptions {
     /// How often the leader sends heartbeats. The election timeout must be at least three times
     /// this. Default: 25 ms.
     pub heartbeat_interval: Duration,
-    /// How long the leader may wait before telling followers about a commit, when it has no further
-    /// record to send them. A follower that is waiting for the commit is told immediately. Default:
-    /// 1 ms.
-    pub commit_notice_delay: Duration,
-    /// The minimum election timeout. A leader also steps down after this long without contact with
-    /// a quorum. Default: 200 ms.
+    /// The minimum election timeout. Each timeout is chosen at random between this and twice this.
+    /// A leader also steps down after this long without contact with a quorum. Default: 200 ms.
     pub election_timeout_min: Duration,
-    /// The maximum election timeout. Each timeout is chosen at random between the minimum and the
-    /// maximum, which breaks split votes. Default: 400 ms.
-    pub election_timeout_max: Duration,
     /// The maximum random delay before a follower starts an election after its connection to the
     /// leader breaks. With zero, all followers campaign immediately and the highest ID tends to
     /// win. Set a delay if one process runs many state machines, so that their leaders spread out.
@@ -74,29 +67,9 @@ pub struct NodeOptions {
     /// The maximum drift of any replica's clock, in parts per million. Only leases depend on it.
     /// Default: 1,000.
     pub clock_drift_ppm: u32,
-    /// The number of idle heartbeats after which the leader and its followers quiesce, that is,
-    /// stop their heartbeats and election timers. 0 disables this, and a single replica with 0
-    /// keeps all of them awake. Default: 0.
-    ///
-    /// This is meant for processes that run many state machines. The drawback is that a quiescent
-    /// leader's crash is only noticed when its connection breaks or a request arrives.
-    pub quiesce_after_heartbeats: u32,
     /// The maximum number of slots in flight, that is, proposed but not yet known to be chosen.
     /// Default: 8,192.
     pub window_slots_max: u64,
-    /// The maximum number of payload bytes in flight. Default: 64 MiB.
-    pub window_bytes_max: usize,
-    /// How many payload bytes of applied entries to keep in memory for lagging followers. Default:
-    /// 64 MiB.
-    pub cache_bytes_max: usize,
-    /// The maximum number of payload bytes per catch-up request. Requests are smaller on a slow
-    /// link. Default: 4 MiB.
-    pub catch_up_bytes: u32,
-    /// Makes this replica a passive follower (decision 23). If the transport supports it, the
-    /// completion of the leader's write into this replica's ring counts as its vote. When this
-    /// replica is the leader, it also counts such votes from others. Requires an in-memory log.
-    /// Default: false.
-    pub passive: bool,
     /// Whether a voter that has lost its log automatically asks to vote again, as if you had called
     /// [`crate::Handle::replace_member`] with equal IDs. This needs a quorum of the other voters.
     ///
@@ -117,12 +90,6 @@ pub struct NodeOptions {
     /// leader's value applies to all replicas, and you can change it later with
     /// [`crate::Handle::set_command_bytes_max`]. Default: 8.25 MiB.
     pub command_bytes_max: usize,
-    /// The maximum number of queued requests. Further requests fail with [`crate::Reason::Busy`].
-    /// Default: 65,536.
-    pub requests_max: usize,
-    /// The size at which a batch is considered full, at most 16 MiB. A larger submission gets a
-    /// batch of its own. Default: 128 KiB.
-    pub batch_bytes_max: usize,
     /// The size of the receive ring for each peer. Must be a multiple of 64. A value that is larger
     /// than the ring is sent in fragments, and replicas may use different sizes. Default: 16 MiB.
     pub ring_bytes: usize,
@@ -131,13 +98,8 @@ pub struct NodeOptions {
     /// Default: 256 MiB.
     ///
     /// An in-memory log is trimmed without checkpoints. It holds at most this size times
-    /// `checkpoints_kept`, plus `log_tail_bytes`.
+    /// `checkpoints_kept`, plus [`UnstableOptions::log_tail_bytes`].
     pub checkpoint_log_bytes: u64,
-    /// Take a checkpoint after this many applied slots; 0 disables this trigger. Default: 0.
-    pub checkpoint_slots: u64,
-    /// Take a checkpoint after this much time, if any entries were applied; zero disables this
-    /// trigger. Default: one hour.
-    pub checkpoint_interval: Duration,
     /// Limits how long a restart spends replaying the log. The replica takes a checkpoint once the
     /// entries since the last one took about this long to apply, plus one second per 10 MB of the
     /// last checkpoint. Zero disables this trigger. It has no effect with a durable state machine
@@ -146,9 +108,6 @@ pub struct NodeOptions {
     /// How many checkpoints to keep, at least 1. The log is kept back to the oldest checkpoint, so
     /// the replica can fall back to it if a newer one is corrupt. Default: 2.
     pub checkpoints_kept: usize,
-    /// How many bytes of log to keep for lagging replicas, in addition to what the checkpoints
-    /// need. Default: 64 MiB.
-    pub log_tail_bytes: u64,
     /// How far back in time an offline replay should be able to go. The replica keeps an older
     /// checkpoint and the log after it for this long, as far as `history_bytes` and the free disk
     /// space allow. Has no effect with a durable state machine or an in-memory log. Default: zero.
@@ -162,14 +121,75 @@ pub struct NodeOptions {
     /// How large the log may grow because the application retains it. Beyond this size, the oldest
     /// entries are trimmed anyway. Default: 4 GiB.
     pub retained_log_bytes_max: u64,
+    /// The bandwidth limit for checkpoints in bytes per second, for reads and writes combined; 0
+    /// means no limit. Default: 64 MiB.
+    pub checkpoint_bytes_per_second: u64,
+    /// A CPU reserved for the replica's thread, numbered as in `taskset`. The thread is pinned to
+    /// it and polls without ever yielding or blocking, so [`UnstableOptions::spin`] has no effect.
+    /// This gives the lowest latency, but keeps the CPU busy even when the replica is idle.
+    /// Default: none.
+    ///
+    /// Quorate's workers run on other cores, but any thread that your state machine or front end
+    /// spawns inherits this one. To avoid page faults, a memory-mapped log occupies two segments
+    /// from the start.
+    pub dedicated_core: Option<usize>,
+    /// Expert settings, which any release may change or remove.
+    pub unstable: UnstableOptions,
+}
+
+/// Tuning knobs and experimental features. The defaults suit almost every application.
+///
+/// These settings expose how the replica works internally, so they are exempt from semantic
+/// versioning: any release may change or remove them.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct UnstableOptions {
+    /// How long the leader may wait before telling followers about a commit, when it has no further
+    /// record to send them. A follower that is waiting for the commit is told immediately. Default:
+    /// 1 ms.
+    pub commit_notice_delay: Duration,
+    /// The maximum election timeout. Each timeout is chosen at random between the minimum and the
+    /// maximum, which breaks split votes. Default: twice the minimum.
+    pub election_timeout_max: Option<Duration>,
+    /// The number of idle heartbeats after which the leader and its followers quiesce, that is,
+    /// stop their heartbeats and election timers. 0 disables this, and a single replica with 0
+    /// keeps all of them awake. Default: 0.
+    ///
+    /// This is meant for processes that run many state machines. The drawback is that a quiescent
+    /// leader's crash is only noticed when its connection breaks or a request arrives.
+    pub quiesce_after_heartbeats: u32,
+    /// The maximum number of payload bytes in flight. Default: 64 MiB.
+    pub window_bytes_max: usize,
+    /// How many payload bytes of applied entries to keep in memory for lagging followers. Default:
+    /// 64 MiB.
+    pub cache_bytes_max: usize,
+    /// The maximum number of payload bytes per catch-up request. Requests are smaller on a slow
+    /// link. Default: 4 MiB.
+    pub catch_up_bytes: u32,
+    /// Makes this replica a passive follower (decision 23). If the transport supports it, the
+    /// completion of the leader's write into this replica's ring counts as its vote. When this
+    /// replica is the leader, it also counts such votes from others. Requires an in-memory log.
+    /// Default: false.
+    pub passive: bool,
+    /// The maximum number of queued requests. Further requests fail with [`crate::Reason::Busy`].
+    /// Default: 65,536.
+    pub requests_max: usize,
+    /// The size at which a batch is considered full, at most 16 MiB. A larger submission gets a
+    /// batch of its own. Default: 128 KiB.
+    pub batch_bytes_max: usize,
+    /// Take a checkpoint after this many applied slots; 0 disables this trigger. Default: 0.
+    pub checkpoint_slots: u64,
+    /// Take a checkpoint after this much time, if any entries were applied; zero disables this
+    /// trigger. Default: one hour.
+    pub checkpoint_interval: Duration,
+    /// How many bytes of log to keep for lagging replicas, in addition to what the checkpoints
+    /// need. Default: 64 MiB.
+    pub log_tail_bytes: u64,
     /// Whether the leader throttles writes while a replica catches up. After a grace period of 2 s,
     /// writes are limited to about half the rate at which that replica reads the log. Without
     /// throttling, a replica that is slower than the incoming writes never catches up. Default:
     /// true.
     pub slow_writes_for_catch_up: bool,
-    /// The bandwidth limit for checkpoints in bytes per second, for reads and writes combined; 0
-    /// means no limit. Default: 64 MiB.
-    pub checkpoint_bytes_per_second: u64,
     /// The minimum pause before each pass of the scrub, which verifies the log and the checkpoints
     /// in the background. Zero disables the scrub. The pause is also at least ten times as long as
     /// the last pass took. Default: 30 s.
@@ -178,14 +198,6 @@ pub struct NodeOptions {
     /// thread yields its core while it polls, and skips polling if most recent waits were longer
     /// than this. Default: 100 µs.
     pub spin: Duration,
-    /// A CPU reserved for the replica's thread, numbered as in `taskset`. The thread is pinned to
-    /// it and polls without ever yielding or blocking, so `spin` has no effect. This gives the
-    /// lowest latency, but keeps the CPU busy even when the replica is idle. Default: none.
-    ///
-    /// Quorate's workers run on other cores, but any thread that your state machine or front end
-    /// spawns inherits this one. To avoid page faults, a memory-mapped log occupies two segments
-    /// from the start.
-    pub dedicated_core: Option<usize>,
 }
 
 /// Options that applications should not set.
@@ -324,42 +336,51 @@ impl Default for NodeOptions {
         Self {
             internal: Internals::default(),
             heartbeat_interval: Duration::from_nanos(core.heartbeat_interval.0),
-            commit_notice_delay: Duration::from_nanos(core.commit_notice_delay.0),
             election_timeout_min: Duration::from_nanos(core.election_timeout_min.0),
-            election_timeout_max: Duration::from_nanos(core.election_timeout_max.0),
             campaign_delay_max: Duration::from_nanos(core.campaign_delay_max.0),
             priority: core.priority,
             protocol: PROTOCOL_NEWEST,
             lease: Duration::from_nanos(core.lease.0),
             clock_drift_ppm: core.clock_drift_ppm,
-            quiesce_after_heartbeats: core.quiesce_after_heartbeats,
             window_slots_max: core.window_slots_max,
-            window_bytes_max: core.window_bytes_max,
-            cache_bytes_max: core.cache_bytes_max,
-            catch_up_bytes: core.catch_up_bytes,
-            passive: false,
             readmit: None,
             request_timeout: Duration::from_secs(5),
             execution_grace: Duration::ZERO,
             command_bytes_max: COMMAND_BYTES_MAX,
-            requests_max: REQUESTS_MAX,
-            batch_bytes_max: 128 << 10,
             ring_bytes: 16 << 20,
             checkpoint_log_bytes: 256 << 20,
-            checkpoint_slots: 0,
-            checkpoint_interval: Duration::from_secs(3600),
             checkpoint_replay_time: Duration::from_secs(5),
             checkpoints_kept: 2,
-            log_tail_bytes: 64 << 20,
             history: Duration::ZERO,
             history_bytes: 4 << 30,
             retain_log_from: None,
             retained_log_bytes_max: 4 << 30,
-            slow_writes_for_catch_up: true,
             checkpoint_bytes_per_second: 64 << 20,
+            dedicated_core: None,
+            unstable: UnstableOptions::default(),
+        }
+    }
+}
+
+impl Default for UnstableOptions {
+    fn default() -> Self {
+        let core = Settings::new(NodeId(0), Incarnation(0));
+        Self {
+            commit_notice_delay: Duration::from_nanos(core.commit_notice_delay.0),
+            election_timeout_max: None,
+            quiesce_after_heartbeats: core.quiesce_after_heartbeats,
+            window_bytes_max: core.window_bytes_max,
+            cache_bytes_max: core.cache_bytes_max,
+            catch_up_bytes: core.catch_up_bytes,
+            passive: false,
+            requests_max: REQUESTS_MAX,
+            batch_bytes_max: 128 << 10,
+            checkpoint_slots: 0,
+            checkpoint_interval: Duration::from_secs(3600),
+            log_tail_bytes: 64 << 20,
+            slow_writes_for_catch_up: true,
             scrub_interval: Duration::from_secs(30),
             spin: SPIN,
-            dedicated_core: None,
         }
     }
 }
@@ -374,6 +395,13 @@ impl NodeOptions {
         Self { internal, readmit: Some(false), protocol: PROTOCOL_FIRST, ..Self::default() }
     }
 
+    /// The upper bound of the randomized election timeout.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn election_timeout_max(&self) -> Duration {
+        self.unstable.election_timeout_max.unwrap_or(self.election_timeout_min.saturating_mul(2))
+    }
+
     /// Returns the consensus core's settings for the log with this incarnation.
     pub(crate) fn settings(&self, incarnation: Incarnation) -> Settings {
         let Internals { node, contacts, seed, buggify, trace, .. } = self.internal.clone();
@@ -384,19 +412,19 @@ impl NodeOptions {
         settings.trace = trace;
 
         settings.heartbeat_interval = nanos(self.heartbeat_interval);
-        settings.commit_notice_delay = nanos(self.commit_notice_delay);
+        settings.commit_notice_delay = nanos(self.unstable.commit_notice_delay);
         settings.election_timeout_min = nanos(self.election_timeout_min);
-        settings.election_timeout_max = nanos(self.election_timeout_max);
+        settings.election_timeout_max = nanos(self.election_timeout_max());
         settings.campaign_delay_max = nanos(self.campaign_delay_max);
         settings.priority = self.priority;
         settings.protocol = self.protocol;
         settings.lease = nanos(self.lease);
         settings.clock_drift_ppm = self.clock_drift_ppm;
-        settings.quiesce_after_heartbeats = self.quiesce_after_heartbeats;
+        settings.quiesce_after_heartbeats = self.unstable.quiesce_after_heartbeats;
         settings.window_slots_max = self.window_slots_max;
-        settings.window_bytes_max = self.window_bytes_max;
-        settings.cache_bytes_max = self.cache_bytes_max;
-        settings.catch_up_bytes = self.catch_up_bytes;
+        settings.window_bytes_max = self.unstable.window_bytes_max;
+        settings.cache_bytes_max = self.unstable.cache_bytes_max;
+        settings.catch_up_bytes = self.unstable.catch_up_bytes;
         settings
     }
 
@@ -410,7 +438,7 @@ impl NodeOptions {
 
         for (name, bytes, limit) in [
             ("command_bytes_max", self.command_bytes_max, COMMAND_BYTES_LIMIT),
-            ("batch_bytes_max", self.batch_bytes_max, BATCH_BYTES_LIMIT),
+            ("batch_bytes_max", self.unstable.batch_bytes_max, BATCH_BYTES_LIMIT),
         ] {
             if bytes > limit {
                 let message = format!(
@@ -429,9 +457,9 @@ impl NodeOptions {
             return Err(OptionError::new("ring_bytes", message));
         }
         for (name, is_zero) in [
-            ("batch_bytes_max", self.batch_bytes_max == 0),
+            ("batch_bytes_max", self.unstable.batch_bytes_max == 0),
             ("window_slots_max", self.window_slots_max == 0),
-            ("window_bytes_max", self.window_bytes_max == 0),
+            ("window_bytes_max", self.unstable.window_bytes_max == 0),
             ("request_timeout", self.request_timeout.is_zero()),
             ("checkpoints_kept", self.checkpoints_kept == 0),
         ] {
@@ -458,7 +486,7 @@ impl NodeOptions {
     }
 
     fn check_timers(&self) -> Result<(), OptionError> {
-        let Self { election_timeout_min, election_timeout_max, lease, .. } = *self;
+        let Self { election_timeout_min, lease, .. } = *self;
         let three_heartbeats = self.heartbeat_interval.saturating_mul(3);
 
         if three_heartbeats.is_zero() || election_timeout_min < three_heartbeats {
@@ -466,7 +494,7 @@ impl NodeOptions {
                            must be at least three heartbeat intervals";
             return Err(OptionError::new("heartbeat_interval", message));
         }
-        if election_timeout_max <= election_timeout_min {
+        if self.election_timeout_max() <= election_timeout_min {
             let message = "election_timeout_max must be greater than election_timeout_min";
             return Err(OptionError::new("election_timeout_max", message));
         }
@@ -485,7 +513,7 @@ impl NodeOptions {
     /// Checks that the options are compatible with the replica's log.
     pub(crate) fn check_log(&self, durability: Durability) -> Result<(), OptionError> {
         // Rule B6.
-        if self.passive && durability != Durability::Volatile {
+        if self.unstable.passive && durability != Durability::Volatile {
             let message = format!(
                 "passive followers require an in-memory log, but this log is configured to \
                  survive a {durability}; keep the log in memory, or turn off `passive`"
@@ -498,11 +526,11 @@ impl NodeOptions {
     pub(crate) fn checkpoint_policy(&self, durability: Durability) -> CheckpointPolicy {
         let policy = CheckpointPolicy {
             log_bytes: self.checkpoint_log_bytes,
-            slots: self.checkpoint_slots,
-            interval: nanos(self.checkpoint_interval),
+            slots: self.unstable.checkpoint_slots,
+            interval: nanos(self.unstable.checkpoint_interval),
             replay_time: nanos(self.checkpoint_replay_time),
             kept: self.checkpoints_kept,
-            log_tail_bytes: self.log_tail_bytes,
+            log_tail_bytes: self.unstable.log_tail_bytes,
             history: if durability == Durability::Volatile {
                 Nanos(0)
             } else {

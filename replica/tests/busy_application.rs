@@ -3,7 +3,7 @@
 
 use crate::threads::Cluster;
 use bytes::BytesMut;
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use quorate_replica::Problem;
 use quorate_replica::{
     Consistency, Context, Failure, Handle, NodeOptions, Reason, Runner, StateMachine, Status,
@@ -79,7 +79,7 @@ impl Running {
     }
 
     fn with(adjust: fn(&mut NodeOptions)) -> Self {
-        let cluster = Cluster { medium: MediumKind::Memory, ..Cluster::new(3, adjust) };
+        let cluster = Cluster { medium: StorageBackend::Memory, ..Cluster::new(3, adjust) };
         let gate = Arc::new(Gate::default());
         let start = |node| {
             let own = Arc::new(OnceLock::new());
@@ -122,7 +122,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 fn patient(options: &mut NodeOptions) {
     options.election_timeout_min = ELECTION_TIMEOUT;
-    options.election_timeout_max = ELECTION_TIMEOUT * 5 / 4;
+    options.unstable.election_timeout_max = Some(ELECTION_TIMEOUT * 5 / 4);
     options.request_timeout = TIMEOUT;
 }
 

@@ -4,7 +4,7 @@
 use crate::threads::Cluster;
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, RoleName, Slot};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use quorate_replica::{
     CheckpointView, Consistency, Context, Failure, Handle, NodeOptions, Notification, Reason,
     Runner, StateMachine,
@@ -161,7 +161,7 @@ fn short_commands_that_take_long_make_a_checkpoint_due() {
 
 /// A checkpoint every 100 slots, so that the logs are trimmed soon.
 fn often(options: &mut NodeOptions) {
-    options.checkpoint_slots = 100;
+    options.unstable.checkpoint_slots = 100;
 }
 
 fn trimmed_beyond(replica: &Runner, slot: u64) -> bool {
@@ -319,7 +319,7 @@ fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() 
 // Rule K8.
 #[test]
 fn a_volatile_log_is_trimmed_without_checkpoints_until_a_peer_needs_one() {
-    let cluster = Cluster { medium: MediumKind::Memory, ..Cluster::new(9, small_log) };
+    let cluster = Cluster { medium: StorageBackend::Memory, ..Cluster::new(9, small_log) };
     let mut replicas: Vec<_> =
         (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let first = replicas[0].handle();
@@ -466,7 +466,7 @@ fn a_command_covered_by_a_fetched_checkpoint_gets_its_reply() {
 // Rule K5.
 #[test]
 fn the_backup_after_one_that_found_corruption_succeeds_without_a_write_between_them() {
-    let cluster = Cluster::new(11, |options| options.scrub_interval = Duration::ZERO);
+    let cluster = Cluster::new(11, |options| options.unstable.scrub_interval = Duration::ZERO);
     let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let handle = replicas[0].handle();
     write(&handle, 0, 10);
@@ -494,7 +494,7 @@ fn the_backup_after_one_that_found_corruption_succeeds_without_a_write_between_t
 // Rule K5.
 #[test]
 fn a_corrupt_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_serves() {
-    let cluster = Cluster::new(12, |options| options.scrub_interval = Duration::ZERO);
+    let cluster = Cluster::new(12, |options| options.unstable.scrub_interval = Duration::ZERO);
     let mut replicas: Vec<_> =
         (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let handles = [0, 1].map(|index| replicas[index].handle());

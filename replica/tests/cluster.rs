@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, RoleName, Slot};
-use quorate_pmem_log::{Boot, MappedMedium, Medium, MediumKind, open_medium};
+use quorate_pmem_log::{Boot, MappedMedium, Medium, StorageBackend, open_medium};
 use quorate_replica::Problem;
 use quorate_replica::{
     Consistency, Context, Failure, Handle, LeaderEligibility, NodeOptions, Notification, Reason,
@@ -36,12 +36,12 @@ impl StateMachine for Appender {
     }
 }
 
-fn start(network: &MemoryNetwork, node: u16, medium: MediumKind, directory: &Path) -> Runner {
+fn start(network: &MemoryNetwork, node: u16, medium: StorageBackend, directory: &Path) -> Runner {
     start_on(network, node, open_medium(medium, &directory.join(node.to_string())).unwrap())
 }
 
 fn memory(directory: &Path, node: u16) -> Arc<dyn Medium> {
-    open_medium(MediumKind::Memory, &directory.join(node.to_string())).unwrap()
+    open_medium(StorageBackend::Memory, &directory.join(node.to_string())).unwrap()
 }
 
 fn start_on(network: &MemoryNetwork, node: u16, medium: Arc<dyn Medium>) -> Runner {
@@ -74,8 +74,9 @@ fn read(handle: &Handle) -> String {
 fn commands_from_every_replica_are_applied_everywhere_in_one_order() {
     let network = MemoryNetwork::new(1);
     let directory = tempfile::tempdir().unwrap();
-    let replicas: Vec<_> =
-        (1..=3).map(|node| start(&network, node, MediumKind::Memory, directory.path())).collect();
+    let replicas: Vec<_> = (1..=3)
+        .map(|node| start(&network, node, StorageBackend::Memory, directory.path()))
+        .collect();
     for (index, replica) in replicas.iter().cycle().take(30).enumerate() {
         replica.handle().propose(format!("c{index}").as_bytes()).wait().unwrap();
     }
@@ -260,8 +261,9 @@ fn replicas_without_a_link_to_the_leader_serve_clients() {
 fn failover_after_the_leader_stops() {
     let network = MemoryNetwork::new(2);
     let directory = tempfile::tempdir().unwrap();
-    let mut replicas: Vec<_> =
-        (1..=3).map(|node| start(&network, node, MediumKind::Memory, directory.path())).collect();
+    let mut replicas: Vec<_> = (1..=3)
+        .map(|node| start(&network, node, StorageBackend::Memory, directory.path()))
+        .collect();
     replicas[0].handle().propose(b"before").wait().unwrap();
     until("a leader", || leader(&replicas).is_some());
 
@@ -274,7 +276,7 @@ fn failover_after_the_leader_stops() {
 #[test]
 fn acknowledged_writes_survive_a_restart_of_all_replicas() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    for medium in [MediumKind::Emulated, MediumKind::File] {
+    for medium in [StorageBackend::Emulated, StorageBackend::File] {
         let directory = directory.path().join(medium.to_string());
         for round in 0..3 {
             let network = MemoryNetwork::new(3 + round);
@@ -295,14 +297,15 @@ fn acknowledged_writes_survive_a_restart_of_all_replicas() {
 fn a_replica_that_lost_its_log_follows_and_does_not_vote() {
     let network = MemoryNetwork::new(9);
     let directory = tempfile::tempdir().unwrap();
-    let mut replicas: Vec<_> =
-        (1..=3).map(|node| start(&network, node, MediumKind::Memory, directory.path())).collect();
+    let mut replicas: Vec<_> = (1..=3)
+        .map(|node| start(&network, node, StorageBackend::Memory, directory.path()))
+        .collect();
     replicas[0].handle().propose(b"before").wait().unwrap();
     until("a leader", || leader(&replicas).is_some());
     let follower = (leader(&replicas).unwrap() + 1) % 3;
     let node = replicas[follower].handle().status().node;
     replicas[follower].stop();
-    replicas[follower] = start(&network, node.0, MediumKind::Memory, directory.path());
+    replicas[follower] = start(&network, node.0, StorageBackend::Memory, directory.path());
     let handle = replicas[follower].handle();
     assert_eq!(read(&handle), "before ");
     until("the status is current", || handle.status().role == RoleName::Learner);
@@ -348,7 +351,7 @@ fn a_replica_whose_machine_was_rebooted_follows_and_does_not_vote() {
     let directory = tempfile::tempdir().unwrap();
     let home = directory.path();
     let mut replicas: Vec<_> =
-        (1..=3).map(|node| start(&network, node, MediumKind::Emulated, home)).collect();
+        (1..=3).map(|node| start(&network, node, StorageBackend::Emulated, home)).collect();
     replicas[0].handle().propose(b"before").wait().unwrap();
     until("a leader", || leader(&replicas).is_some());
     let follower = (leader(&replicas).unwrap() + 1) % 3;
@@ -356,7 +359,7 @@ fn a_replica_whose_machine_was_rebooted_follows_and_does_not_vote() {
 
     // A restart of the process alone keeps the vote.
     replicas[follower].stop();
-    replicas[follower] = start(&network, node.0, MediumKind::Emulated, home);
+    replicas[follower] = start(&network, node.0, StorageBackend::Emulated, home);
     let handle = replicas[follower].handle();
     assert_eq!(read(&handle), "before ");
     until("it votes", || handle.status().votes && handle.status().problem.is_none());
@@ -387,7 +390,7 @@ fn a_replica_of_another_cluster_is_ignored() {
     for (seed, home) in [(20, &ours), (21, &theirs)] {
         let network = MemoryNetwork::new(seed);
         let replicas: Vec<_> =
-            (1..=3).map(|node| start(&network, node, MediumKind::Emulated, home)).collect();
+            (1..=3).map(|node| start(&network, node, StorageBackend::Emulated, home)).collect();
         for _ in 0..=seed {
             replicas[0].handle().propose(seed.to_string().as_bytes()).wait().unwrap();
         }
@@ -402,9 +405,9 @@ fn a_replica_of_another_cluster_is_ignored() {
     // may accept entries of the other.
     let network = MemoryNetwork::new(22);
     let replicas = [
-        start(&network, 1, MediumKind::Emulated, &ours),
-        start(&network, 2, MediumKind::Emulated, &ours),
-        start(&network, 3, MediumKind::Emulated, &theirs),
+        start(&network, 1, StorageBackend::Emulated, &ours),
+        start(&network, 2, StorageBackend::Emulated, &ours),
+        start(&network, 3, StorageBackend::Emulated, &theirs),
     ];
     replicas[0].handle().propose(b"again").wait().unwrap();
     let expected = format!("{}again ", "20 ".repeat(21));

@@ -75,7 +75,7 @@ fn leader_serves_while_its_fsync_hangs() {
         // An overloaded host must not cause an election, because the leader could not persist a
         // promise.
         start.options.election_timeout_min = Duration::from_millis(1_000);
-        start.options.election_timeout_max = Duration::from_millis(1_100);
+        start.options.unstable.election_timeout_max = Some(Duration::from_millis(1_100));
         Runner::start(start.node_in(&network, Counter::default()), Duration::ZERO).unwrap()
     };
     let replicas: Vec<Runner> = members().into_iter().map(start).collect();
@@ -111,7 +111,7 @@ fn the_scrub_reports_corruption_while_the_replica_runs() {
     let medium = Disk::new(GROUPED);
     let mut start = Start { medium: medium.clone(), ..Start::of(NodeId(1)) };
     start.options = NodeOptions::new(NodeId(1), vec![NodeId(1)], 1);
-    start.options.scrub_interval = Duration::from_millis(10);
+    start.options.unstable.scrub_interval = Duration::from_millis(10);
     let mut cluster =
         Driven::new([start.node_in(&network, Counter::default())], Nanos::MILLISECOND);
     let worker = cluster.node(0).checkpoint_steps();

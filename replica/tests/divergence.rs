@@ -56,7 +56,7 @@ fn is_diverged(runner: &Runner) -> bool {
 #[test]
 fn a_silent_difference_is_found_at_a_regular_checkpoint() {
     for odd in 0..3 {
-        let cluster = Cluster::new(1, |options| options.checkpoint_slots = 10);
+        let cluster = Cluster::new(1, |options| options.unstable.checkpoint_slots = 10);
         let replicas = [1, 2, 3].map(|node| start(&cluster, node));
         replicas.iter().for_each(|(runner, _)| write(runner));
         replicas[odd].1.0.store(1, Ordering::Relaxed);
@@ -72,7 +72,7 @@ fn a_silent_difference_is_found_at_a_regular_checkpoint() {
 // Rules D2 to D4.
 #[test]
 fn a_difference_in_a_requested_checkpoint_outlasts_a_restart_until_a_rebuild() {
-    let cluster = Cluster::new(1, |options| options.checkpoint_slots = 0);
+    let cluster = Cluster::new(1, |options| options.unstable.checkpoint_slots = 0);
     let [(first, _), (second, _), (third, byte)] = [1, 2, 3].map(|node| start(&cluster, node));
     write(&third);
     byte.0.store(1, Ordering::Relaxed);
@@ -100,7 +100,7 @@ fn a_difference_in_a_requested_checkpoint_outlasts_a_restart_until_a_rebuild() {
 // Rules D2, D4.
 #[test]
 fn a_restart_that_ends_the_difference_brings_the_replica_back() {
-    let cluster = Cluster::new(1, |options| options.checkpoint_slots = 0);
+    let cluster = Cluster::new(1, |options| options.unstable.checkpoint_slots = 0);
     let [(first, _), _second, (third, byte)] = [1, 2, 3].map(|node| start(&cluster, node));
     write(&third);
     write(&first);

@@ -42,7 +42,7 @@ fn cluster(machines: &[SharingMachine; 3]) -> (Driven, usize) {
     let network = MemoryNetwork::new(1);
     let nodes = members().into_iter().zip(machines).map(|(node, machine)| {
         let mut start = Start::of(node);
-        start.options.cache_bytes_max = 0;
+        start.options.unstable.cache_bytes_max = 0;
         start.options.command_bytes_max = 3 * LARGE_BYTES;
         start.node_in(&network, machine.clone())
     });

@@ -2,7 +2,7 @@
 //! writes complete before they become visible.
 
 use quorate_consensus::{Incarnation, Nanos, NodeId, Slot};
-use quorate_pmem_log::{MediumKind, open_medium};
+use quorate_pmem_log::{StorageBackend, open_medium};
 use quorate_replica::NodeError;
 use quorate_rig::machines::CommandLog;
 use quorate_rig::{Driven, Start, Turns, peers_of};
@@ -26,7 +26,7 @@ fn id(at: usize) -> NodeId {
 
 fn passive(at: usize) -> Start {
     let mut start = Start::of(id(at));
-    start.options.passive = true;
+    start.options.unstable.passive = true;
     start
 }
 
@@ -124,7 +124,7 @@ fn an_unseen_acknowledged_write_survives_a_lost_connection() {
 #[test]
 fn a_passive_follower_needs_a_log_in_memory() {
     let directory = tempfile::tempdir().unwrap();
-    for medium in [MediumKind::File, MediumKind::Emulated] {
+    for medium in [StorageBackend::File, StorageBackend::Emulated] {
         let network = MemoryNetwork::new(1);
         let path = directory.path().join(format!("{medium:?}"));
         std::fs::create_dir(&path).unwrap();

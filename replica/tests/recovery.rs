@@ -6,7 +6,7 @@ use quorate_consensus::{
     Value, ValueKind,
 };
 use quorate_pmem_log::{
-    CheckpointId, CheckpointStore, Log, LogOptions, LogReader, MediumKind, Record, open_medium,
+    CheckpointId, CheckpointStore, Log, LogOptions, LogReader, Record, StorageBackend, open_medium,
 };
 use quorate_replica::{RecoverError, Recovery};
 use quorate_support::disk::{Disk, Image, PAGED};
@@ -46,7 +46,7 @@ fn write(
 fn write_entries(home: &Path, node: u16, count: u16, commit: u64, entries: &[Entry]) -> PathBuf {
     let options = LogOptions {
         directory: home.join(node.to_string()),
-        medium: MediumKind::File,
+        medium: StorageBackend::File,
         node: NodeId(node),
         segment_bytes: 64 << 10,
     };
@@ -179,7 +179,7 @@ fn a_survivor_with_a_gap_does_not_decide_who_is_a_member() {
 fn a_log_that_a_lost_snapshot_has_replaced_is_not_recovered() {
     let home = tempfile::tempdir().unwrap();
     let directory = write(home.path(), 1, 3, 0, &[(1, ballot(1, 1), "a")]);
-    let medium = open_medium(MediumKind::File, &directory).unwrap();
+    let medium = open_medium(StorageBackend::File, &directory).unwrap();
     let mut store = CheckpointStore::open(medium, 2).unwrap();
     let id = CheckpointId { slot: Slot(9), digest: 1, cluster: LOST };
     let mut writer = store.create(id).unwrap();
@@ -264,7 +264,7 @@ fn an_interrupted_recovery_is_repeated_with_the_same_survivors() {
     // The first step of a recovery, and no other.
     let options = LogOptions {
         directory: one.clone(),
-        medium: MediumKind::File,
+        medium: StorageBackend::File,
         node: NodeId(1),
         segment_bytes: 64 << 10,
     };

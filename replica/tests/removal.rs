@@ -12,7 +12,7 @@ fn commands_from_before_a_removal_get_their_replies() {
         let network = MemoryNetwork::new(1);
         let nodes = members().into_iter().map(|node| {
             let mut start = Start::of(node);
-            start.options.quiesce_after_heartbeats = 2;
+            start.options.unstable.quiesce_after_heartbeats = 2;
             start.node_in(&network, Nothing)
         });
         let mut cluster = Driven::new(nodes, Nanos::MILLISECOND);

@@ -2,7 +2,7 @@
 //! their size never triggers a checkpoint.
 
 use quorate_consensus::NodeId;
-use quorate_pmem_log::{MediumKind, open_medium};
+use quorate_pmem_log::{StorageBackend, open_medium};
 use quorate_replica::{Node, NodeOptions, Runner, StateMachine};
 use quorate_rig::Start;
 use quorate_support::network::MemoryNetwork;
@@ -13,13 +13,13 @@ pub(crate) struct Cluster {
     pub(crate) network: MemoryNetwork,
     pub(crate) home: tempfile::TempDir,
     pub(crate) adjust: fn(&mut NodeOptions),
-    pub(crate) medium: MediumKind,
+    pub(crate) medium: StorageBackend,
 }
 
 impl Cluster {
     pub(crate) fn new(seed: u64, adjust: fn(&mut NodeOptions)) -> Self {
         let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        Self { network: MemoryNetwork::new(seed), home, adjust, medium: MediumKind::Emulated }
+        Self { network: MemoryNetwork::new(seed), home, adjust, medium: StorageBackend::Emulated }
     }
 
     pub(crate) fn directory(&self, node: u16) -> PathBuf {
@@ -36,10 +36,10 @@ impl Cluster {
         start.segment_bytes = 64 << 10;
         let options = &mut start.options;
         options.command_bytes_max = 8 << 10;
-        options.batch_bytes_max = 8 << 10;
-        options.cache_bytes_max = 16 << 10;
+        options.unstable.batch_bytes_max = 8 << 10;
+        options.unstable.cache_bytes_max = 16 << 10;
         options.checkpoint_log_bytes = 0;
-        options.log_tail_bytes = 0;
+        options.unstable.log_tail_bytes = 0;
         options.checkpoint_bytes_per_second = 0;
         (self.adjust)(options);
         start.node_in(&self.network, machine)

@@ -254,7 +254,7 @@ fn nodes_that_quiesce() -> Vec<Node> {
     let network = MemoryNetwork::new(1);
     let start = |node| {
         let mut start = Start::of(node);
-        start.options.quiesce_after_heartbeats = 2;
+        start.options.unstable.quiesce_after_heartbeats = 2;
         start.node_in(&network, Stamps::default())
     };
     members().into_iter().map(start).collect()

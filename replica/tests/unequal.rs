@@ -89,7 +89,7 @@ fn one_limit_holds_at_all_replicas_whatever_their_rings_and_segments() {
 #[test]
 fn a_batch_that_no_message_could_carry_is_an_error_in_the_options() {
     let mut options = Start::of(members()[0]).options;
-    options.batch_bytes_max = COMMAND_BYTES_LIMIT;
+    options.unstable.batch_bytes_max = COMMAND_BYTES_LIMIT;
     assert!(options.check().unwrap_err().message.starts_with("batch_bytes_max is"));
 }
 
@@ -102,7 +102,7 @@ fn a_leader_stays_although_the_heartbeats_of_others_are_slower_than_its_timeout(
                 let settings = &mut start.options;
                 settings.heartbeat_interval = Duration::from_millis(1_000);
                 settings.election_timeout_min = Duration::from_millis(5_000);
-                settings.election_timeout_max = Duration::from_millis(10_000);
+                settings.unstable.election_timeout_max = Some(Duration::from_millis(10_000));
             }
         });
         // First a fast replica leads, then a slow one.

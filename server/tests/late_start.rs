@@ -1,7 +1,7 @@
 //! Tests a replica that has to replay a long log after a restart.
 
 use crate::process::Ports;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{BytesMut, Context, Replica, StateMachine};
 use quorate_cli::config::OnFollower;
 use quorate_resp::{Backend, Freshness, SubmitError};
@@ -30,7 +30,8 @@ impl StateMachine for Slow {
 
 fn start(node: u16, ports: &Ports, root: &Path, machine: Slow) -> Replica {
     let builder = Replica::builder(node).members((1..=3).map(|node| ports.peer(node)));
-    let builder = builder.directory(root.join(node.to_string())).medium(MediumKind::Emulated);
+    let builder =
+        builder.directory(root.join(node.to_string())).storage_backend(StorageBackend::Emulated);
     builder
         .segment_bytes(16 << 20)
         .start(machine)

@@ -60,9 +60,10 @@ fn invalid_flags_are_reported_with_the_valid_ones() {
     assert!(printed.contains("--config"), "{printed}");
     let printed = stderr_of(&quorate(&["statsu"]));
     assert!(printed.contains("status"), "{printed}");
-    let root = Directory::new("bad-durability");
+    let root = Directory::new("bad-backend");
     let directory = root.path().to_string_lossy();
-    let printed = stderr_of(&quorate(&["cluster", "--dir", &directory, "--durability", "disk"]));
+    let printed =
+        stderr_of(&quorate(&["cluster", "--dir", &directory, "--storage-backend", "disk"]));
     assert!(printed.contains("'disk'") && printed.contains("emulated"), "{printed}");
 }
 
@@ -343,7 +344,7 @@ fn connections_above_the_limit_are_rejected_until_one_closes() {
 }
 
 #[test]
-fn memory_durability_restarted_replica_does_not_vote() {
+fn memory_storage_backend_restarted_replica_does_not_vote() {
     let mut cluster = Cluster::start("bad-memory", "memory");
     let victim = cluster.follower(&[]);
     let mut client = Client::new(&cluster.address(cluster.leader()));
@@ -382,7 +383,7 @@ fn memory_durability_restarted_replica_does_not_vote() {
 /// Right after the restart, the leader's status still describes the replica as a voter.
 #[test]
 #[ignore = "slow"]
-fn memory_durability_replica_is_readmitted_right_after_its_restart() {
+fn memory_storage_backend_replica_is_readmitted_right_after_its_restart() {
     let mut cluster = Cluster::start("bad-readmit", "memory");
     for _ in 0..5 {
         let victim = cluster.follower(&[]);
@@ -438,7 +439,7 @@ fn a_hint_has_its_own_line_and_file_names_stay_intact() {
     let single = Single::new("bad-hint");
     let printed = single.start_error(&single.text().replace("\"file\"", "\"dax\""));
     assert!(
-        printed.contains("\nhint: To change the backend, set durability = \"file\""),
+        printed.contains("\nhint: To change the backend, set storage_backend = \"file\""),
         "{printed}"
     );
 }

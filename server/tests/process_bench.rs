@@ -46,7 +46,8 @@ fn an_interrupt_leaves_no_processes_or_files() {
     for signal in [Signal::INT, Signal::KILL] {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        let mut child = bench(root).arg("--durability=file").stdout(Stdio::null()).spawn().unwrap();
+        let mut child =
+            bench(root).arg("--storage-backend=file").stdout(Stdio::null()).spawn().unwrap();
         let entries = || fs::read_dir(root).unwrap().flatten();
         wait("a log", PATIENCE, || entries().find(|it| it.path().join("scratch-log").exists()));
         kill_process(Pid::from_child(&child), signal).unwrap();

@@ -37,7 +37,7 @@ fn strace_works() -> bool {
     }
 }
 
-/// Three replicas with `file` durability. `strace` injects `fault` at `nodes`.
+/// Three replicas with `file` storage. `strace` injects `fault` at `nodes`.
 fn start(name: &str, nodes: &[u16], syscalls: &str, fault: &str) -> Cluster {
     // Avoid checkpoints, because they run on their own threads, for which `strace` would count from
     // zero again.

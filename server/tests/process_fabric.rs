@@ -14,8 +14,8 @@ use quorate_linearizability::generate::Random;
 use quorate_nics::Nics;
 use std::time::{Duration, Instant};
 
-fn start(nic: &str, durability: &str, adjust: impl Fn(&mut Config)) -> (Cluster, Nics) {
-    let (mut cluster, nics) = prepare_with(nic, durability, adjust);
+fn start(nic: &str, storage_backend: &str, adjust: impl Fn(&mut Config)) -> (Cluster, Nics) {
+    let (mut cluster, nics) = prepare_with(nic, storage_backend, adjust);
     cluster.start_all();
     cluster.wait_for_transport("rdma");
     (cluster, nics)
@@ -248,9 +248,9 @@ fn long_followers_whose_nics_were_all_reset_elect_their_leader_again() {
 
 /// Injects one fault after another for `QUORATE_STORM_SECONDS`. After each fault, both channels of
 /// every link must return to RDMA and replicate writes again.
-fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
+fn storm(storage_backend: &str, adjust: impl Fn(&mut Config)) {
     let seconds = environment("QUORATE_STORM_SECONDS", 30);
-    let (mut cluster, nics) = start("mlx5-roce", durability, adjust);
+    let (mut cluster, nics) = start("mlx5-roce", storage_backend, adjust);
     let clients = Clients::start(&cluster.addresses(), 6, Duration::from_millis(20), 7);
     let mut random = Random::new(seconds);
 
@@ -274,7 +274,7 @@ fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
                 nic.fail_requests(12, 1);
             }
             // A replica with its log in memory would need an operator after a kill.
-            _ if durability == "memory" => cluster.pause(node),
+            _ if storage_backend == "memory" => cluster.pause(node),
             _ => cluster.kill(node),
         }
         std::thread::sleep(Duration::from_millis(random.below(2_000)));
@@ -282,7 +282,7 @@ fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
         ways().for_each(|way| way.restore());
         nic.bring_back();
         match fault {
-            4 if durability == "memory" => cluster.resume(node),
+            4 if storage_backend == "memory" => cluster.resume(node),
             4 => cluster.restart(node),
             _ => {}
         }

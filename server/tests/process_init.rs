@@ -75,10 +75,16 @@ fn init_refuses_a_replica_that_lists_too_few_members() {
 }
 
 /// Runs `quorate cluster` in `root` until `check` has seen replica 1. Returns its output.
-fn run_local(root: &Path, durability: &str, port: u16, check: impl FnOnce(&str)) -> String {
+fn run_local(root: &Path, storage_backend: &str, port: u16, check: impl FnOnce(&str)) -> String {
     let output = root.join("output");
     let mut command = Command::new(QUORATE);
-    command.args(["cluster", "--durability", durability, "--base-port", &port.to_string()]);
+    command.args([
+        "cluster",
+        "--storage-backend",
+        storage_backend,
+        "--base-port",
+        &port.to_string(),
+    ]);
     command.arg("--dir").arg(root.join("cluster")).stdout(File::create(&output).unwrap());
     let mut process = Process::start(command).unwrap();
     check(&format!("127.0.0.1:{port}"));
@@ -129,7 +135,7 @@ fn local_cluster_keeps_its_ports_and_size_when_restarted_without_options() {
     let root = Directory::new("init-remembered");
     let (port, output) = (free_base_port(), root.path().join("output"));
     let base_port = format!("--base-port={port}");
-    for options in [&["--durability=memory", "--replicas=1", &base_port][..], &[]] {
+    for options in [&["--storage-backend=memory", "--replicas=1", &base_port][..], &[]] {
         let mut command = Command::new(QUORATE);
         command.arg("cluster").args(options).arg("--dir").arg(root.path().join("cluster"));
         command.stdout(File::create(&output).unwrap());
@@ -148,7 +154,13 @@ fn nohup_keeps_a_local_cluster_running() {
     let root = Directory::new("init-nohup");
     let port = free_base_port();
     let mut command = Command::new("nohup");
-    command.args([QUORATE, "cluster", "--durability=memory", "--base-port", &port.to_string()]);
+    command.args([
+        QUORATE,
+        "cluster",
+        "--storage-backend=memory",
+        "--base-port",
+        &port.to_string(),
+    ]);
     command.arg("--dir").arg(root.path().join("cluster"));
     command.stdout(File::create(root.path().join("output")).unwrap());
     let mut process = Process::start(command).unwrap();

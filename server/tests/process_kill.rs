@@ -103,8 +103,8 @@ fn killed_in_turn(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-fn all_killed_at_once(name: &str, durability: &str, rounds: u64) {
-    let mut cluster = Cluster::start(name, durability);
+fn all_killed_at_once(name: &str, storage_backend: &str, rounds: u64) {
+    let mut cluster = Cluster::start(name, storage_backend);
     let mut account = Account::default();
     for round in 0..rounds {
         let load = Load::start(&cluster.addresses(), 2, round);
@@ -127,12 +127,12 @@ fn all_killed_at_once(name: &str, durability: &str, rounds: u64) {
 
 #[test]
 #[ignore = "slow"]
-fn kill_of_all_replicas_with_file_durability_loses_nothing() {
+fn kill_of_all_replicas_with_file_storage_backend_loses_nothing() {
     all_killed_at_once("kill-all-file", "file", environment("QUORATE_ROUNDS", 3));
 }
 
 #[test]
-fn kill_of_all_replicas_with_emulated_durability_loses_nothing() {
+fn kill_of_all_replicas_with_emulated_storage_backend_loses_nothing() {
     all_killed_at_once("kill-all-emulated", "emulated", environment("QUORATE_ROUNDS", 2));
 }
 

@@ -106,8 +106,8 @@ fn the_effects_of_a_script_span_entries_and_survive_a_restart() {
 #[test]
 fn status_reports_a_maxmemory_that_differs_from_the_file_or_exceeds_the_memory() {
     let mut cluster = Cluster::prepare_of(1, "limits-maxmemory", "file", |config| {
-        config.limits.memory_bytes = Some(1 << 30);
-        config.limits.memory_max = Some(100 << 20);
+        config.limits.process_memory_bytes = Some(1 << 30);
+        config.limits.dataset_bytes_max = Some(100 << 20);
     });
     cluster.start_all();
     let mut client = Client::new(&cluster.address(1));

@@ -4,8 +4,8 @@
 use crate::process::{Directory, quorate};
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{
-    Boot, CheckpointId, CheckpointStore, Log, LogOptions, MappedMedium, Medium, MediumKind, Record,
-    open_medium,
+    Boot, CheckpointId, CheckpointStore, Log, LogOptions, MappedMedium, Medium, Record,
+    StorageBackend, open_medium,
 };
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const PAGE: usize = 4096;
 fn write(medium: Arc<dyn Medium>, records: &[Record]) -> Log {
     let options = LogOptions {
         directory: PathBuf::new(),
-        medium: MediumKind::File,
+        medium: StorageBackend::File,
         node: NodeId(3),
         segment_bytes: SEGMENT_BYTES,
     };
@@ -60,10 +60,10 @@ fn log(command: &str, directory: &Path) -> (Output, String) {
     (output, printed)
 }
 
-/// A log with `file` durability, closed or as after a crash.
+/// A log with `file` storage, closed or as after a crash.
 fn on_file(root: &Directory, last: u64, closes: bool) -> PathBuf {
     let directory = root.path().join("log");
-    let log = write(open_medium(MediumKind::File, &directory).expect("a disk"), &records(last));
+    let log = write(open_medium(StorageBackend::File, &directory).expect("a disk"), &records(last));
     if closes {
         log.close().expect("the disk works");
         return directory;
@@ -151,7 +151,7 @@ fn torn_tail_and_corruption_are_distinguished() {
     );
 
     // The replica fetches the entry, and writes it again.
-    let medium = open_medium(MediumKind::File, &directory).expect("a disk");
+    let medium = open_medium(StorageBackend::File, &directory).expect("a disk");
     write(medium, &records(4)[4..]).close().expect("the disk works");
     let (output, printed) = log("verify", &directory);
     assert_eq!(output.status.code(), Some(0), "{printed}");
@@ -182,7 +182,7 @@ fn an_invalid_copy_of_the_superblock_is_reported_until_the_next_start() {
         fs::write(&file, bytes).expect("it writes");
         assert_reported(true);
 
-        let medium = open_medium(MediumKind::File, &directory).expect("a disk");
+        let medium = open_medium(StorageBackend::File, &directory).expect("a disk");
         drop(write(medium, &[]));
         assert_reported(false);
     }
@@ -223,7 +223,7 @@ fn verify_reports_a_checkpoint_that_is_corrupt_or_missing() {
 
 /// A log that a checkpoint at `slot` has replaced.
 fn with_received_checkpoint(directory: &Path, slot: Slot) {
-    let mut log = write(open_medium(MediumKind::File, directory).expect("a disk"), &records(2));
+    let mut log = write(open_medium(StorageBackend::File, directory).expect("a disk"), &records(2));
     let mut store = CheckpointStore::open(log.shared_medium(), 1).expect("it reads");
     let mut writer =
         store.create(CheckpointId { slot, digest: 1, cluster: 1 }).expect("disk space");

@@ -236,8 +236,9 @@ fn long_membership_changes_under_load_lose_and_double_nothing() {
 fn membership_changes_under_a_constant_load() {
     let rate = environment("QUORATE_RATE", 50_000);
     let mebibytes = environment("QUORATE_STATE_MB", 64);
-    let durability = std::env::var("QUORATE_DURABILITY").unwrap_or_else(|_| "file".into());
-    let mut cluster = Cluster::prepare("members-load", &durability, |config| {
+    let storage_backend =
+        std::env::var("QUORATE_STORAGE_BACKEND").unwrap_or_else(|_| "file".into());
+    let mut cluster = Cluster::prepare("members-load", &storage_backend, |config| {
         config.unstable.segment_bytes = 64 << 20;
         config.checkpoints.log_bytes = Some(0);
         config.checkpoints.replay_time = Some(Duration::ZERO);
@@ -272,10 +273,10 @@ fn membership_changes_under_a_constant_load() {
     let latency = ended.latency_us();
     let at = |quantile| latency.value_at_quantile(quantile) as f64 / 1e3;
     println!(
-        "{durability}, state of {mebibytes} MiB (checkpoint of {bytes:?} bytes): {good} writes \
-         acknowledged in {seconds:.1} s, {:.0} a second of {rate}, {other} not ({:?})\nlatency \
-         p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms, longest {:.2} ms; longest time without a \
-         commit {longest:?}",
+        "{storage_backend}, state of {mebibytes} MiB (checkpoint of {bytes:?} bytes): {good} \
+         writes acknowledged in {seconds:.1} s, {:.0} a second of {rate}, {other} not \
+         ({:?})\nlatency p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms, longest {:.2} ms; longest \
+         time without a commit {longest:?}",
         good as f64 / seconds,
         ended.first_error(),
         at(0.5),

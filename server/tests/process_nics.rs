@@ -27,13 +27,13 @@ fn prepare(name: &str) -> (Cluster, Nics) {
     prepare_with(name, "file", |_| {})
 }
 
-/// Like [`prepare`], but with a different durability and additional settings.
+/// Like [`prepare`], but with a different storage backend and additional settings.
 pub(crate) fn prepare_with(
     name: &str,
-    durability: &str,
+    storage_backend: &str,
     adjust: impl Fn(&mut Config),
 ) -> (Cluster, Nics) {
-    let mut cluster = Cluster::prepare(&format!("nics-{name}"), durability, |config| {
+    let mut cluster = Cluster::prepare(&format!("nics-{name}"), storage_backend, |config| {
         config.replica.transport = TransportKind::Rdma;
         adjust(config);
     });

@@ -36,7 +36,7 @@ impl ClusterCommand {
         let root = Directory::new(name);
         let base_port = free_base_port();
         let child = Command::new(QUORATE)
-            .args(["cluster", "--durability", "memory", "--base-port", &base_port.to_string()])
+            .args(["cluster", "--storage-backend", "memory", "--base-port", &base_port.to_string()])
             .arg("--dir")
             .arg(root.path())
             .stdin(Stdio::null())
@@ -354,7 +354,7 @@ fn failed_first_start_of_a_cluster_leaves_nothing() {
     let root = Directory::new("operations-failed");
     let directory = root.path().join("new").join("cluster");
     let base_port = free_base_port().to_string();
-    let arguments = ["--base-port", &base_port, "--durability", "dax"];
+    let arguments = ["--base-port", &base_port, "--storage-backend", "dax"];
     let (code, printed) = cluster_in(&directory, &arguments);
     assert_eq!(code, Some(2), "{printed}");
     assert_eq!(printed.matches("cannot use the 'dax'").count(), 1, "one reason: {printed}");

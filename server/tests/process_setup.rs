@@ -186,7 +186,7 @@ fn setup_keeps_secrets_private_and_never_replaces_them() {
     assert_eq!(copies(read(&cluster.shared("app.password")).trim().into()), 1);
 
     let config = cluster.file(1, "replica.toml");
-    replace(&config, &(read(&config) + "\n[limits]\nmemory_bytes = '1GiB' # mine\n"));
+    replace(&config, &(read(&config) + "\n[limits]\nprocess_memory_bytes = '1GiB' # mine\n"));
     let before = cluster.snapshot();
     let changed = || {
         let changed = before.iter().filter(|(path, text)| read(path) != **text);

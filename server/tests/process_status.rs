@@ -45,7 +45,7 @@ fn healthy_cluster_has_one_leader_in_the_table_and_exit_code_zero() {
         assert_eq!(report["applied_slot"], converged.applied_slot.0);
         assert_eq!(report["digest"], format!("{:016x}", converged.digest));
         assert_eq!(report["unhealthy_reason"], "");
-        assert_eq!(report["medium"], "file");
+        assert_eq!(report["storage_backend"], "file");
         assert_eq!(report["server"]["keys"], 1);
         assert_eq!(report["verdict"]["safe_to_stop"], true);
     }

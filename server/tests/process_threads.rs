@@ -11,8 +11,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// Starts a cluster of one replica. Returns it with a client and the replica's process ID.
-fn start_one(name: &str, durability: &str, adjust: fn(&mut Config)) -> (Cluster, Client, u32) {
-    let mut cluster = Cluster::prepare_of(1, name, durability, adjust);
+fn start_one(name: &str, storage_backend: &str, adjust: fn(&mut Config)) -> (Cluster, Client, u32) {
+    let mut cluster = Cluster::prepare_of(1, name, storage_backend, adjust);
     cluster.start_all();
     let mut client = Client::new(&cluster.address(1));
     client.insist("SET key value");

@@ -127,7 +127,7 @@ class Cluster:
         return self.group.directory / f"{node}.toml"
 
     def start_replica(self, node, settings=None, prefix=(), **options):
-        """`settings` maps keys such as "replica.durability" to values. `prefix` is a command that
+        """`settings` maps keys such as "replica.storage_backend" to values. `prefix` is a command that
         execs its arguments, such as `ip netns exec NAME`."""
         settings = {"replica.node": node, "replica.trusted_network": True,
                     "replica.directory": self.group.directory / f"data/{node}", **(settings or {})}

@@ -1,7 +1,7 @@
 //! Sets up the benchmark's two replicas.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::RoleName;
 use quorate::{Builder, BytesMut, Context, Replica, StateMachine};
 use rustix::thread::{CpuSet, sched_getaffinity};
@@ -109,12 +109,12 @@ impl Cluster {
             .shared_memory(self.directory.join("device"))
             .dedicated_core(cores[usize::from(node - LEADER)])
             .leader_eligible(move || node == LEADER)
-            .adjust(move |options| options.passive = is_passive);
+            .adjust(move |options| options.unstable.passive = is_passive);
 
         Ok(match self.mode {
-            Mode::Memory | Mode::Passive => builder.medium(MediumKind::Memory),
+            Mode::Memory | Mode::Passive => builder.storage_backend(StorageBackend::Memory),
             Mode::Emulated => builder
-                .medium(MediumKind::Emulated)
+                .storage_backend(StorageBackend::Emulated)
                 .directory(self.directory.join(format!("log-{node}"))),
         })
     }

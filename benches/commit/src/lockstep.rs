@@ -62,9 +62,9 @@ pub fn run_lockstep(mode: Mode, commits: u64, pauses: bool) -> Result<()> {
 /// Keeps timers from firing between commits, which are slow under a profiler.
 fn slow_timers(options: &mut NodeOptions) {
     options.heartbeat_interval = Duration::from_millis(1_000);
-    options.commit_notice_delay = Duration::from_millis(1_000);
+    options.unstable.commit_notice_delay = Duration::from_millis(1_000);
     options.election_timeout_min = Duration::from_millis(3_000);
-    options.election_timeout_max = Duration::from_millis(3_100);
+    options.unstable.election_timeout_max = Some(Duration::from_millis(3_100));
     options.request_timeout = TIMEOUT;
 }
 

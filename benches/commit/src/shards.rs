@@ -3,7 +3,7 @@
 use crate::COMMAND;
 use crate::cluster::Nothing;
 use anyhow::{Context, Result, ensure};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::RoleName;
 use quorate::{Handle, Replica};
 use quorate_shards::Host;
@@ -27,7 +27,8 @@ pub fn measure_shard(idle: u16, time: Duration) -> Result<Duration> {
     let members = [bind()?, bind()?].map(|it| it.local_addr().map(|at| at.to_string()));
     let members = members.into_iter().collect::<Result<Vec<_>, _>>()?;
     let start = |node| {
-        let builder = Replica::builder(node).members(&members).medium(MediumKind::Memory);
+        let builder =
+            Replica::builder(node).members(&members).storage_backend(StorageBackend::Memory);
         Host::start(builder.shared_memory(directory.path().join("device")))
     };
     let hosts = [start(1)?, start(2)?];

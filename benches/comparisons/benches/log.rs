@@ -16,7 +16,7 @@ use criterion::{
     BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
 };
 use quorate_comparisons::log::{BASELINE, Comparison, LOG, Load, PEER, recovery_log};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,7 +32,7 @@ const RECOVERED_BYTES: u64 = 1 << 30;
 
 /// A line of the printed results.
 struct Row {
-    medium: MediumKind,
+    medium: StorageBackend,
     load: Load,
     nanos: [Option<f64>; 3],
     ratio: Option<f64>,
@@ -44,13 +44,13 @@ thread_local! {
     static RECOVERIES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-fn temporary_directory(medium: MediumKind) -> Option<TempDir> {
+fn temporary_directory(medium: StorageBackend) -> Option<TempDir> {
     let named = |name| std::env::var_os(name).map(PathBuf::from);
     let target = || PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let memory = || Some(PathBuf::from("/dev/shm")).filter(|path| path.is_dir());
     let parent = match medium {
-        MediumKind::Dax => named("QUORATE_DAX_DIR")?,
-        MediumKind::File => named("QUORATE_BENCH_DISK").unwrap_or_else(target),
+        StorageBackend::Dax => named("QUORATE_DAX_DIR")?,
+        StorageBackend::File => named("QUORATE_BENCH_DISK").unwrap_or_else(target),
         _ => named("QUORATE_BENCH_MEMORY").or_else(memory).unwrap_or_else(target),
     };
     Some(TempDir::new_in(parent).expect("the benchmark can create a directory"))
@@ -60,8 +60,9 @@ fn commits(criterion: &mut Criterion) {
     let rounds = std::env::var("QUORATE_BENCH_ROUNDS")
         .map_or(ROUNDS, |rounds| rounds.parse().expect("QUORATE_BENCH_ROUNDS must be a number"));
 
-    for medium in [MediumKind::Dax, MediumKind::Emulated, MediumKind::File] {
-        let shapes: &[bool] = if medium == MediumKind::File { &[false] } else { &[false, true] };
+    for medium in [StorageBackend::Dax, StorageBackend::Emulated, StorageBackend::File] {
+        let shapes: &[bool] =
+            if medium == StorageBackend::File { &[false] } else { &[false, true] };
         for separate in shapes {
             let how = if *separate { "one entry per command" } else { "batched" };
             let mut group = criterion.benchmark_group(format!("commit on {medium}, {how}"));
@@ -110,7 +111,7 @@ fn recovery(criterion: &mut Criterion) {
     group.measurement_time(Duration::from_secs(4));
     group.throughput(Throughput::Bytes(RECOVERED_BYTES));
 
-    for medium in [MediumKind::Dax, MediumKind::Emulated, MediumKind::File] {
+    for medium in [StorageBackend::Dax, StorageBackend::Emulated, StorageBackend::File] {
         for bytes in [1 << 10, 64 << 10] {
             let Some(directory) = temporary_directory(medium) else { continue };
 
@@ -157,7 +158,7 @@ fn recovery(criterion: &mut Criterion) {
 fn target(row: &Row) -> Option<f64> {
     match (row.medium, row.load) {
         (_, Load { separate: true, batch: 2.., .. }) => None,
-        (MediumKind::File, _) => Some(1.15),
+        (StorageBackend::File, _) => Some(1.15),
         (_, Load { bytes: 1024.., .. }) => Some(1.3),
         _ => Some(2.0),
     }

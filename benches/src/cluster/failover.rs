@@ -54,7 +54,7 @@ impl Acknowledgements {
 }
 
 pub(crate) fn run(args: &FailoverArgs) -> Result<()> {
-    let manifest = manifest(&args.cluster, &args.durability);
+    let manifest = manifest(&args.cluster, &args.storage_backend);
     let timers = settings(&manifest.timers);
     let mut run = Run::start(Scratch::start(&args.cluster, manifest)?)?;
     for _ in 0..args.rounds {
@@ -75,10 +75,10 @@ pub(crate) fn run(args: &FailoverArgs) -> Result<()> {
         },
         run.gaps.len(),
         args.rounds,
-        args.durability,
+        args.storage_backend,
         timers.heartbeat_interval,
         timers.election_timeout_min,
-        timers.election_timeout_max
+        timers.election_timeout_max()
     );
     if !args.cluster.settings.is_empty() {
         println!("overridden: {}", args.cluster.settings.join(" "));

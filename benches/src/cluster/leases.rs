@@ -7,7 +7,7 @@
 use crate::scratch::{Scratch, manifest, settings};
 use crate::{ClusterArgs, LeaseArgs};
 use anyhow::{Context, Result, bail};
-use quorate::options::{MediumKind, NodeOptions};
+use quorate::options::{NodeOptions, StorageBackend};
 use quorate::status::RoleName;
 use quorate::{BytesMut, Consistency, Handle, Replica};
 use quorate_machine::KvMachine;
@@ -115,7 +115,7 @@ fn in_process(args: &ClusterArgs, lease: bool) -> Result<Vec<Replica>> {
         }
         Replica::builder(node)
             .members(addresses.iter().map(ToString::to_string))
-            .medium(MediumKind::Memory)
+            .storage_backend(StorageBackend::Memory)
             .options(options)
             .start(KvMachine::new(Limits::default()))
     };

@@ -73,9 +73,9 @@ struct ClusterArgs {
 
 #[derive(Clone, Debug, Args)]
 struct BenchArgs {
-    /// Comma-separated durability settings to measure.
+    /// Comma-separated storage backends to measure.
     #[arg(long, default_value = "memory,emulated,file", value_delimiter = ',')]
-    durability: Vec<String>,
+    storage_backend: Vec<String>,
     /// Comma-separated numbers of in-flight commands to measure.
     #[arg(long, default_value = "1,16,256,4096", value_delimiter = ',')]
     in_flight: Vec<usize>,
@@ -97,9 +97,9 @@ struct FailoverArgs {
     /// Transfer leadership instead of killing the leader.
     #[arg(long)]
     transfer: bool,
-    /// The cluster's durability setting.
-    #[arg(long, default_value = "file", value_name = "MEDIUM")]
-    durability: String,
+    /// The cluster's storage backend.
+    #[arg(long, default_value = "file", value_name = "BACKEND")]
+    storage_backend: String,
     #[command(flatten)]
     cluster: ClusterArgs,
 }

@@ -16,11 +16,11 @@ use tempfile::TempDir;
 use toml::{Table, Value, toml};
 
 /// Describes a cluster of three replicas over TCP.
-pub(crate) fn manifest(args: &ClusterArgs, durability: &str) -> Manifest {
+pub(crate) fn manifest(args: &ClusterArgs, storage_backend: &str) -> Manifest {
     Manifest {
         replicas: 3,
         base_port: args.base_port,
-        durability: durability.parse().unwrap_or_else(|error| panic!("{error}")),
+        storage_backend: storage_backend.parse().unwrap_or_else(|error| panic!("{error}")),
         transport: TransportKind::Tcp,
         followers: Followers::Active,
         quiesce: true,
@@ -114,12 +114,13 @@ fn config(args: &ClusterArgs, manifest: &Manifest, node: u16, data: &Path) -> Re
         }
     };
     let members: Vec<Table> = (1..=manifest.replicas).map(member).collect();
-    let (data, durability) = (data.display().to_string(), manifest.durability.to_string());
+    let (data, storage_backend) =
+        (data.display().to_string(), manifest.storage_backend.to_string());
     let mut config = toml! {
         [replica]
         node = node
         directory = data
-        durability = durability
+        storage_backend = storage_backend
     };
     config.insert("member".into(), members.into());
     config.insert("timers".into(), Value::try_from(&manifest.timers)?);

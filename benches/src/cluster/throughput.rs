@@ -1,4 +1,4 @@
-//! Measures write throughput and latency for each durability setting and number of commands in
+//! Measures write throughput and latency for each storage backend and number of commands in
 //! flight.
 
 use crate::BenchArgs;
@@ -23,7 +23,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     );
     println!(
         "{:<10} {:>9} {:>12} {:>12} {:>10} {:>10} {:>10} {:>14}",
-        "durability",
+        "storage backend",
         "in flight",
         "connections",
         "commands/s",
@@ -33,15 +33,15 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         "cpu us/command"
     );
 
-    for durability in &args.durability {
-        measure(args, durability)?;
+    for storage_backend in &args.storage_backend {
+        measure(args, storage_backend)?;
     }
     println!("cpu: user and system time of all replicas per command, front ends included");
     Ok(())
 }
 
-fn measure(args: &BenchArgs, durability: &str) -> Result<()> {
-    let cluster = Scratch::start(&args.cluster, manifest(&args.cluster, durability))?;
+fn measure(args: &BenchArgs, storage_backend: &str) -> Result<()> {
+    let cluster = Scratch::start(&args.cluster, manifest(&args.cluster, storage_backend))?;
 
     let mut rates = Vec::new();
     for &in_flight in &args.in_flight {
@@ -60,7 +60,7 @@ fn measure(args: &BenchArgs, durability: &str) -> Result<()> {
         let rate = result.rate();
         rates.push((in_flight, rate));
         println!(
-            "{durability:<10} {in_flight:>9} {connections:>12} {rate:>12.0} {:>10.0} {:>10.0} \
+            "{storage_backend:<10} {in_flight:>9} {connections:>12} {rate:>12.0} {:>10.0} {:>10.0} \
              {:>10.0} {:>14.2}",
             result.latency_us(0.5),
             result.latency_us(0.99),
@@ -72,7 +72,7 @@ fn measure(args: &BenchArgs, durability: &str) -> Result<()> {
     let rate =
         |wanted| rates.iter().find(|(in_flight, _)| *in_flight == wanted).map(|(_, rate)| *rate);
     if let (Some(one), Some(many)) = (rate(1), rate(256)) {
-        println!("{durability:<10} 256 in flight : 1 in flight = {:.1} : 1", many / one);
+        println!("{storage_backend:<10} 256 in flight : 1 in flight = {:.1} : 1", many / one);
     }
     Ok(())
 }

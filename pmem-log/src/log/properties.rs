@@ -1,7 +1,7 @@
 //! Accessors for an open log's state and statistics.
 
 use super::Log;
-use crate::api::{Durability, LogStatistics, Lsn, MediumKind};
+use crate::api::{Durability, LogStatistics, Lsn, StorageBackend};
 use crate::index::Place;
 use crate::medium::Medium;
 use quorate_consensus::Slot;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 impl Log {
     /// The storage backend.
     #[must_use]
-    pub fn medium(&self) -> MediumKind {
+    pub fn medium(&self) -> StorageBackend {
         self.medium.profile().kind
     }
 

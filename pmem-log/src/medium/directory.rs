@@ -1,6 +1,6 @@
 //! A locked directory of ordinary files, used by the file medium and the mapped medium.
 
-use crate::api::MediumKind;
+use crate::api::StorageBackend;
 use crate::error::OpenError;
 use crate::shutdowns::UnsafeShutdowns;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
@@ -34,18 +34,18 @@ impl Drop for Directory {
 
 impl Directory {
     /// Opens and locks the directory, and creates it if it is missing.
-    pub(super) fn open(path: &Path, kind: MediumKind) -> Result<Self, OpenError> {
+    pub(super) fn open(path: &Path, kind: StorageBackend) -> Result<Self, OpenError> {
         let created = DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(path);
         created.map_err(|source| io_error("create the directory", path, source))?;
         let handle = File::open(path).map_err(|source| io_error("open", path, source))?;
-        if kind == MediumKind::File
+        if kind == StorageBackend::File
             && let Some(filesystem) = weak_file_system(&handle)
         {
             let directory = path.to_owned();
             return Err(OpenError::WeakFileSystem { directory, filesystem, asked: kind });
         }
         lock(&handle, FlockOperation::NonBlockingLockExclusive, path)?;
-        let syncs = kind != MediumKind::Emulated;
+        let syncs = kind != StorageBackend::Emulated;
         Ok(Self { path: path.to_owned(), handle, syncs })
     }
 
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn a_file_is_replaced_and_never_truncated() {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let directory = Directory::open(root.path(), MediumKind::Emulated).expect("opens");
+        let directory = Directory::open(root.path(), StorageBackend::Emulated).expect("opens");
         let files =
             [8192, 8].map(|bytes| directory.create_file("a", bytes, false).expect("a file"));
         assert_eq!(files.map(|file| file.metadata().expect("exists").len()), [8192, 8]);
@@ -288,7 +288,7 @@ mod tests {
     fn created_files_are_private() {
         let root = tempfile::tempdir().expect("a temporary directory");
         let path = root.path().join("data");
-        let directory = Directory::open(&path, MediumKind::Emulated).expect("opens");
+        let directory = Directory::open(&path, StorageBackend::Emulated).expect("opens");
         directory.create_file("segment", 4096, false).expect("a file");
         let mode = |path: &Path| fs::metadata(path).expect("exists").mode() & 0o777;
         assert_eq!(mode(&path), 0o700);
@@ -298,14 +298,14 @@ mod tests {
     #[test]
     fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let held = Directory::open(root.path(), MediumKind::Emulated).expect("locks");
+        let held = Directory::open(root.path(), StorageBackend::Emulated).expect("locks");
         // This is what a concurrently forked process would hold.
         let _copy = held.handle.try_clone().expect("a copy");
 
-        let second = Directory::open(root.path(), MediumKind::Emulated);
+        let second = Directory::open(root.path(), StorageBackend::Emulated);
         assert!(matches!(second, Err(OpenError::Locked { .. })), "{second:?}");
         drop(held);
-        Directory::open(root.path(), MediumKind::Emulated).expect("locks again");
+        Directory::open(root.path(), StorageBackend::Emulated).expect("locks again");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::directory::{Directory, io_error};
 use super::{Area, Medium, Profile};
-use crate::api::MediumKind;
+use crate::api::StorageBackend;
 use crate::error::{OpenError, is_lost};
 use crate::shutdowns::UnsafeShutdowns;
 use rustix::fs::Advice;
@@ -33,7 +33,7 @@ impl FileMedium {
     /// # Errors
     /// If the directory cannot be created, is in use, or is on an unsuitable file system.
     pub fn open(directory: &Path) -> Result<Self, OpenError> {
-        Ok(Self { directory: Directory::open(directory, MediumKind::File)?, writable: true })
+        Ok(Self { directory: Directory::open(directory, StorageBackend::File)?, writable: true })
     }
 
     /// Opens the directory read-only, so that any attempt to change it fails.
@@ -65,7 +65,7 @@ impl Medium for FileMedium {
         // With zeros written ahead, a `pwrite` of 4 KiB and its `fdatasync` took 106 us, and 160 us
         // on blocks that were only allocated (ext4, median of 400).
         Profile {
-            kind: MediumKind::File,
+            kind: StorageBackend::File,
             alignment: PAGE_BYTES,
             sync_thread: true,
             zero_fill: true,

@@ -7,7 +7,7 @@ use super::mapping::Mapping;
 use super::payloads::Payloads;
 use super::prefill::Prefill;
 use super::{Area, Boot, Medium, Profile};
-use crate::api::MediumKind;
+use crate::api::StorageBackend;
 use crate::error::{OpenError, is_shortage};
 use crate::format::WORD_BYTES;
 use crate::shutdowns::UnsafeShutdowns;
@@ -33,7 +33,7 @@ const UNCACHED_BYTES_MIN: usize = 32 << 10;
 /// memory.
 #[derive(Debug)]
 pub struct MappedMedium {
-    kind: MediumKind,
+    kind: StorageBackend,
     location: Location,
     boot: Boot,
 }
@@ -61,7 +61,7 @@ impl MappedMedium {
     /// # Errors
     /// If the directory cannot be created or is in use.
     pub fn open_in(directory: &Path, boot: Boot) -> Result<Self, OpenError> {
-        let kind = MediumKind::Emulated;
+        let kind = StorageBackend::Emulated;
         let directory = Directory::open(directory, kind)?;
         Ok(Self { kind, location: Location::Directory(directory), boot })
     }
@@ -72,7 +72,7 @@ impl MappedMedium {
     /// If the directory cannot be created, is in use, or is not on a DAX file system that supports
     /// `MAP_SYNC`, or if the CPU cannot write cache lines back to persistent memory.
     pub fn dax(directory: &Path) -> Result<Self, OpenError> {
-        let kind = MediumKind::Dax;
+        let kind = StorageBackend::Dax;
         let opened = Directory::open(directory, kind)?;
         check_dax(directory, &opened)?;
         Ok(Self { kind, location: Location::Directory(opened), boot: Boot::default() })
@@ -82,7 +82,7 @@ impl MappedMedium {
     #[must_use]
     pub fn memory() -> Self {
         let location = Location::Memory(Mutex::new(BTreeMap::new()));
-        Self { kind: MediumKind::Memory, location, boot: Boot::default() }
+        Self { kind: StorageBackend::Memory, location, boot: Boot::default() }
     }
 
     fn with_memory<T>(
@@ -94,7 +94,7 @@ impl MappedMedium {
 
     fn map(&self, backing: BackingFile, prefill: Option<Prefill>) -> io::Result<Arc<dyn Area>> {
         let map = match self.kind {
-            MediumKind::Dax => Mapping::synchronous(backing.file())?,
+            StorageBackend::Dax => Mapping::synchronous(backing.file())?,
             _ => Mapping::cached(backing.file())?,
         };
         Ok(Arc::new(MappedArea { map, backing: Some(backing), payloads: None, prefill }))
@@ -190,7 +190,7 @@ impl Medium for MappedMedium {
             Location::Directory(directory) => {
                 // On DAX, the first store to each page of an allocated but unwritten block would
                 // wait for the file system to sync its metadata.
-                let zeros = self.kind == MediumKind::Dax;
+                let zeros = self.kind == StorageBackend::Dax;
                 let file = directory.create_file(name, bytes, zeros)?;
                 self.map(BackingFile::created(file, bytes), (!zeros).then(|| Prefill::new(bytes)))
             }

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use quorate_consensus::prng::Prng;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
-use quorate_pmem_log::{Log, LogOptions, Medium, MediumKind, OpenError, Recovered};
+use quorate_pmem_log::{Log, LogOptions, Medium, OpenError, Recovered, StorageBackend};
 pub use quorate_support::disk::{DIRECT, Disk, GROUPED, PAGED, PROFILES};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub const NODE: NodeId = NodeId(3);
 pub fn options() -> LogOptions {
     LogOptions {
         directory: PathBuf::new(),
-        medium: MediumKind::Memory,
+        medium: StorageBackend::Memory,
         node: NODE,
         segment_bytes: SEGMENT,
     }
@@ -62,18 +62,18 @@ pub const DAX_DIRECTORY: &str = "QUORATE_DAX_DIR";
 pub const DISK_DIRECTORY: &str = "QUORATE_DISK_DIR";
 
 /// The media that can be tested on this machine.
-pub fn directory_kinds() -> Vec<MediumKind> {
-    let mut kinds = vec![MediumKind::Emulated, MediumKind::File];
-    kinds.extend(std::env::var_os(DAX_DIRECTORY).map(|_| MediumKind::Dax));
+pub fn directory_kinds() -> Vec<StorageBackend> {
+    let mut kinds = vec![StorageBackend::Emulated, StorageBackend::File];
+    kinds.extend(std::env::var_os(DAX_DIRECTORY).map(|_| StorageBackend::Dax));
     kinds
 }
 
 /// An empty directory for a medium of this kind.
-pub fn directory_for(kind: MediumKind) -> TempDir {
+pub fn directory_for(kind: StorageBackend) -> TempDir {
     // The build directory is on a disk; the default directory for temporary files may not be.
     let disk = || env!("CARGO_TARGET_TMPDIR").into();
     let place = match kind {
-        MediumKind::Dax => std::env::var_os(DAX_DIRECTORY).expect("only where it is set"),
+        StorageBackend::Dax => std::env::var_os(DAX_DIRECTORY).expect("only where it is set"),
         _ => std::env::var_os(DISK_DIRECTORY).unwrap_or_else(disk),
     };
     TempDir::new_in(place).unwrap()

@@ -91,7 +91,7 @@ impl Builder {
         #[cfg(feature = "rdma")]
         let streams = match &self.network {
             crate::builder::Network::Rdma(device, _) => {
-                let spin = self.node_options()?.spin;
+                let spin = self.node_options()?.unstable.spin;
                 super::StreamPort::bind(&device.verbs()?, resolved.ip(), spin)
             }
             _ => None,

@@ -585,7 +585,7 @@ impl<M: TypedStateMachine> TypedClient<M> {
 
 impl<M: TypedStateMachine> From<Handle> for TypedClient<M> {
     /// Creates a client for a local replica. This also sets the replica's application tag
-    /// ([`Handle::set_app_tag`]) to this binary's version, which [`TypedClient::activate`] checks.
+    /// to this binary's version, which [`TypedClient::activate`] checks.
     fn from(handle: Handle) -> Self {
         handle.set_app_tag(M::VERSION);
         Self { requests: Requests::Local(handle), machine: PhantomData }

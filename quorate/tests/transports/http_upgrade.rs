@@ -1,7 +1,7 @@
 //! Replicas share the HTTP port of an application on tokio.
 
 use super::SECRET;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::streams::{AsyncStream, ByteStream, Connector, Readiness, Target};
 use quorate::transport::{Channel, conformance};
 use quorate::{Builder, NodeId, Replica};
@@ -121,7 +121,8 @@ impl Application {
     fn cluster(&self, count: u16) -> (Vec<String>, Vec<Builder>) {
         let (addresses, ports): (Vec<_>, Vec<_>) = (0..count).map(|_| self.listen()).unzip();
         let builder = |(node, port)| {
-            let builder = Replica::builder(node).members(&addresses).medium(MediumKind::Memory);
+            let builder =
+                Replica::builder(node).members(&addresses).storage_backend(StorageBackend::Memory);
             builder.connector(port).secret(SECRET)
         };
         let builders = (1..).zip(ports).map(builder).collect();

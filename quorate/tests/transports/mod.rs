@@ -8,7 +8,7 @@ mod one_sided;
 
 use example::connector::UnixSockets;
 use quorate::members::{Address, Change};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::streams::{ByteStream, Connector, Readiness, Target, UnixStream};
 use quorate::transport::conformance;
 use quorate::{Builder, NodeId, Replica, StartError};
@@ -29,7 +29,7 @@ fn over_unix_sockets(directory: &Path, node: u16, count: u16) -> Builder {
     Replica::builder(node)
         .members((1..=count).map(path))
         .connector(UnixSockets::bind(&path(node)).unwrap())
-        .medium(MediumKind::Memory)
+        .storage_backend(StorageBackend::Memory)
 }
 
 fn until(what: &str, mut done: impl FnMut() -> bool) {
@@ -65,7 +65,7 @@ fn cluster_over_unix_sockets_survives_its_leader_and_takes_it_back() {
     let start = |node: u16| {
         over_unix_sockets(directory.path(), node, 3)
             .secret(SECRET)
-            .medium(MediumKind::File)
+            .storage_backend(StorageBackend::File)
             .directory(directory.path().join(node.to_string()))
             .segment_bytes(16 << 20)
             .start(Counter::default())
@@ -94,7 +94,10 @@ fn member_with_a_path_as_its_address_is_added() {
     let path = |node| format!("{}/{node}.sock", directory.path().display());
     let builder = |node| {
         let connector = UnixSockets::bind(&path(node)).unwrap();
-        Replica::builder(node).connector(connector).secret(SECRET).medium(MediumKind::Memory)
+        Replica::builder(node)
+            .connector(connector)
+            .secret(SECRET)
+            .storage_backend(StorageBackend::Memory)
     };
     // The higher ID dials, and only the change contains the address.
     let first =
@@ -185,7 +188,9 @@ fn connector_needs_a_secret_or_a_trusted_network() {
 fn options_without_an_effect_fail_the_start() {
     let directory = tempfile::tempdir().unwrap();
     let unix = || over_unix_sockets(directory.path(), 1, 1);
-    let tcp = || Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    let tcp = || {
+        Replica::builder(1).members(loopback_addresses(1)).storage_backend(StorageBackend::Memory)
+    };
     let custom = || tcp().transport(Box::new(MemoryNetwork::new(1).endpoint(NodeId(1), &[])));
 
     for builder in [custom().secret(SECRET), custom().secret(""), custom().listen("127.0.0.1:0")] {

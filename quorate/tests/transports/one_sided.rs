@@ -1,7 +1,7 @@
 //! Tests that a [`Transport`] works if it implements only the required methods.
 
 use quorate::members::Incarnation;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::transport::{
     Event, LinkStatus, OpNumber, PostError, RegionError, RegionId, Transport, Wake, conformance,
 };
@@ -107,7 +107,8 @@ fn required_methods_pass_the_conformance_suite() {
 #[test]
 fn required_methods_are_enough_for_a_cluster() {
     let start = |(node, transport)| {
-        let builder = Replica::builder(node).members(["a", "b", "c"]).medium(MediumKind::Memory);
+        let builder =
+            Replica::builder(node).members(["a", "b", "c"]).storage_backend(StorageBackend::Memory);
         builder.transport(transport).start(Counter::default()).inspect(crate::init).unwrap()
     };
     let replicas: Vec<_> = (1..).zip(minimal_transports(3)).map(start).collect();

@@ -26,6 +26,7 @@ const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
 /// The replica copies them into a batch, unless they are large and come from [`Commands::encode`]
 /// or [`crate::Handle::propose_with`].
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct Commands {
     buffer: Payload,
     /// A buffer from the transport's pool, used instead of `buffer` until the headers are written.

@@ -124,7 +124,7 @@ impl Handle {
     /// contain parts of earlier commands. It is not called if `length` exceeds
     /// [`Handle::command_bytes_max`]. If it panics, nothing is proposed.
     ///
-    /// For commands of at least [`Commands::LARGE_BYTES`], the buffer itself becomes the leader's
+    /// For commands of at least 256 KiB, the buffer itself becomes the leader's
     /// log entry. With RDMA and `AdapterOptions::buffer_pool_bytes`, the buffer is in registered
     /// memory, so the NIC sends it to all followers without any copy. Both only apply on the
     /// leader, because a follower has to copy the command to forward it.
@@ -183,6 +183,7 @@ impl Handle {
     /// exceed 16 MiB, the remaining commands are not executed and get no reply. Propose those
     /// again.
     #[must_use]
+    #[doc(hidden)]
     pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
         self.propose_under(None, count, commands.into())
     }
@@ -207,6 +208,7 @@ impl Handle {
     /// Runs `count` queries, each a length-prefixed item, against the same state. If the replies
     /// exceed 2 MiB, the remaining queries get no reply, and you need to send them again.
     #[must_use]
+    #[doc(hidden)]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
         self.submit(|reply| Body::Read {
             queries: Queries { count, items: queries, reply: Reader::Replies(reply) },
@@ -310,6 +312,7 @@ impl Handle {
 
     /// Sets this replica's application tag, which the other replicas show in [`crate::PeerStatus`].
     /// The tag is sent with the next row, and only the newest value is kept.
+    #[doc(hidden)]
     pub fn set_app_tag(&self, app_tag: u32) {
         self.shared.app_tag.store(app_tag, Ordering::Relaxed);
         self.shared.wake();

@@ -68,7 +68,7 @@ impl Leadership {
     /// any later leader, or not at all. It is not ordered relative to commands from
     /// [`Handle::propose`]. It uses the timeout of the handle that this leadership came from.
     ///
-    /// When the leadership ends, the command fails with [`Reason::EpochEnded`]. That is a
+    /// When the leadership ends, the command fails with [`Reason::LeadershipEnded`]. That is a
     /// [`Failure::Unknown`] if the command was already in flight, and a [`Failure::Rejected`]
     /// otherwise.
     #[must_use]

@@ -43,6 +43,7 @@ impl LocalClient {
     }
 
     /// Proposes `count` commands as items: see [`crate::Handle::propose_items`].
+    #[doc(hidden)]
     pub fn propose_items(&mut self, id: u64, count: u32, commands: impl Into<Commands>) {
         self.push(Caller::Local { id, is_single: false }, count, commands.into());
     }

@@ -125,7 +125,7 @@ pub enum Reason {
          has ended. If the command is still needed, propose it on the current leader; if its \
          outcome is unknown, first check whether it took effect"
     )]
-    EpochEnded,
+    LeadershipEnded,
     /// The requested slots have been trimmed from this replica's log.
     #[error(
         "this replica's log has been trimmed and now starts at slot {first}; try another replica. \

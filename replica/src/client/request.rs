@@ -358,7 +358,7 @@ impl Shared {
     ) -> Arc<Self> {
         Arc::new(Self {
             requests: SegQueue::new(),
-            quota: Quota::new(options.requests_max, options.command_bytes_max),
+            quota: Quota::new(options.unstable.requests_max, options.command_bytes_max),
             request_timeout: nanos(options.request_timeout),
             parking: Parking::default(),
             stopping: AtomicBool::new(false),

@@ -76,9 +76,9 @@ pub(crate) struct LinkOptions {
 impl LinkOptions {
     pub(crate) fn of(options: &NodeOptions) -> Self {
         Self {
-            passive: options.passive,
+            passive: options.unstable.passive,
             ring_bytes: options.ring_bytes,
-            record_bytes_max: options.batch_bytes_max,
+            record_bytes_max: options.unstable.batch_bytes_max,
             client_address: options.internal.client_address.clone(),
             buggify: options.internal.buggify.clone(),
         }

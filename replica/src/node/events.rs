@@ -112,7 +112,7 @@ impl Running<'_> {
             }
             Notice::SteppedDown(ballot, reason) => {
                 tracing::warn!(%ballot, reason, "stepped down: this replica is no longer the leader");
-                self.parts.clients.sessions.end_epoch(&Reason::EpochEnded);
+                self.parts.clients.sessions.end_epoch(&Reason::LeadershipEnded);
                 Some(Notification::SteppedDown(ballot))
             }
             Notice::Following(ballot) => {

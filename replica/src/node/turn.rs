@@ -21,7 +21,7 @@ use crate::status::Availability;
 use crate::status::stages::Stage;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Nanos, NodeId, Paxos, RowFlags, Slot};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use quorate_transport::Channel;
 use std::sync::atomic::Ordering;
 
@@ -141,7 +141,7 @@ impl Running<'_> {
     fn follow_leadership(&mut self) {
         let leads = self.core.own_ballot();
         if self.parts.clients.sessions.epochs.ballot() != leads {
-            self.parts.clients.sessions.end_epoch(&Reason::EpochEnded);
+            self.parts.clients.sessions.end_epoch(&Reason::LeadershipEnded);
         }
         if let Some(ballot) = leads.filter(|_| self.is_epoch_due()) {
             self.core.wake_up(self.parts.env.now());
@@ -232,7 +232,7 @@ impl Running<'_> {
         // Delaying records for the spare follower saves system calls, which only TCP makes. With
         // `file`, no follower stays spare for long, because the faster fsync changes from write to
         // write.
-        let thrifty = links.has_hints() && log.get().medium() != MediumKind::File;
+        let thrifty = links.has_hints() && log.get().medium() != StorageBackend::File;
         let mut busy = self.core.is_leader() && links.ship(self.core, thrifty);
 
         // Records were shipped first, so that the followers' logs work in parallel with this one.

@@ -12,8 +12,8 @@ use quorate_consensus::{
     Member, NodeId, Origin, Slot, Value, ValueKind, chosen_by_finalization,
 };
 use quorate_pmem_log::{
-    CheckpointStore, Identity, Log, LogError, LogOptions, LogReader, MediumKind, OpenError, Record,
-    Recovered,
+    CheckpointStore, Identity, Log, LogError, LogOptions, LogReader, OpenError, Record, Recovered,
+    StorageBackend,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -633,7 +633,7 @@ pub(crate) struct Writer {
 impl Writer {
     pub(crate) fn open(
         directory: &Path,
-        medium: MediumKind,
+        medium: StorageBackend,
         node: NodeId,
         open: impl FnOnce(&LogOptions) -> Result<(Log, Recovered), OpenError>,
     ) -> Result<Self, RecoverError> {

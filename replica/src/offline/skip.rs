@@ -3,14 +3,14 @@
 
 use crate::offline::recovery::{RecoverError, Writer, open_log};
 use quorate_consensus::{Entry, NodeId, Slot, Value, ValueKind};
-use quorate_pmem_log::{LogReader, MediumKind, Record};
+use quorate_pmem_log::{LogReader, Record, StorageBackend};
 use std::path::{Path, PathBuf};
 
 /// A plan to skip one slot. Planning does not modify the directory.
 #[derive(Debug)]
 pub struct Skip {
     directory: PathBuf,
-    medium: MediumKind,
+    medium: StorageBackend,
     node: NodeId,
     commit_slot: Slot,
     entry: Entry,

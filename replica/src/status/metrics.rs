@@ -43,7 +43,10 @@ impl Page {
             roles.map(role),
         );
 
-        let durability = format!("medium=\"{}\",survives=\"{}\"", status.medium, status.durability);
+        let durability = format!(
+            "storage_backend=\"{}\",survives=\"{}\"",
+            status.storage_backend, status.durability
+        );
         self.family(
             Kind::Gauge,
             "quorate_durability_info",

@@ -13,7 +13,7 @@ use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, StageLatency};
 use parking_lot::Mutex;
 use quorate_consensus::{Address, Ballot, Configuration, NodeId, RoleName, Slot};
-use quorate_pmem_log::{Durability, LogStatistics, MediumKind};
+use quorate_pmem_log::{Durability, LogStatistics, StorageBackend};
 use quorate_transport::LinkStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -67,6 +67,7 @@ pub struct Status {
     pub last_reply_ms: Option<u64>,
     /// See [`crate::Handle::set_app_tag`].
     #[serde(default)]
+    #[doc(hidden)]
     pub app_tag: u32,
     /// Digest of all commands and replies up to `applied_slot`. Replicas with the same applied slot
     /// have the same digest, unless the state machine is not deterministic.
@@ -87,7 +88,7 @@ pub struct Status {
     #[serde(default)]
     pub addresses: Vec<Address>,
     /// The log's storage backend.
-    pub medium: MediumKind,
+    pub storage_backend: StorageBackend,
     /// Which failures an acknowledged write survives on this replica.
     pub durability: Durability,
     /// How far this host's wall clock is ahead of the majority's clocks, in milliseconds. Negative
@@ -269,6 +270,7 @@ pub struct PeerStatus {
     /// Newest protocol version that the peer supports.
     pub supported_protocol: u16,
     /// Tag that the peer's application set: see [`crate::Handle::set_app_tag`].
+    #[doc(hidden)]
     pub app_tag: u32,
     /// Whether the peer's votes count.
     pub votes: bool,

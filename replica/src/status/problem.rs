@@ -171,7 +171,7 @@ pub enum Problem {
     Removed,
     #[error(
         "this replica lost its voting state (new disk, rolled-back data directory, or a restart \
-         with `memory` durability). It cannot vote until you re-add it under the same ID ({node})"
+         with `memory` storage). It cannot vote until you re-add it under the same ID ({node})"
     )]
     VoteLost { node: NodeId },
     #[error(

@@ -41,7 +41,7 @@ const POLLS_PER_TURN: u32 = 64;
 /// How the main thread waits for work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Polling {
-    /// See [`crate::NodeOptions::spin`].
+    /// See [`crate::UnstableOptions::spin`].
     Adaptive(Duration),
     /// See [`crate::NodeOptions::dedicated_core`].
     OnCore(usize),

@@ -15,7 +15,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Starts the threads. For `spin`, see [`crate::NodeOptions::spin`].
+    /// Starts the threads. For `spin`, see [`crate::UnstableOptions::spin`].
     ///
     /// # Errors
     /// Fails if the system cannot create a thread.

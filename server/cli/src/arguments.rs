@@ -128,11 +128,11 @@ pub enum Command {
     /// place.
     #[command(override_usage = "quorate transfer [--to <ID>] [OPTIONS]")]
     Transfer(TransferArgs),
-    /// Check which transports and durability settings work on this host, and what is missing for
+    /// Check which transports and storage backends work on this host, and what is missing for
     /// the rest.
     ///
     /// Exits with code 1 if an RDMA device fails a test, if the transport selected by --transport
-    /// or --config is not usable, or if the durability setting in --config is not usable.
+    /// or --config is not usable, or if the storage backend in --config is not usable.
     Doctor(DoctorArgs),
     /// Check a set of hosts, benchmark RDMA against TCP on them, and write a report.
     ///
@@ -177,8 +177,8 @@ pub struct ClusterArgs {
     /// memory), it survives a power failure. With `emulated`, it survives a crash of all replica
     /// processes. With `memory`, it only survives the loss of a minority of them [default: `file`,
     /// or the existing cluster's setting].
-    #[arg(long, value_name = "DURABILITY")]
-    pub durability: Option<quorate::options::MediumKind>,
+    #[arg(long, value_name = "BACKEND")]
+    pub storage_backend: Option<quorate::options::StorageBackend>,
     /// Transport between replicas.
     #[arg(long, value_enum, default_value_t)]
     pub transport: TransportKind,
@@ -585,7 +585,7 @@ pub struct MemberArgs {
 /// `quorate doctor`
 #[derive(Clone, Debug, Default, Args)]
 pub struct DoctorArgs {
-    /// Directory to run the durability checks in [default: the data directory from --config,
+    /// Directory to run the storage backend checks in [default: the data directory from --config,
     /// otherwise the temporary directory].
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,

@@ -17,7 +17,7 @@ pub use network::network;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytesize::ByteSize;
 use clap::ValueEnum;
-use quorate::options::{MediumKind, NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST};
+use quorate::options::{NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST, StorageBackend};
 use quorate_resp::BufferScale;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::{Deserialize, Serialize};
@@ -68,8 +68,8 @@ pub struct ReplicaConfig {
     #[serde(default)]
     pub directory: PathBuf,
     /// `file`, `dax`, `emulated` or `memory`.
-    #[serde(default = "default_durability")]
-    pub durability: MediumKind,
+    #[serde(default = "default_storage_backend")]
+    pub storage_backend: StorageBackend,
     /// Transport between replicas.
     #[serde(default)]
     pub transport: TransportKind,
@@ -143,7 +143,7 @@ pub enum Followers {
     #[default]
     Active,
     /// A completed RDMA write to a follower's memory counts as its vote. Needs transport `rdma` or
-    /// `shm`, and durability `memory`.
+    /// `shm`, and storage backend `memory`.
     Passive,
 }
 
@@ -293,10 +293,10 @@ pub struct LimitConfig {
     /// The memory that this replica may use. Defaults to the cgroup limit or the host's RAM. The
     /// defaults of the other limits are derived from it.
     #[serde(with = "units::size")]
-    pub memory_bytes: Option<u64>,
+    pub process_memory_bytes: Option<u64>,
     /// Initial limit on the size of the data set in a new cluster; 0 for no limit.
     #[serde(with = "units::size")]
-    pub memory_max: Option<u64>,
+    pub dataset_bytes_max: Option<u64>,
 }
 
 /// `[checkpoints]`
@@ -354,8 +354,8 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-fn default_durability() -> MediumKind {
-    MediumKind::File
+fn default_storage_backend() -> StorageBackend {
+    StorageBackend::File
 }
 
 impl Default for UnstableConfig {
@@ -403,17 +403,16 @@ impl TimerConfig {
     pub fn apply(&self, options: &mut NodeOptions) {
         replace(&mut options.heartbeat_interval, self.heartbeat);
         replace(&mut options.election_timeout_min, self.election_timeout);
-        options.election_timeout_max = 2 * options.election_timeout_min;
         replace(&mut options.lease, self.lease);
         replace(&mut options.clock_drift_ppm, self.clock_drift_ppm);
     }
 }
 
 impl LimitConfig {
-    /// The factor by which buffers are scaled down to fit `memory_bytes`.
+    /// The factor by which buffers are scaled down to fit `process_memory_bytes`.
     #[must_use]
     pub fn scale(&self) -> BufferScale {
-        self.memory_bytes.map_or_else(BufferScale::default, BufferScale::new)
+        self.process_memory_bytes.map_or_else(BufferScale::default, BufferScale::new)
     }
 }
 
@@ -431,7 +430,8 @@ impl CheckpointConfig {
         replace(&mut options.history, self.history);
         replace(&mut options.history_bytes, self.history_bytes);
         if options.checkpoint_log_bytes > 0 {
-            options.log_tail_bytes = options.log_tail_bytes.min(options.checkpoint_log_bytes / 4);
+            options.unstable.log_tail_bytes =
+                options.unstable.log_tail_bytes.min(options.checkpoint_log_bytes / 4);
         }
         replace(&mut options.checkpoint_bytes_per_second, self.bytes_per_second);
     }
@@ -439,12 +439,13 @@ impl CheckpointConfig {
 
 impl UnstableConfig {
     fn apply(&self, options: &mut NodeOptions) {
-        options.passive = self.followers == Followers::Passive;
-        options.quiesce_after_heartbeats = if self.quiesce { QUIESCE_AFTER_HEARTBEATS } else { 0 };
-        replace(&mut options.spin, self.spin);
-        replace(&mut options.batch_bytes_max, self.batch_bytes_max);
-        replace(&mut options.window_bytes_max, self.window_bytes_max);
-        replace(&mut options.checkpoint_slots, self.checkpoint_slots);
+        options.unstable.passive = self.followers == Followers::Passive;
+        options.unstable.quiesce_after_heartbeats =
+            if self.quiesce { QUIESCE_AFTER_HEARTBEATS } else { 0 };
+        replace(&mut options.unstable.spin, self.spin);
+        replace(&mut options.unstable.batch_bytes_max, self.batch_bytes_max);
+        replace(&mut options.unstable.window_bytes_max, self.window_bytes_max);
+        replace(&mut options.unstable.checkpoint_slots, self.checkpoint_slots);
     }
 }
 
@@ -469,7 +470,7 @@ const RING_BYTES_RANGE: RangeInclusive<usize> = 4 << 20..=16 << 20;
 /// Minimum size of the in-flight window and of the cache for slow followers, even if memory is
 /// scarce.
 const LOG_BUFFER_BYTES_MIN: usize = 4 << 20;
-/// Minimum for `memory_bytes`. A smaller number probably means that the unit was left out.
+/// Minimum for `process_memory_bytes`. A smaller number probably means that the unit was left out.
 const MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// While a single command runs, request timeouts are paused and the leader keeps its role for up to
 /// this long. This covers the longest script that the default `command-time-limit` allows.
@@ -603,10 +604,10 @@ impl Config {
                 self.value_bytes_max()
             );
         }
-        if let Some(bytes @ ..MEMORY_BYTES_MIN) = self.limits.memory_bytes {
+        if let Some(bytes @ ..MEMORY_BYTES_MIN) = self.limits.process_memory_bytes {
             bail!(
-                "limits.memory_bytes is {bytes} bytes, which is too small: use {} or more, for \
-                 example \"4GiB\"",
+                "limits.process_memory_bytes is {bytes} bytes, which is too small: use {} or more, \
+                 for example \"4GiB\"",
                 ByteSize(MEMORY_BYTES_MIN)
             );
         }
@@ -632,7 +633,7 @@ impl Config {
             }
         }
         for (key, bytes) in [
-            ("limits.memory_max", limits.memory_max),
+            ("limits.dataset_bytes_max", limits.dataset_bytes_max),
             ("checkpoints.log_bytes", checkpoints.log_bytes),
             ("checkpoints.history_bytes", checkpoints.history_bytes),
             ("checkpoints.bytes_per_second", checkpoints.bytes_per_second),
@@ -646,9 +647,9 @@ impl Config {
             "client.buffer_bytes_max must be at least \"32MiB\""
         );
         ensure!(
-            self.replica.durability != MediumKind::Memory
+            self.replica.storage_backend != StorageBackend::Memory
                 || checkpoints.history.is_none_or(|history| history.is_zero()),
-            "checkpoints.history has no effect with durability = \"memory\": remove it"
+            "checkpoints.history has no effect with storage_backend = \"memory\": remove it"
         );
         ensure!(self.replica.protocol_max != Some(0), "replica.protocol_max must be at least 1");
         Ok(())
@@ -699,17 +700,18 @@ impl Config {
         let mut options = NodeOptions::default();
 
         self.timers.apply(&mut options);
-        options.window_bytes_max =
-            self.limits.scale().of(options.window_bytes_max).max(LOG_BUFFER_BYTES_MIN);
+        options.unstable.window_bytes_max =
+            self.limits.scale().of(options.unstable.window_bytes_max).max(LOG_BUFFER_BYTES_MIN);
         // The other storage backends use some kind of memory, which is too scarce to fill with
         // history by default.
-        if self.replica.durability == MediumKind::File {
+        if self.replica.storage_backend == StorageBackend::File {
             options.history = Duration::from_hours(1);
         }
         self.checkpoints.apply(&mut options);
         self.unstable.apply(&mut options);
         // The cache and the log tail both serve lagging followers, the cache being the faster tier.
-        options.cache_bytes_max = options.window_bytes_max.min(options.log_tail_bytes as usize);
+        options.unstable.cache_bytes_max =
+            options.unstable.window_bytes_max.min(options.unstable.log_tail_bytes as usize);
         replace(&mut options.request_timeout, self.client.request_timeout);
         options.readmit = self.replica.readmit;
         replace(&mut options.priority, self.replica.priority);
@@ -768,7 +770,7 @@ fn check_segment(bytes: u64) -> Result<()> {
     bail!("{bytes} is not a valid segment size: use a multiple of 4096 from 16 KiB to 1 GiB")
 }
 
-/// Checks that the follower mode is compatible with the transport and the durability setting.
+/// Checks that the follower mode is compatible with the transport and the storage backend.
 ///
 /// # Errors
 /// If it is not. The message says what to change.
@@ -782,16 +784,17 @@ pub fn check_followers(Config { replica, unstable, .. }: &Config) -> Result<()> 
              set followers = \"active\""
         );
     }
-    let reason = match replica.durability {
-        MediumKind::Memory => return Ok(()),
-        MediumKind::Dax => "DAX memory cannot be registered with the RDMA device",
-        MediumKind::Emulated => "a vote must survive a crash of all processes",
+    let reason = match replica.storage_backend {
+        StorageBackend::Memory => return Ok(()),
+        StorageBackend::Dax => "DAX memory cannot be registered with the RDMA device",
+        StorageBackend::Emulated => "a vote must survive a crash of all processes",
         _ => "a vote must survive power failure",
     };
     bail!(
         "passive followers vote as soon as an entry is in their RAM, so they cannot be used with \
-         durability = \"{}\" ({reason}): set durability = \"memory\" or followers = \"active\"",
-        replica.durability
+         storage_backend = \"{}\" ({reason}): set storage_backend = \"memory\" or followers = \
+         \"active\"",
+        replica.storage_backend
     )
 }
 

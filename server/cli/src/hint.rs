@@ -133,13 +133,13 @@ impl Hint for OpenError {
                  `quorate recover --help`"
             }
             Self::WeakFileSystem { .. } => {
-                "If you accept that a reboot can lose writes, set durability = \
-                 \"emulated\" under [replica], or run `quorate cluster --durability emulated`"
+                "If you accept that a reboot can lose writes, set storage_backend = \
+                 \"emulated\" under [replica], or run `quorate cluster --storage-backend emulated`"
             }
-            Self::OtherMedium { .. } => "The setting is `durability` under [replica]",
+            Self::OtherStorageBackend { .. } => "The setting is `storage_backend` under [replica]",
             Self::NotDax { .. } | Self::NoBoot { .. } => {
-                "To change the backend, set durability = \"file\" under \
-                 [replica], or run `quorate cluster --durability file`"
+                "To change the backend, set storage_backend = \"file\" under \
+                 [replica], or run `quorate cluster --storage-backend file`"
             }
             _ => return None,
         };
@@ -173,7 +173,9 @@ mod tests {
             [cause().into(), StartError::Log(cause()).into(), RecoverError::Open(cause()).into()];
         for error in wrapped {
             assert!(
-                find(&error.context("cannot start")).unwrap().contains("durability = \"file\"")
+                find(&error.context("cannot start"))
+                    .unwrap()
+                    .contains("storage_backend = \"file\"")
             );
         }
         assert_eq!(find(&anyhow::anyhow!(cause().to_string())), None);

@@ -110,8 +110,8 @@ pub enum ServerProblem {
     )]
     MaxmemoryTooHigh { maxmemory: u64, capacity: u64 },
     #[error(
-        "the cluster's maxmemory is {maxmemory} bytes, but memory_max in the configuration file \
-         is {file}. The file's value is only used when a new cluster is created"
+        "the cluster's maxmemory is {maxmemory} bytes, but dataset_bytes_max in the configuration \
+         file is {file}. The file's value is only used when a new cluster is created"
     )]
     MaxmemoryDiffers { maxmemory: u64, file: u64 },
     #[error(transparent)]

@@ -114,16 +114,15 @@ impl Running {
         let Setup { election_timeout, polls, .. } = setup;
         let builder = setup
             .builder()
-            .medium(setup.durability.parse().map_err(|error| anyhow!("{error}"))?)
+            .storage_backend(setup.storage_backend.parse().map_err(|error| anyhow!("{error}"))?)
             .directory(if is_passive { "proof" } else { "scratch-log" })
             .adjust(move |options| {
                 options.heartbeat_interval = election_timeout / 8;
                 options.election_timeout_min = election_timeout;
-                options.election_timeout_max = election_timeout * 2;
                 options.request_timeout = load::TIMEOUT;
-                options.passive = is_passive;
+                options.unstable.passive = is_passive;
                 if polls {
-                    options.spin = SPIN;
+                    options.unstable.spin = SPIN;
                 }
             });
         let replica = builder.start(Nothing)?;

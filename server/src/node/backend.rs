@@ -527,7 +527,7 @@ impl Backend for ReplicaBackend {
              quorate_node:{}\r\nquorate_role:{}\r\nquorate_leader:{leader}\r\nquorate_ballot:{}\r\n\
              quorate_commit_slot:{}\r\nquorate_applied_slot:{}\r\n\r\n\
              # Persistence\r\nloading:{}\r\nrdb_bgsave_in_progress:{}\r\n\
-             aof_rewrite_in_progress:0\r\naof_enabled:1\r\nquorate_medium:{}\r\n\
+             aof_rewrite_in_progress:0\r\naof_enabled:1\r\nquorate_storage_backend:{}\r\n\
              quorate_durability:{}\r\n\r\n# Keyspace\r\n",
             status.node,
             status.role,
@@ -536,7 +536,7 @@ impl Backend for ReplicaBackend {
             status.applied_slot,
             u8::from(status.checkpoints.restoring || self.is_loading(&status)),
             u8::from(status.checkpoints.taking_bytes.is_some()),
-            status.medium,
+            status.storage_backend,
             status.durability,
         );
 

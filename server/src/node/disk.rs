@@ -12,7 +12,7 @@
 use super::health::Health;
 use bytes::BytesMut;
 use quorate::Slot;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::{RoleName, Status};
 use quorate_store::{Command, DISK_LIMIT_LIFETIME_MS, DiskLimit};
 use std::path::Path;
@@ -114,7 +114,7 @@ fn spare_voters(status: &Status, slot: Slot) -> u8 {
 /// cluster can't do without the replicas that have reached their limits.
 pub(super) async fn watch(health: Arc<Health>) {
     let directory = health.checked.directory.as_ref();
-    let is_on_disk = health.replica.status().medium != MediumKind::Memory;
+    let is_on_disk = health.replica.status().storage_backend != StorageBackend::Memory;
     let Some(directory) = directory.filter(|_| is_on_disk) else { return };
 
     let mut reported: Option<(DiskLimit, Instant)> = None;

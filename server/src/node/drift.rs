@@ -12,8 +12,8 @@ use quorate_cli::problem::ServerProblem;
 /// What the configuration file says about the cluster. The default expects nothing.
 #[derive(Debug, Default)]
 pub struct Drift {
-    /// `limits.memory_max`, if the file sets it.
-    memory_max: Option<u64>,
+    /// `limits.dataset_bytes_max`, if the file sets it.
+    dataset_bytes_max: Option<u64>,
     /// The most data that fits into this replica's memory, in bytes.
     capacity: Option<u64>,
     /// The members in the file that have never been voters since this process started. This way we
@@ -26,7 +26,7 @@ pub struct Drift {
 impl Drift {
     pub(super) fn new(config: &Config) -> Self {
         Self {
-            memory_max: config.limits.memory_max,
+            dataset_bytes_max: config.limits.dataset_bytes_max,
             capacity: Some(memory::capacity(config)),
             awaited: Mutex::new(config.members.iter().map(|it| NodeId(it.node)).collect()),
             file_error: Mutex::default(),
@@ -55,7 +55,7 @@ impl Drift {
         if let Some(capacity) = self.capacity.filter(|capacity| maxmemory > *capacity) {
             problems.push(ServerProblem::MaxmemoryTooHigh { maxmemory, capacity });
         }
-        if let Some(file) = self.memory_max.filter(|file| *file != maxmemory) {
+        if let Some(file) = self.dataset_bytes_max.filter(|file| *file != maxmemory) {
             problems.push(ServerProblem::MaxmemoryDiffers { maxmemory, file });
         }
         problems

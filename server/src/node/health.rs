@@ -6,7 +6,7 @@ use super::drift::Drift;
 use super::pause::Pauses;
 use super::verdict::{Checks, connected_peer, other_voters};
 use parking_lot::Mutex;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::{Availability, Status};
 use quorate::{Handle, NodeId};
 use quorate_cli::hint::Hint;
@@ -184,7 +184,7 @@ impl Health {
     fn own_problems(&self, status: &Status) -> Vec<ServerProblem> {
         let mut problems = Vec::new();
         if let Some(directory) = &self.checked.directory
-            && status.medium != MediumKind::Memory
+            && status.storage_backend != StorageBackend::Memory
             && self.is_log_gone(directory)
         {
             problems

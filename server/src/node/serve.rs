@@ -57,7 +57,7 @@ pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
     permissions::warn_about_open_credentials(config);
     raise_descriptor_limit();
     let mut config = config.clone();
-    config.limits.memory_bytes.get_or_insert_with(|| memory::available_bytes(1));
+    config.limits.process_memory_bytes.get_or_insert_with(|| memory::available_bytes(1));
 
     // This honours the CPU affinity and the cgroup's CPU quota.
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -136,7 +136,7 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
     is_starting.store(false, Ordering::Release);
 
     let handle = replica.handle();
-    let memory_max = memory::memory_max(config);
+    let memory_max = memory::dataset_bytes_max(config);
     let mut initialize = BytesMut::new();
     Command::Initialize { hash_key: [random(), random()], memory_max }.encode(&mut initialize);
     tokio::spawn(super::disk::watch(Arc::clone(&health)));
@@ -256,14 +256,14 @@ async fn start(
         node = config.replica.node,
         clients = %listener.local_addr()?,
         peers = %own.peer,
-        durability = %status.medium,
-        "listening for clients; with this durability setting, {}",
+        storage_backend = %status.storage_backend,
+        "listening for clients; with this storage backend, {}",
         status.durability.guarantee()
     );
     if status.durability == quorate::options::Durability::Volatile {
         tracing::warn!(
-            "durability is `memory`, so this replica loses all its data when the process exits. \
-             To keep data on disk, use durability `file`"
+            "storage_backend is `memory`, so this replica loses all its data when the process \
+             exits. To keep data on disk, use `file`"
         );
     }
     Ok((listener, replica, health))
@@ -367,7 +367,7 @@ fn start_replica(
     checked: &mut Checked,
 ) -> Result<Replica> {
     let mut builder = network(config)
-        .medium(config.replica.durability)
+        .storage_backend(config.replica.storage_backend)
         .directory(&config.replica.directory)
         .segment_bytes(config.unstable.segment_bytes)
         .options(config.node_options());
@@ -634,7 +634,7 @@ fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
 mod tests {
     use super::*;
     use crate::bench::Nothing;
-    use quorate::options::MediumKind;
+    use quorate::options::StorageBackend;
 
     struct Broken;
 
@@ -647,7 +647,7 @@ mod tests {
     }
 
     fn builder() -> quorate::Builder {
-        Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory)
+        Replica::builder(1).member(1, "127.0.0.1:0").storage_backend(StorageBackend::Memory)
     }
 
     #[test]

@@ -166,7 +166,7 @@ fn report_json(report: &Report) -> serde_json::Value {
     json!({
         "log": report.identity.node.0,
         "incarnation": report.identity.incarnation.to_string(),
-        "medium": report.medium.to_string(),
+        "storage_backend": report.medium.to_string(),
         "bootstrap_record": bootstrap_record,
         "segment_bytes": report.segment_bytes,
         "openings": report.openings,
@@ -283,7 +283,7 @@ pub(super) fn summary(report: &Report) -> String {
     };
     let mut text = format!(
         "replica {}, incarnation {}, {cluster}\n\
-         durability {}, {} of {} bytes, opened {}\n\
+         storage backend {}, {} of {} bytes, opened {}\n\
          {}, {entries}\n\
          promised ballot {}, committed at least up to slot {}\n",
         identity.node,

@@ -3,7 +3,7 @@
 use crate::backup::{Summary, Tee, expiry_note};
 use crate::progress::{Counted, Progress, megabytes};
 use anyhow::{Context, Result, anyhow, bail};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{Builder, Replica, random};
 use quorate_cli::arguments::RestoreArgs;
 use quorate_cli::config::Config;
@@ -71,10 +71,10 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
     let backup = &args.file;
     let started = Instant::now();
     let members: Vec<Builder> = configs.iter().map(builder).collect();
-    if configs.iter().any(|config| config.replica.durability == MediumKind::Memory) {
+    if configs.iter().any(|config| config.replica.storage_backend == StorageBackend::Memory) {
         bail!(
-            "cannot restore to a replica with durability = \"memory\", because it keeps no data \
-             on disk: choose another durability in its configuration"
+            "cannot restore to a replica with storage_backend = \"memory\", because it keeps no \
+             data on disk: choose another storage backend in its configuration"
         );
     }
 
@@ -174,7 +174,7 @@ fn read_rdb(
     configs: &[Config],
     args: &RestoreArgs,
 ) -> Result<Store> {
-    let limit_of = |config: &Config| match memory::memory_max(config) {
+    let limit_of = |config: &Config| match memory::dataset_bytes_max(config) {
         0 => u64::MAX,
         bytes => bytes,
     };
@@ -187,7 +187,7 @@ fn read_rdb(
             megabytes(memory_max)
         ),
         Err(rdb::Error::TooLarge) => bail!(
-            "the data needs more than the memory limit of {} MB: raise `memory_max` under \
+            "the data needs more than the memory limit of {} MB: raise `dataset_bytes_max` under \
              [limits] in the configuration, or use a host with more memory",
             megabytes(memory_max)
         ),
@@ -265,7 +265,7 @@ fn is_geo_index(collection: &Collection) -> bool {
 fn builder(config: &Config) -> Builder {
     Replica::builder(config.replica.node)
         .directory(&config.replica.directory)
-        .medium(config.replica.durability)
+        .storage_backend(config.replica.storage_backend)
         .segment_bytes(config.unstable.segment_bytes)
 }
 

@@ -231,8 +231,8 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts three replicas and waits for a leader.
-    pub fn start(name: &str, durability: &str) -> Self {
-        let mut cluster = Self::prepare(name, durability, |_| {});
+    pub fn start(name: &str, storage_backend: &str) -> Self {
+        let mut cluster = Self::prepare(name, storage_backend, |_| {});
         cluster.start_all();
         cluster.wait("a leader that all replicas follow", || {
             let leader = Some(NodeId(cluster.leader()));
@@ -243,9 +243,10 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start`], but with `transport = "shm"`. Waits until all data channels use it.
-    pub fn start_over_shared_memory(name: &str, durability: &str) -> Self {
-        let mut cluster =
-            Self::prepare(name, durability, |config| config.replica.transport = TransportKind::Shm);
+    pub fn start_over_shared_memory(name: &str, storage_backend: &str) -> Self {
+        let mut cluster = Self::prepare(name, storage_backend, |config| {
+            config.replica.transport = TransportKind::Shm
+        });
         cluster.start_all();
         cluster.leader();
         cluster.wait_for_transport("shm");
@@ -264,32 +265,32 @@ impl Cluster {
     }
 
     /// Configures three replicas without starting them.
-    pub fn prepare(name: &str, durability: &str, adjust: impl Fn(&mut Config)) -> Self {
-        Self::prepare_of(3, name, durability, adjust)
+    pub fn prepare(name: &str, storage_backend: &str, adjust: impl Fn(&mut Config)) -> Self {
+        Self::prepare_of(3, name, storage_backend, adjust)
     }
 
     /// Configures `count` replicas without starting them.
     pub fn prepare_of(
         count: u16,
         name: &str,
-        durability: &str,
+        storage_backend: &str,
         adjust: impl Fn(&mut Config),
     ) -> Self {
-        Self::prepare_on(Ports::reserve(), count, name, durability, adjust)
+        Self::prepare_on(Ports::reserve(), count, name, storage_backend, adjust)
     }
 
     /// Configures three replicas, each in its own network namespace. Returns `None` if namespaces
     /// are not available.
-    pub fn prepare_on_network(name: &str, durability: &str) -> Option<Self> {
+    pub fn prepare_on_network(name: &str, storage_backend: &str) -> Option<Self> {
         let ports = Ports { network: Some(Network::create(3)?), ..Ports::reserve() };
-        Some(Self::prepare_on(ports, 3, name, durability, |_| {}))
+        Some(Self::prepare_on(ports, 3, name, storage_backend, |_| {}))
     }
 
     fn prepare_on(
         ports: Ports,
         count: u16,
         name: &str,
-        durability: &str,
+        storage_backend: &str,
         adjust: impl Fn(&mut Config),
     ) -> Self {
         let root = Directory::new(name);
@@ -297,7 +298,7 @@ impl Cluster {
         let replicas = (1..=count).map(|node| {
             let home = root.path().join(format!("replica-{node}"));
             fs::create_dir_all(&home).expect("a directory for the replica");
-            let mut config = config(&ports, &home, node, durability);
+            let mut config = config(&ports, &home, node, storage_backend);
             config.replica.secret_file = Some(root.path().join(SECRET));
             config.replica.trusted_network = ports.network.is_some();
             let member =
@@ -325,8 +326,8 @@ impl Cluster {
         let node = self.replicas.len() as u16 + 1;
         let home = self.root.path().join(format!("replica-{node}"));
         fs::create_dir_all(&home).expect("a directory for the replica");
-        let durability = self.replicas[0].config.replica.durability.to_string();
-        let mut config = config(&self.ports, &home, node, &durability);
+        let storage_backend = self.replicas[0].config.replica.storage_backend.to_string();
+        let mut config = config(&self.ports, &home, node, &storage_backend);
         config.replica.secret_file = Some(self.root.path().join(SECRET));
         let peer = self.ports.peer(node);
         let client = self.ports.client(node);
@@ -549,7 +550,7 @@ impl Drop for Cluster {
 }
 
 /// The configuration of replica `node`, with small log segments.
-pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config {
+pub fn config(ports: &Ports, home: &Path, node: u16, storage_backend: &str) -> Config {
     let members = (1..=3).map(|node| MemberConfig {
         node,
         peer: ports.peer(node),
@@ -559,7 +560,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
         replica: ReplicaConfig {
             node,
             directory: home.join("log"),
-            durability: durability.parse().expect("a medium"),
+            storage_backend: storage_backend.parse().expect("a storage backend"),
             transport: TransportKind::Tcp,
             listen_peer: None,
             secret_file: None,
@@ -577,7 +578,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
         client: ClientConfig { value_bytes_max: Some(8 << 20), ..Default::default() },
         metrics: MetricsConfig { listen: None },
         timers: Default::default(),
-        limits: LimitConfig { memory_bytes: Some(12 << 30), ..Default::default() },
+        limits: LimitConfig { process_memory_bytes: Some(12 << 30), ..Default::default() },
         rdma: Default::default(),
         checkpoints: Default::default(),
         unstable: UnstableConfig { segment_bytes: 16 << 20, ..Default::default() },

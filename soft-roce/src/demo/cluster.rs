@@ -48,7 +48,7 @@ impl<'a> Cluster<'a> {
             directory,
         };
 
-        let durability = if nvdimm.is_some() { "dax" } else { "emulated" };
+        let storage_backend = if nvdimm.is_some() { "dax" } else { "emulated" };
         let listen = if public_ports.is_some() { "0.0.0.0" } else { "127.0.0.1" };
         let member = |node: usize| {
             let (peer, client) = (peer_ports[node - 1], client_ports[node - 1]);
@@ -59,7 +59,8 @@ impl<'a> Cluster<'a> {
             // busy.
             let config = format!(
                 "member = [{}]\n\
-                 [replica]\nnode = {node}\ndirectory = {:?}\ndurability = '{durability}'\n\
+                 [replica]\nnode = {node}\ndirectory = {:?}\nstorage_backend = \
+                 '{storage_backend}'\n\
                  transport = 'rdma'\ntrusted_network = true\n\
                  [rdma]\ndevice = '{device}'\nstall_timeout = '10s'\n\
                  [client]\nlisten = '{listen}:{}'\nrequest_timeout = '30s'\n\

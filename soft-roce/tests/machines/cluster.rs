@@ -20,7 +20,7 @@ pub(crate) struct Cluster<'a> {
     pub(crate) lab: &'a Lab,
     name: String,
     pub(crate) transport: &'static str,
-    pub(crate) durability: &'static str,
+    pub(crate) storage_backend: &'static str,
     pub(crate) followers: &'static str,
     running: BTreeMap<u16, Running>,
 }
@@ -30,10 +30,10 @@ impl<'a> Cluster<'a> {
     pub(crate) fn with(
         lab: &'a Lab,
         transport: &'static str,
-        durability: &'static str,
+        storage_backend: &'static str,
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        Self::over(lab, transport, durability, "active", test)
+        Self::over(lab, transport, storage_backend, "active", test)
     }
 
     /// Like [`Self::with`], but over RDMA and with logs in memory. The followers are `active` or
@@ -49,16 +49,16 @@ impl<'a> Cluster<'a> {
     fn over(
         lab: &'a Lab,
         transport: &'static str,
-        durability: &'static str,
+        storage_backend: &'static str,
         followers: &'static str,
         test: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("{transport}-{durability}-{followers}-{number}");
+        let name = format!("{transport}-{storage_backend}-{followers}-{number}");
 
         let running = BTreeMap::new();
-        let mut cluster = Self { lab, name, transport, durability, followers, running };
+        let mut cluster = Self { lab, name, transport, storage_backend, followers, running };
         let result = catch_unwind(AssertUnwindSafe(|| {
             cluster.start()?;
             test(&mut cluster)
@@ -96,7 +96,7 @@ impl<'a> Cluster<'a> {
 
     /// Data directory of a replica.
     pub(crate) fn directory(&self, number: u16) -> String {
-        let mount = if self.durability == "dax" { "pmem" } else { "disk" };
+        let mount = if self.storage_backend == "dax" { "pmem" } else { "disk" };
         format!("/quorate/{mount}/{}-{number}", self.name)
     }
 
@@ -108,7 +108,7 @@ impl<'a> Cluster<'a> {
     /// `number`. The timers are long because virtual machines stall on a busy host. Clients use a
     /// separate interface.
     fn config(&self, number: u16, node: u16) -> String {
-        let Self { transport, durability, followers, .. } = self;
+        let Self { transport, storage_backend, followers, .. } = self;
         let directory = self.directory(node);
         let port = client_port(number);
         // Clients can't use RDMA on iWARP, where the RDMA listener would also occupy the TCP port.
@@ -123,7 +123,7 @@ impl<'a> Cluster<'a> {
              trusted_network = true\n\
              node = {node}\n\
              directory = \"{directory}\"\n\
-             durability = \"{durability}\"\n\
+             storage_backend = \"{storage_backend}\"\n\
              transport = \"{transport}\"\n\
              [unstable]\n\
              followers = \"{followers}\"\n\

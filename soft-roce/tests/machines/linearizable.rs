@@ -139,7 +139,7 @@ fn inject_faults(cluster: &mut Cluster<'_>, clients: &Clients, operations: u64) 
                 // The other two replicas continue meanwhile.
                 clients.advance(200);
                 cluster.revive(leader)?;
-                if cluster.durability == "memory" {
+                if cluster.storage_backend == "memory" {
                     cluster.readmit(leader)?;
                 }
                 faults.leaders_killed += 1;
@@ -223,7 +223,7 @@ fn renew_device(cluster: &mut Cluster<'_>, number: u16) -> Result<()> {
     cluster.host(number).device(true)?;
     cluster.start_replica(number)?;
     cluster.wait("the restarted replica", || cluster.report(number));
-    if cluster.durability == "memory" {
+    if cluster.storage_backend == "memory" {
         cluster.readmit(number)?;
     }
     cluster.wait_for_transports((6, 0));

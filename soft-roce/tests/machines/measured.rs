@@ -99,7 +99,7 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
     let mut replicas = Vec::new();
     for host in 1..=REPLICAS {
         let config = format!(
-            "[replica]\nnode = {host}\ndirectory = \"/tmp/ipv6\"\ndurability = \"memory\"\n\
+            "[replica]\nnode = {host}\ndirectory = \"/tmp/ipv6\"\nstorage_backend = \"memory\"\n\
              trusted_network = true\n\
              transport = \"rdma\"\n[client]\nlisten = \"[::]:7000\"\n\
              [timers]\nheartbeat = \"100ms\"\nelection_timeout = \"1000ms\"\n\

@@ -25,7 +25,7 @@ pub(crate) fn doctor(lab: &Lab) -> Result<()> {
     let said = lab.host(1).run(&program, STEP_TIMEOUT)?.success()?;
     let line = said.lines().find(|line| line.contains("passive followers: ")).unwrap_or_default();
     println!("{line}");
-    ensure!(line.contains("supported by rxe0, with durability memory"), "{said}");
+    ensure!(line.contains("supported by rxe0, with storage backend memory"), "{said}");
     let last = said.lines().last().unwrap_or_default();
     ensure!(last.ends_with("followers active, passive"), "{said}");
     Ok(())

@@ -4,7 +4,7 @@
 use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;
 use anyhow::{Result, ensure};
-use quorate::options::{Durability, MediumKind};
+use quorate::options::{Durability, StorageBackend};
 use quorate::status::Problem;
 use quorate_soft_roce::Lab;
 use quorate_support::server::client::{Client, Reply};
@@ -72,7 +72,7 @@ fn cut_all(cluster: &mut Cluster<'_>) -> Result<()> {
             (report.votes && report.problem.is_none()).then_some(report)
         });
         assert_eq!(report.durability, Durability::PowerFailure);
-        assert_eq!(report.medium, MediumKind::Dax);
+        assert_eq!(report.storage_backend, StorageBackend::Dax);
     }
     println!("power failure of all hosts: {count} acknowledged writes kept, all replicas vote");
     Ok(())

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use quorate_consensus::Slot;
 use quorate_pmem_log::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, Checkpoint, CheckpointId, CheckpointReceiver,
-    CheckpointStore, MediumKind, Profile,
+    CheckpointStore, Profile, StorageBackend,
 };
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +34,7 @@ impl StoreSubject {
     /// Persistent memory with 8-byte units.
     pub const PMEM: Self = Self {
         profile: Profile {
-            kind: MediumKind::Emulated,
+            kind: StorageBackend::Emulated,
             alignment: 8,
             sync_thread: false,
             zero_fill: false,
@@ -45,7 +45,7 @@ impl StoreSubject {
     /// Disk with sectors. One image is large enough to be synced in the middle of a part.
     pub const FILE: Self = Self {
         profile: Profile {
-            kind: MediumKind::File,
+            kind: StorageBackend::File,
             alignment: 4096,
             sync_thread: true,
             zero_fill: true,
@@ -57,7 +57,7 @@ impl StoreSubject {
     #[must_use]
     pub fn crash_model(&self) -> CrashModel {
         match self.profile.kind {
-            MediumKind::File => CrashModel { unit: 512, open_persists: true },
+            StorageBackend::File => CrashModel { unit: 512, open_persists: true },
             _ => CrashModel { unit: 8, open_persists: false },
         }
     }

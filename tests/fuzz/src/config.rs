@@ -16,8 +16,11 @@ pub fn config(data: &[u8]) {
 
     if config.check().is_ok() {
         // A checked configuration must be usable without a panic.
-        let _ =
-            (config.replica.durability, config.node_options(), config.member(config.replica.node));
+        let _ = (
+            config.replica.storage_backend,
+            config.node_options(),
+            config.member(config.replica.node),
+        );
     }
 }
 

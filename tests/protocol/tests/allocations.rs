@@ -6,7 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::put_item;
-use quorate_pmem_log::{MediumKind, open_medium};
+use quorate_pmem_log::{StorageBackend, open_medium};
 use quorate_replica::Pending;
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members};
@@ -22,7 +22,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start(medium: MediumKind, directory: &std::path::Path) -> Self {
+    fn start(medium: StorageBackend, directory: &std::path::Path) -> Self {
         let network = MemoryNetwork::new(7);
         let nodes = members().into_iter().map(|node| {
             let mut start = Start::of(node);
@@ -69,7 +69,7 @@ impl Cluster {
 #[ignore = "slow"]
 fn commands_allocate_nothing_in_the_steady_state() {
     let directory = tempfile::tempdir().unwrap();
-    for medium in [MediumKind::Memory, MediumKind::Emulated] {
+    for medium in [StorageBackend::Memory, StorageBackend::Emulated] {
         let mut cluster = Cluster::start(medium, &directory.path().join(medium.to_string()));
         let leader = cluster.driven.leader().unwrap();
         let follower = (leader + 1) % 3;

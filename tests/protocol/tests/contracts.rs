@@ -10,7 +10,7 @@ use quorate_consensus::{
     Accept, Ballot, Configuration, Configurations, Entry, Incarnation, Member, Message, Nanos,
     NodeId, Paxos, Persist, PersistNumber, Restored, Row, Run, Settings, Slot, Value, ValueKind,
 };
-use quorate_pmem_log::{Log, LogOptions, MediumKind, Record};
+use quorate_pmem_log::{Log, LogOptions, Record, StorageBackend};
 use std::sync::Arc;
 
 /// The texts of all contracts in the core and in the log.
@@ -68,7 +68,7 @@ fn a_log_is_appended_and_trimmed() {
     let directory = tempfile::tempdir().unwrap();
     let options = LogOptions {
         directory: directory.path().into(),
-        medium: MediumKind::File,
+        medium: StorageBackend::File,
         node: NodeId(1),
         segment_bytes: 1 << 20,
     };

@@ -165,7 +165,7 @@ impl Cluster {
         let mut seen = Vec::new();
         let set = |options: &mut NodeOptions| {
             options.ring_bytes = RING_BYTES;
-            options.passive = passive;
+            options.unstable.passive = passive;
             options.heartbeat_interval = Duration::from_nanos(HEARTBEAT_INTERVAL.0);
         };
         let counting = |below| {

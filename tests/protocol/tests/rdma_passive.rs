@@ -26,7 +26,7 @@ impl Three {
             stories.push(CommandLog::default());
             stories[stories.len() - 1].clone()
         };
-        let set = |options: &mut NodeOptions| options.passive = passive;
+        let set = |options: &mut NodeOptions| options.unstable.passive = passive;
         let driven = fake_device::three(fabric, set, |transport| transport, story);
         Self { driven, stories }
     }

@@ -10,7 +10,7 @@ use crate::medium::Survival;
 use crate::plan::{Fault, Item, Partition, Victim};
 use crate::shape::{MS, Shape};
 use crate::world::{World, WorldEvent};
-use quorate_pmem_log::{MediumKind, Profile};
+use quorate_pmem_log::{Profile, StorageBackend};
 use quorate_replica::{Handle, StateMachine};
 use std::time::Duration;
 
@@ -47,8 +47,12 @@ impl Cluster {
         let mut shape = Shape::draw(seed);
         shape.initial_members = Self::REPLICAS;
         Focus::quieten(&mut shape);
-        shape.profile =
-            Profile { kind: MediumKind::File, alignment: 512, sync_thread: true, zero_fill: false };
+        shape.profile = Profile {
+            kind: StorageBackend::File,
+            alignment: 512,
+            sync_thread: true,
+            zero_fill: false,
+        };
         shape.net.latency_min = shape.net.latency_min.min(100_000);
         shape.net.tear_bytes = None;
         shape.request_timeout = 5_000 * MS;

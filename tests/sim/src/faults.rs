@@ -9,7 +9,7 @@ use crate::service::StorageError;
 use crate::shape::MS;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{Configuration, NodeId};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use quorate_replica::Problem;
 
 /// Sync delay while a leader is cut off from its new voters.
@@ -221,8 +221,8 @@ impl World {
         let row = match survival {
             Survival::Everything => Row::F29,
             Survival::Nothing => Row::F40,
-            Survival::Subset if self.shape.profile.kind == MediumKind::Emulated => Row::F60,
-            Survival::Lines if self.shape.profile.kind == MediumKind::Emulated => Row::F59,
+            Survival::Subset if self.shape.profile.kind == StorageBackend::Emulated => Row::F60,
+            Survival::Lines if self.shape.profile.kind == StorageBackend::Emulated => Row::F59,
             Survival::Subset | Survival::Lines => Row::F41,
         };
         self.coverage.inject(row);
@@ -245,7 +245,7 @@ impl World {
         self.fail_on_commit = None;
         self.coverage.inject(Row::F27);
         self.with_net(|net| net.drop_in_flight(node));
-        if self.shape.profile.kind == MediumKind::Memory {
+        if self.shape.profile.kind == StorageBackend::Memory {
             self.cut_off(node);
             self.hit[index] = Some(node);
         } else {

@@ -5,7 +5,7 @@
 
 use crate::plan::{CRASH_ALL, FAIL_ON_COMMIT, STORM};
 use crate::shape::{MS, MembersShape, Shape};
-use quorate_pmem_log::{MediumKind, Profile};
+use quorate_pmem_log::{Profile, StorageBackend};
 
 /// Subjects that a run must exercise. The seed selects the rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -159,7 +159,7 @@ impl Focus {
             shape.kinds.push(CRASH_ALL);
         }
         if self.volatile {
-            let kind = MediumKind::Memory;
+            let kind = StorageBackend::Memory;
             shape.profile = Profile { kind, alignment: 8, sync_thread: false, zero_fill: false };
             shape.kinds = vec![STORM];
             shape.faults = shape.faults.max(4);

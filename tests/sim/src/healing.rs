@@ -9,7 +9,7 @@ use crate::random::Random;
 use crate::run::{Remedy, await_condition, converge_once, leader};
 use crate::world::World;
 use quorate_consensus::{Change, Member, NodeId};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 
 impl World {
     /// Draws the replicas to heal: a majority of every configuration that may still decide a slot,
@@ -47,7 +47,7 @@ impl World {
     /// Whether `nodes` can be given each other's addresses. That takes a restart, which loses a log
     /// in memory.
     pub(crate) fn can_exchange_contacts(&self, nodes: &[usize]) -> bool {
-        self.shape.profile.kind != MediumKind::Memory || self.lacking_contacts(nodes).is_empty()
+        self.shape.profile.kind != StorageBackend::Memory || self.lacking_contacts(nodes).is_empty()
     }
 
     /// Ends the faults of `core`, and between its replicas.
@@ -119,8 +119,8 @@ impl World {
             // was offline.
             if leader.is_some_and(|leader| leader != node && !self.has_contact(node, leader)) {
                 match self.shape.profile.kind {
-                    MediumKind::Memory if !self.may_lose(node) => continue,
-                    MediumKind::Memory => self.wipe(node),
+                    StorageBackend::Memory if !self.may_lose(node) => continue,
+                    StorageBackend::Memory => self.wipe(node),
                     _ => self.crash(node, Survival::Everything),
                 }
             }
@@ -221,7 +221,7 @@ impl World {
 
         // A restart before or during the rebuild must neither clear the suspicion too early nor
         // prevent the repair.
-        let is_durable = self.shape.profile.kind != MediumKind::Memory;
+        let is_durable = self.shape.profile.kind != StorageBackend::Memory;
         let mut restart_in = (is_durable && random.chance(500_000)).then(|| random.below(4));
         let mut asked = None;
         await_condition(self, |world| {

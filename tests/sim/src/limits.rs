@@ -24,14 +24,14 @@ fn draw_limit(shape: &Shape, random: &mut Random) -> usize {
 pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) {
     let random = &mut Random::split(seed, 1);
     options.command_bytes_max = draw_limit(shape, random);
-    options.batch_bytes_max = random.pick(&[64, 2048, COMMAND_BYTES_MAX]);
+    options.unstable.batch_bytes_max = random.pick(&[64, 2048, COMMAND_BYTES_MAX]);
     options.ring_bytes = random.pick(&[2048, 6400, 128 << 10]);
     options.checkpoints_kept = options.checkpoints_kept.max(random.pick(&[1, 2]));
-    options.log_tail_bytes = random.pick(&[0, 64 << 10]);
+    options.unstable.log_tail_bytes = random.pick(&[0, 64 << 10]);
 
     options.window_slots_max = random.pick(&[1, 16, 1024]);
-    options.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);
-    options.cache_bytes_max = random.pick(&[0, 16 << 10, 1 << 20]);
+    options.unstable.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);
+    options.unstable.cache_bytes_max = random.pick(&[0, 16 << 10, 1 << 20]);
 
     // Leases may differ between replicas. However, `docs/reference/guarantees.md` forbids
     // shortening the lease across a restart, because a restarted replica honours its earlier grants
@@ -45,7 +45,7 @@ pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) 
     if shape.has_fast_network && shape.heartbeat == 25 * MS && random.chance(300_000) {
         options.heartbeat_interval = Duration::from_nanos(shape.heartbeat / 8);
         options.election_timeout_min = Duration::from_nanos(shape.election_min / 8);
-        options.election_timeout_max = Duration::from_nanos(shape.election_max / 8);
+        options.unstable.election_timeout_max = Some(Duration::from_nanos(shape.election_max / 8));
         options.lease = Duration::from_nanos(shape.lease / 8);
     }
 }

@@ -642,11 +642,11 @@ impl Area for SimArea {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_pmem_log::MediumKind;
+    use quorate_pmem_log::StorageBackend;
 
     fn medium() -> Arc<SimMedium> {
         SimMedium::new(Profile {
-            kind: MediumKind::Emulated,
+            kind: StorageBackend::Emulated,
             alignment: 8,
             sync_thread: false,
             zero_fill: false,

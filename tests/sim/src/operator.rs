@@ -16,7 +16,7 @@ use crate::world::{World, WorldEvent};
 use quorate_consensus::{
     Ballot, Change, Configuration, Member, NodeId, ReconfigurationError, RoleName, Slot,
 };
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use quorate_replica::{Failure, Pending, Reason};
 use std::future::Future;
 use std::pin::Pin;
@@ -395,7 +395,7 @@ impl World {
 
     /// Stops the process at `node`. Its disk remains, unless the log is in memory.
     fn stop(&mut self, node: usize) {
-        if self.shape.profile.kind != MediumKind::Memory {
+        if self.shape.profile.kind != StorageBackend::Memory {
             self.crash(node, Survival::Everything);
         } else if self.may_lose(node) {
             self.wipe(node);
@@ -440,7 +440,7 @@ impl World {
                     && !self.has_contact_among(*node, &members)
             })
             .collect();
-        if self.shape.profile.kind == MediumKind::Memory {
+        if self.shape.profile.kind == StorageBackend::Memory {
             lost.retain(|node| {
                 current.learners.iter().any(|member| index_of(member.node) == *node)
             });

@@ -16,7 +16,7 @@ use crate::world::{World, WorldEvent};
 use bytes::BytesMut;
 use quorate_consensus::batch::put_item;
 use quorate_consensus::buggify::Point;
-use quorate_pmem_log::{MediumKind, Profile};
+use quorate_pmem_log::{Profile, StorageBackend};
 use quorate_replica::{Failure, Pending};
 use std::future::Future;
 use std::pin::Pin;
@@ -113,7 +113,7 @@ pub(crate) fn draw(seed: u64, shape: &mut Shape) {
     shape.segment_bytes = 256 << 10;
     shape.checkpoint_slots = shape.checkpoint_slots.next_multiple_of(40);
     shape.profile =
-        Profile { kind: MediumKind::File, alignment: 512, sync_thread: true, zero_fill: false };
+        Profile { kind: StorageBackend::File, alignment: 512, sync_thread: true, zero_fill: false };
     shape.requests_max = 100;
     shape.think_mean = 100 * MS * (shape.nodes * shape.clients) as u64;
     // Resending without a loss causes the feedback loop that rule S3 prevents, and would outlast

@@ -7,7 +7,7 @@ use crate::network::MESSAGE_KINDS;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
 use crate::storage_faults::{Harm, Stop};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 
 /// A scheduled fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -157,7 +157,7 @@ pub(crate) fn draw(seed: u64, shape: &Shape) -> Vec<Item> {
     if shape.members.is_some() {
         draw_members(&mut Random::split(seed, 12), shape, &mut items);
     }
-    if shape.profile.kind != MediumKind::Memory && !shape.lease_storms {
+    if shape.profile.kind != StorageBackend::Memory && !shape.lease_storms {
         draw_storage_faults(&mut Random::split(seed, 31), shape, &mut items);
     }
     if shape.is_service {
@@ -242,7 +242,7 @@ fn draw_partition_only(random: &mut Random, shape: &Shape) -> Vec<Item> {
 /// Draws the faults that are critical for membership changes: a leader that fails with a change
 /// that it has just proposed, and a member that is replaced while another one is slow.
 fn draw_members(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
-    let durable = shape.profile.kind != MediumKind::Memory;
+    let durable = shape.profile.kind != StorageBackend::Memory;
     let count = if shape.focus.bridges { 12 } else { random.below(4) };
     for _ in 0..count {
         let at = random.between(200 * MS, shape.safety_nanos);
@@ -346,7 +346,7 @@ fn draw_kind(
     let node = random.below(nodes as u64) as usize;
     let other =
         (node + 1 + random.below(nodes as u64 - 1 + u64::from(nodes == 1)) as usize) % nodes;
-    let volatile = shape.profile.kind == MediumKind::Memory;
+    let volatile = shape.profile.kind == StorageBackend::Memory;
     let victim = shape.loses_data.then(|| random.below(nodes as u64) as usize);
     let mut add = |fault| items.push(Item { at, until, fault });
 
@@ -469,7 +469,7 @@ fn draw_storm(random: &mut Random, shape: &Shape, begin: u64, items: &mut Vec<It
     let mut at = begin;
     for _ in 0..random.between(2, 8) {
         let until = at + random.between(shape.election_min / 2, shape.election_max * 3);
-        let fault = if random.chance(400_000) && shape.profile.kind != MediumKind::Memory {
+        let fault = if random.chance(400_000) && shape.profile.kind != StorageBackend::Memory {
             Fault::Crash { node: Victim::Leader, survival: survival(random) }
         } else {
             let cut = Partition::Isolate {
@@ -509,7 +509,7 @@ fn draw_lease_storms(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) 
         };
         match random.below(3) {
             // A log in memory does not survive a restart.
-            _ if shape.profile.kind == MediumKind::Memory => {}
+            _ if shape.profile.kind == StorageBackend::Memory => {}
             0 => (0..shape.nodes)
                 .for_each(|node| bounce(node, at + random.between(MS, shape.lease / 4))),
             1 => {

@@ -10,7 +10,7 @@ use crate::spy::Spy;
 use crate::tasks::Tasks;
 use parking_lot::Mutex;
 use quorate_consensus::{Ballot, Buggify, Configuration, Incarnation, Member, Nanos, NodeId, Slot};
-use quorate_pmem_log::{MediumKind, SyncSteps};
+use quorate_pmem_log::{StorageBackend, SyncSteps};
 use quorate_replica::{CheckpointSteps, Clock, Handle, Node, NodeOptions};
 use std::sync::Arc;
 use std::time::Duration;
@@ -241,13 +241,13 @@ pub(crate) fn options(
     let members = members.into_iter().map(|node| NodeId(node as u16 + 1)).collect();
 
     let mut options = NodeOptions::new(NodeId(index as u16 + 1), members, seed);
-    options.passive = shape.passive >> index & 1 == 1;
+    options.unstable.passive = shape.passive >> index & 1 == 1;
 
     options.heartbeat_interval = Duration::from_nanos(shape.heartbeat);
     options.campaign_delay_max = Duration::from_nanos(shape.campaign_delay);
     options.election_timeout_min = Duration::from_nanos(shape.election_min);
-    options.election_timeout_max = Duration::from_nanos(shape.election_max);
-    options.quiesce_after_heartbeats = shape.quiesce_after_heartbeats;
+    options.unstable.election_timeout_max = Some(Duration::from_nanos(shape.election_max));
+    options.unstable.quiesce_after_heartbeats = shape.quiesce_after_heartbeats;
     options.lease = Duration::from_nanos(shape.lease);
     options.clock_drift_ppm = shape.clock_drift_ppm();
 
@@ -258,25 +258,25 @@ pub(crate) fn options(
         options.execution_grace = 2 * options.request_timeout;
     }
     options.command_bytes_max = shape.command_bytes_max;
-    options.requests_max = REQUESTS_MAX;
-    options.batch_bytes_max = shape.batch_bytes_max;
+    options.unstable.requests_max = REQUESTS_MAX;
+    options.unstable.batch_bytes_max = shape.batch_bytes_max;
     options.ring_bytes = shape.ring_bytes;
 
     options.window_slots_max = shape.window_slots_max;
-    options.window_bytes_max = shape.window_bytes_max;
-    options.cache_bytes_max = shape.cache_bytes_max;
+    options.unstable.window_bytes_max = shape.window_bytes_max;
+    options.unstable.cache_bytes_max = shape.cache_bytes_max;
 
     // Some volatile logs are trimmed without checkpoints (rule K8).
-    let on_demand = shape.profile.kind == MediumKind::Memory && shape.checkpoints_kept == 1;
+    let on_demand = shape.profile.kind == StorageBackend::Memory && shape.checkpoints_kept == 1;
     options.checkpoint_log_bytes = u64::from(on_demand);
-    options.checkpoint_slots = if on_demand { 0 } else { shape.checkpoint_slots };
-    options.checkpoint_interval = Duration::ZERO;
+    options.unstable.checkpoint_slots = if on_demand { 0 } else { shape.checkpoint_slots };
+    options.unstable.checkpoint_interval = Duration::ZERO;
     if shape.checkpoint_slots == 0 {
         options.checkpoint_replay_time = Duration::ZERO;
     }
-    options.scrub_interval = Duration::from_millis(200);
+    options.unstable.scrub_interval = Duration::from_millis(200);
     options.checkpoints_kept = shape.checkpoints_kept;
-    options.log_tail_bytes = shape.log_tail_bytes;
+    options.unstable.log_tail_bytes = shape.log_tail_bytes;
 
     if shape.is_unequal {
         crate::limits::vary_options(&mut options, shape, seed);

@@ -17,7 +17,7 @@ use crate::transport::SimTransport;
 use crate::world::{World, WorldEvent};
 use parking_lot::Mutex;
 use quorate_consensus::{Incarnation, Member, Slot};
-use quorate_pmem_log::{End, Identity, MediumKind, Recovered, SyncSteps};
+use quorate_pmem_log::{End, Identity, Recovered, StorageBackend, SyncSteps};
 use quorate_replica::{AnyStateMachine, Durable, Node};
 use std::sync::Arc;
 
@@ -145,7 +145,7 @@ impl World {
     /// Whether the state machines have disks of their own.
     pub(crate) fn has_durable_machines(&self) -> bool {
         let has_foreign_machine = self.clients.application.is_some() && !self.shape.with_store;
-        let is_volatile = self.shape.profile.kind == MediumKind::Memory;
+        let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
         self.shape.is_service && !is_volatile && !has_foreign_machine
     }
 

@@ -17,7 +17,7 @@ use quorate_consensus::buggify::Point;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, RowFlags};
 use quorate_linearizability::{History, Kv, Limits, Verdict, check};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use quorate_replica::Availability;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -319,7 +319,7 @@ fn end_faults(world: &mut World) {
         if random.chance(500_000) {
             // An in-memory log is lost when its process exits. The core remains an intact majority.
             match world.shape.profile.kind {
-                MediumKind::Memory => world.wipe(node),
+                StorageBackend::Memory => world.wipe(node),
                 _ => world.crash(node, Survival::Nothing),
             }
             world.replicas[node].idle = true;

@@ -7,7 +7,7 @@ use crate::overload::{self, LoadShape};
 use crate::plan::KINDS;
 use crate::random::Random;
 use quorate_consensus::buggify::Point;
-use quorate_pmem_log::{MediumKind, Profile};
+use quorate_pmem_log::{Profile, StorageBackend};
 
 /// One millisecond.
 pub(crate) const MS: u64 = 1_000_000;
@@ -223,7 +223,7 @@ impl Shape {
         let mut shape = Self::draw_initial_members(seed);
         let random = &mut Random::split(seed, PASSIVE_STREAM);
         shape.profile = Profile {
-            kind: MediumKind::Memory,
+            kind: StorageBackend::Memory,
             alignment: 8,
             sync_thread: false,
             zero_fill: false,
@@ -328,7 +328,7 @@ impl Shape {
         self.skews_ms = vec![0; self.nodes];
 
         self.profile = Profile {
-            kind: MediumKind::Emulated,
+            kind: StorageBackend::Emulated,
             alignment: 8,
             sync_thread: false,
             zero_fill: false,
@@ -494,19 +494,22 @@ fn draw_net(random: &mut Random, slow: bool) -> NetShape {
 fn draw_profile(random: &mut Random) -> Profile {
     match random.below(10) {
         0..6 => Profile {
-            kind: MediumKind::File,
+            kind: StorageBackend::File,
             alignment: random.pick(&[512, 512, 4096]),
             sync_thread: true,
             zero_fill: random.chance(200_000),
         },
         6..9 => Profile {
-            kind: MediumKind::Emulated,
+            kind: StorageBackend::Emulated,
             alignment: 8,
             sync_thread: false,
             zero_fill: false,
         },
-        _ => {
-            Profile { kind: MediumKind::Memory, alignment: 8, sync_thread: false, zero_fill: false }
-        }
+        _ => Profile {
+            kind: StorageBackend::Memory,
+            alignment: 8,
+            sync_thread: false,
+            zero_fill: false,
+        },
     }
 }

@@ -8,7 +8,7 @@ use crate::medium::{Corruption, FileCorruption, SimMedium, Survival};
 use crate::random::Random;
 use crate::world::World;
 use quorate_consensus::{Ballot, Configuration, Incarnation, Slot};
-use quorate_pmem_log::{MediumKind, SyncSteps};
+use quorate_pmem_log::{StorageBackend, SyncSteps};
 use std::sync::Arc;
 
 /// How many places on a disk we try, looking for corruption that the other disks can repair.
@@ -217,7 +217,7 @@ impl World {
 
         // Long parts of the logs are equal, so the same seed corrupts the same place.
         let seed = self.random.word();
-        let is_volatile = self.shape.profile.kind == MediumKind::Memory;
+        let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
         for node in voters {
             match if is_volatile { Harm::Wipe } else { self.random.pick(harms) } {
                 Harm::Wipe => self.wipe(node),

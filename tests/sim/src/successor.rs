@@ -27,7 +27,7 @@ use crate::world::{World, WorldEvent};
 use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{BootstrapRecord, Incarnation, Slot};
-use quorate_pmem_log::{LogOptions, LogReader, MediumKind, NewLog, SyncSteps};
+use quorate_pmem_log::{LogOptions, LogReader, NewLog, StorageBackend, SyncSteps};
 use quorate_replica::{Durable, RecoverError, Recovery, restore_into};
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ fn replica_of(directory: &Path) -> usize {
 impl World {
     /// Stops all replicas, and creates a new cluster from the survivors, from a backup, or empty.
     pub(crate) fn replace_cluster(&mut self, random: &mut Random) -> Replaced {
-        let is_volatile = self.shape.profile.kind == MediumKind::Memory;
+        let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
         (0..self.shape.nodes).for_each(|node| self.crash(node, Survival::Everything));
         // A log in memory leaves no directory for `recover`.
         let planned = if is_volatile { None } else { self.plan_recovery(random) };
@@ -399,7 +399,7 @@ impl World {
         let mut nodes: Vec<usize> =
             former.replicas.iter().filter(is_returning).map(|old| old.index).collect();
         nodes.retain(|_| random.chance(700_000));
-        if nodes.is_empty() || self.shape.profile.kind == MediumKind::Memory {
+        if nodes.is_empty() || self.shape.profile.kind == StorageBackend::Memory {
             return;
         }
 

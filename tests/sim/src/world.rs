@@ -24,7 +24,7 @@ use crate::transport::SharedNet;
 use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, Buggify, RoleName, Slot};
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -593,7 +593,7 @@ impl World {
         let Some(process) = &replica.process else { return };
         if !self.is_disk_checked(node)
             || replica.medium.control().is_dead()
-            || self.shape.profile.kind == MediumKind::Memory
+            || self.shape.profile.kind == StorageBackend::Memory
         {
             return;
         }

@@ -2,7 +2,7 @@
 //! operation. It is only for tests, so it panics on errors.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use quorate_pmem_log::{Area, Medium, MediumKind, Profile, UnsafeShutdowns};
+use quorate_pmem_log::{Area, Medium, Profile, StorageBackend, UnsafeShutdowns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -15,13 +15,13 @@ pub type Image = BTreeMap<String, Vec<u8>>;
 
 /// A mapped medium.
 pub const DIRECT: Profile =
-    Profile { kind: MediumKind::Emulated, alignment: 8, sync_thread: false, zero_fill: false };
+    Profile { kind: StorageBackend::Emulated, alignment: 8, sync_thread: false, zero_fill: false };
 /// A file that is synced on the caller's thread.
 pub const PAGED: Profile =
-    Profile { kind: MediumKind::File, alignment: 4096, sync_thread: false, zero_fill: false };
+    Profile { kind: StorageBackend::File, alignment: 4096, sync_thread: false, zero_fill: false };
 /// A file with a sync thread, as in production.
 pub const GROUPED: Profile =
-    Profile { kind: MediumKind::File, alignment: 4096, sync_thread: true, zero_fill: true };
+    Profile { kind: StorageBackend::File, alignment: 4096, sync_thread: true, zero_fill: true };
 /// All three.
 pub const PROFILES: [Profile; 3] = [DIRECT, PAGED, GROUPED];
 

@@ -64,7 +64,7 @@ pub struct AdapterOptions {
     /// default.
     ///
     /// A command uses pool memory for as long as the replica keeps it: in the 64 MiB cache, in a
-    /// log with durability `memory`, or in the state machine. While the pool is full, each command
+    /// log with `memory` storage, or in the state machine. While the pool is full, each command
     /// is copied once instead, which shows up in `LinkStatus::staged_bytes`.
     pub buffer_pool_bytes: usize,
     /// Whether the device must pass the fence test before it is used.

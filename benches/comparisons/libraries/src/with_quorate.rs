@@ -1,6 +1,6 @@
 //! The Quorate side of the comparison, using only the public API. The network is `tcp` or `shm`.
 use crate::{APPLIED, Writer, address, setting};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::{BytesMut, CheckpointView, Context, Handle, Replica, StateMachine};
 use std::time::Duration;
 
@@ -33,10 +33,10 @@ pub fn start(network: &str) -> (Vec<Replica>, Handle) {
     let file = std::env::temp_dir().join(format!("peers-{}", std::process::id()));
     let start = |index: usize| {
         let builder = Replica::builder(index as u16 + 1).members((0..3).map(address));
-        let builder = builder.medium(MediumKind::Memory).adjust(|options| {
-            options.spin = Duration::from_micros(setting("spin", 100));
+        let builder = builder.storage_backend(StorageBackend::Memory).adjust(|options| {
+            options.unstable.spin = Duration::from_micros(setting("spin", 100));
             options.election_timeout_min = Duration::from_secs(2);
-            options.election_timeout_max = Duration::from_secs(3);
+            options.unstable.election_timeout_max = Some(Duration::from_secs(3));
         });
         let builder = if network == "shm" { builder.shared_memory(&file) } else { builder };
         builder.start(Counter(index)).unwrap()

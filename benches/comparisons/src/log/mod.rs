@@ -9,7 +9,7 @@ mod peers;
 mod quorate;
 
 use bytes::Bytes;
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use rustix::time::{ClockId, clock_gettime};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -101,10 +101,10 @@ impl Comparison {
     /// # Panics
     /// If a candidate cannot be created.
     #[must_use]
-    pub fn new(medium: MediumKind, directory: &Path, load: Load) -> Self {
+    pub fn new(medium: StorageBackend, directory: &Path, load: Load) -> Self {
         let values = load.values();
         let baseline: Box<dyn Candidate> = match medium {
-            MediumKind::File => Box::new(baseline::Synced::new(directory, load.commit_bytes())),
+            StorageBackend::File => Box::new(baseline::Synced::new(directory, load.commit_bytes())),
             _ => Box::new(baseline::Flushed::new(load.commit_bytes())),
         };
 
@@ -133,7 +133,7 @@ impl Comparison {
         });
         let commits_per_round = commits_per_round.collect();
 
-        let clock = if medium == MediumKind::File { Clock::Wall } else { Clock::Thread };
+        let clock = if medium == StorageBackend::File { Clock::Wall } else { Clock::Thread };
         Self { clock, candidates, rounds: Vec::new(), commits_per_round }
     }
 

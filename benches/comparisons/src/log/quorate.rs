@@ -3,7 +3,7 @@
 use super::{CYCLE_BYTES, Candidate, Clock, SEGMENT_BYTES};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
-use quorate_pmem_log::{Log, LogOptions, MediumKind, Record};
+use quorate_pmem_log::{Log, LogOptions, Record, StorageBackend};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const NODE: NodeId = NodeId(1);
 const BALLOT: Ballot = Ballot { round: 1, node: NODE };
 const WARM_UP_ENTRY_BYTES: usize = 1 << 20;
 
-fn open(medium: MediumKind, directory: &Path) -> Log {
+fn open(medium: StorageBackend, directory: &Path) -> Log {
     let options = LogOptions {
         directory: directory.to_owned(),
         medium,
@@ -41,7 +41,7 @@ pub(super) struct QuorateLog {
 }
 
 impl QuorateLog {
-    pub(super) fn new(medium: MediumKind, directory: &Path, payloads: &[Bytes]) -> Self {
+    pub(super) fn new(medium: StorageBackend, directory: &Path, payloads: &[Bytes]) -> Self {
         let commit_bytes = payloads.iter().map(|value| value.len() as u64).sum();
         let log = open(medium, directory);
 
@@ -87,7 +87,7 @@ impl Candidate for QuorateLog {
 /// A log to recover repeatedly.
 #[derive(Debug)]
 pub struct Recovery {
-    medium: MediumKind,
+    medium: StorageBackend,
     directory: std::path::PathBuf,
     entries: u64,
 }
@@ -98,7 +98,7 @@ pub struct Recovery {
 /// If the log cannot be written.
 #[must_use]
 pub fn recovery_log(
-    medium: MediumKind,
+    medium: StorageBackend,
     directory: &Path,
     bytes: u64,
     entry_bytes: usize,

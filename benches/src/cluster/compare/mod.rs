@@ -164,8 +164,8 @@ fn write(path: &Path, text: &str) -> Result<()> {
 }
 
 /// Starts three replicas with the defaults of `quorate serve`, which differ from `quorate cluster`.
-fn start_cluster(args: &ClusterArgs, durability: &str) -> Result<Scratch> {
-    let mut manifest = manifest(args, durability);
+fn start_cluster(args: &ClusterArgs, storage_backend: &str) -> Result<Scratch> {
+    let mut manifest = manifest(args, storage_backend);
     manifest.quiesce = false;
     Scratch::start(args, manifest)
 }
@@ -203,8 +203,8 @@ impl Comparison {
         self.args.rows.is_empty() || self.args.rows.contains(&row)
     }
 
-    fn cluster(&self, durability: &str) -> Result<Scratch> {
-        start_cluster(&self.args.cluster, durability)
+    fn cluster(&self, storage_backend: &str) -> Result<Scratch> {
+        start_cluster(&self.args.cluster, storage_backend)
     }
 
     /// Returns a port above the cluster's port range.

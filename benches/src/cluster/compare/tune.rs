@@ -37,9 +37,9 @@ pub(super) struct TuneArgs {
     /// Comma-separated variants of the server to build and try as well. Each build takes minutes.
     #[arg(long, requires = "tune", value_enum, value_delimiter = ',')]
     builds: Vec<Build>,
-    /// The cluster's durability setting.
-    #[arg(long, requires = "tune", default_value = "file", value_name = "MEDIUM")]
-    durability: String,
+    /// The cluster's storage backend.
+    #[arg(long, requires = "tune", default_value = "file", value_name = "BACKEND")]
+    storage_backend: String,
     /// Number of client connections.
     #[arg(long, requires = "tune", default_value = "50", value_name = "N")]
     connections: NonZeroUsize,
@@ -77,14 +77,14 @@ impl Build {
 }
 
 pub(super) fn run(args: &CompareArgs) -> Result<()> {
-    let TuneArgs { budget, builds, durability, connections, depth, .. } = &args.tuning;
+    let TuneArgs { budget, builds, storage_backend, connections, depth, .. } = &args.tuning;
     let mut programs = vec![args.cluster.clone()];
     for build in builds {
         programs.push(ClusterArgs { program: Some(build.run()?), ..args.cluster.clone() });
     }
     let candidates = candidates(programs);
 
-    println!("SET {connections}×{depth}, {durability}, for {budget:?}");
+    println!("SET {connections}×{depth}, {storage_backend}, for {budget:?}");
     let (start, mut points) = (Instant::now(), Vec::new());
     for candidate in candidates.iter().take_while(|_| start.elapsed() < *budget) {
         match measure(args, candidate) {
@@ -138,7 +138,7 @@ fn options(candidate: &ClusterArgs) -> String {
 }
 
 fn measure(args: &CompareArgs, candidate: &ClusterArgs) -> Result<Point> {
-    let cluster = start_cluster(candidate, &args.tuning.durability)?;
+    let cluster = start_cluster(candidate, &args.tuning.storage_backend)?;
     fill(&cluster.server()?, KEYS)?;
 
     let load = sets(args.tuning.connections.get(), args.tuning.depth.get(), args.time);

@@ -7,7 +7,7 @@ use crate::node::integrity::divergence::{Agreement, Divergence};
 use crate::node::log::ReplicaLog;
 use crate::node::requests::reads::ReadTask;
 use crate::node::requests::sessions::Outcome;
-use crate::options::{NodeOptions, nanos};
+use crate::options::{UnstableOptions, nanos};
 use crate::state::capabilities::Capabilities;
 use crate::state::guard::Fault;
 use crate::state::replicated_state::{Position, ReplicatedState, is_supported};
@@ -82,7 +82,8 @@ pub(crate) struct Application {
     /// Whether the next slot activates a protocol version that this replica does not support. If
     /// so, it applies nothing more.
     outdated: bool,
-    /// The last answer of [`crate::NodeOptions::leader_eligible`], unless the state is unusable.
+    /// The last answer of [`crate::Internals::leader_eligible`], unless the state is
+    /// unusable.
     leader_eligible: bool,
 }
 
@@ -261,7 +262,7 @@ impl Application {
         env: &Environment,
         divergence: &Divergence,
     ) -> bool {
-        let NodeOptions { cache_bytes_max, window_bytes_max, .. } = env.options;
+        let UnstableOptions { cache_bytes_max, window_bytes_max, .. } = env.options.unstable;
         let is_applying = || core.next_to_apply().is_some() && !self.has_failed();
         core.window_bytes() > cache_bytes_max + window_bytes_max.saturating_mul(2)
             && (!self.is_idle() || divergence.agreement == Agreement::Rebuilding || is_applying())

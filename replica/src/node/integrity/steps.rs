@@ -126,7 +126,7 @@ impl Running<'_> {
     /// Gives the worker the next piece, if it is due.
     pub(crate) fn continue_scrub(&mut self) {
         let Parts { env, log, scrub, checkpoints, .. } = self.parts;
-        let interval = nanos(env.options.scrub_interval);
+        let interval = nanos(env.options.unstable.scrub_interval);
         if interval == Nanos(0)
             || log.get().durability() <= Durability::Volatile
             || log.has_failed()

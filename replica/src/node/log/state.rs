@@ -18,7 +18,7 @@ const RESTORE_READ_BYTES: usize = 1 << 20;
 /// timeout, by default between 1 and 16 MiB. A promise has to queue behind them, and a longer fsync
 /// would look like a stalled disk.
 fn disk_window(options: &NodeOptions) -> FlowWindow {
-    let bytes_max = (options.window_bytes_max / 4).clamp(16, 16 << 20);
+    let bytes_max = (options.unstable.window_bytes_max / 4).clamp(16, 16 << 20);
     FlowWindow::new(0, bytes_max / 16..=bytes_max, nanos(options.election_timeout_min))
 }
 

@@ -51,7 +51,7 @@ impl Conditions<'_> {
                     return Some(Reason::Malformed);
                 }
                 if proposal.fence.is_some() && proposal.fence != self.leads {
-                    return Some(Reason::EpochEnded);
+                    return Some(Reason::LeadershipEnded);
                 }
             }
             Body::Group { bytes, .. } => {

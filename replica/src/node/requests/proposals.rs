@@ -111,7 +111,7 @@ impl Running<'_> {
             } else if env.buggify(Point::ShortBatch) {
                 1
             } else {
-                env.options.batch_bytes_max.max(1)
+                env.options.unstable.batch_bytes_max.max(1)
             };
             // The iteration may have begun long before these commands arrived.
             let now = if self.parts.has_late_arrivals { env.precise_now() } else { env.now() };
@@ -233,7 +233,7 @@ impl Parts {
         if links.is_control_up(target) {
             let at = Moment { now: env.now(), stamp_ms: time.at(env.now()) };
             let send = |groups| links.send(target, &Message::Forward { groups }).is_ok();
-            clients.sessions.forward(env.options.batch_bytes_max, at, send);
+            clients.sessions.forward(env.options.unstable.batch_bytes_max, at, send);
         }
     }
 }

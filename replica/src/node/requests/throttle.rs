@@ -174,7 +174,7 @@ impl Throttle {
         if checkpoints.is_restoring() {
             self.on_restoring(now);
         }
-        if !core.is_leader() || !env.options.slow_writes_for_catch_up {
+        if !core.is_leader() || !env.options.unstable.slow_writes_for_catch_up {
             self.present.clear();
             return self.accounts.clear();
         }

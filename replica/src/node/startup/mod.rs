@@ -82,11 +82,11 @@ impl Parts {
         let session = options.internal.seed | 1;
         let request_timeout = shared.request_timeout;
         let owner = options.internal.node.0;
-        let limits = (request_timeout, options.window_bytes_max);
+        let limits = (request_timeout, options.unstable.window_bytes_max);
         let sessions = Sessions::new(session, owner, limits, shared.epoch.clone());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
-            monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max)),
+            monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max())),
             busy_timer: BusyTimer::default(),
             batcher: Batcher::new(capabilities.unresolved),
             application: Application::new(machine, capabilities, &options.internal.buggify),
@@ -538,7 +538,7 @@ fn open_checkpoints(
     if is_durable && policy.on_demand {
         let message = "a durable state machine needs a log that survives a restart; give the \
                        replica a data directory";
-        return Err(OptionError::new("medium", message).into());
+        return Err(OptionError::new("storage_backend", message).into());
     }
     let kept = match policy.history {
         _ if policy.on_demand => 1,

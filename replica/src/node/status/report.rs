@@ -139,7 +139,7 @@ pub(crate) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         configuration: None,
         addresses: Vec::new(),
         holds_lease: false,
-        medium: log.medium(),
+        storage_backend: log.medium(),
         durability: log.durability(),
         clock_skew_ms: 0,
         time_skew_ms: 0,

@@ -332,7 +332,7 @@ fn row(status: &ServerStatus, leader: Option<&Status>) -> String {
         status.applied_slot.0,
         status.server.keys,
         ByteSize(status.server.data_bytes).to_string(),
-        status.medium.to_string(),
+        status.storage_backend.to_string(),
         transports(status),
     )
 }
@@ -658,7 +658,7 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>, has_source: bool) -> Strin
     } else if up >= majority && voting < majority {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their \
-             voting state, and a quorum is {majority}. With `memory` durability, the cluster loses \
+             voting state, and a quorum is {majority}. With `memory` storage, the cluster loses \
              its data when a majority restarts. You can still read from a replica that has not \
              restarted by sending `QUORATE READ STALE` first. To start over, stop all replicas, \
              start them again, and run `quorate init`. The new cluster will be empty unless you \

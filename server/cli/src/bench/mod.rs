@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use hardware::Machine;
 use protocol::{Load, Mode, Request, Setup, State};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use remote::{Agent, Host};
 use report::{Check, Failover, Measurement, Report};
 use std::path::{Path, PathBuf};
@@ -64,9 +64,9 @@ pub struct BenchArgs {
     /// Skip each device's fence test and conformance suite.
     #[arg(long)]
     quick: bool,
-    /// Durability setting: memory, emulated, file or dax.
-    #[arg(long, default_value = "memory", value_name = "DURABILITY")]
-    durability: MediumKind,
+    /// Storage backend: memory, emulated, file or dax.
+    #[arg(long, default_value = "memory", value_name = "BACKEND")]
+    storage_backend: StorageBackend,
     /// Election timeout. Raise it if the hosts pause for long periods [default: 200ms, or 4s with
     /// emulated devices].
     #[arg(long, value_parser = duration, value_name = "TIME")]
@@ -179,7 +179,7 @@ impl Run<'_> {
                         self.problem(format!("host {number} failed its checks: {reason}"))?;
                     }
                     if !checked.is_ok_and(|it| it.supports_passive)
-                        || self.args.durability != MediumKind::Memory
+                        || self.args.storage_backend != StorageBackend::Memory
                     {
                         modes.retain(|mode| *mode != Mode::PassiveRdma);
                     }
@@ -297,7 +297,7 @@ impl Run<'_> {
                 secret,
                 mode,
                 shared_memory: hosts[0].directory.join("shared-memory"),
-                durability: self.args.durability.to_string(),
+                storage_backend: self.args.storage_backend.to_string(),
                 election_timeout: self.report.election_timeout(self.args),
                 traffic_class: self.args.traffic_class,
                 polls: self.report.polls(),

@@ -80,7 +80,7 @@ pub struct Setup {
     pub secret: [u8; 32],
     pub mode: Mode,
     pub shared_memory: PathBuf,
-    pub durability: String,
+    pub storage_backend: String,
     pub election_timeout: Duration,
     pub traffic_class: Option<u8>,
     /// Whether there are enough cores for threads to poll instead of sleeping.

@@ -169,15 +169,15 @@ impl Report {
     fn conditions(&self, args: &BenchArgs) -> String {
         let mut text = format!(
             "Written by `quorate bench` {} at {}.\n\n\
-             - The durability is `{}`, the election timeout is {:?}, and the state machine does \
-             nothing.\n\
+             - The storage backend is `{}`, the election timeout is {:?}, and the state machine \
+             does nothing.\n\
              - Each measurement takes {:?}. The transports are interleaved over {} round(s).\n\
              - Tables show medians across rounds, and [samples.json](samples.json) has the \
              individual samples.\n\
              - The speedup is relative to TCP, so higher is always better.\n",
             env!("CARGO_PKG_VERSION"),
             self.date,
-            args.durability,
+            args.storage_backend,
             self.election_timeout(args),
             args.time,
             args.rounds,
@@ -190,8 +190,8 @@ impl Report {
             (args.quick && !self.is_local, "**The conformance suite was skipped.**"),
             (
                 !self.is_local && !self.measurements.iter().any(|it| it.mode == Mode::PassiveRdma),
-                "Passive followers were not measured. They need durability `memory` and a device \
-                 that has passed the fence test.",
+                "Passive followers were not measured. They need storage backend `memory` and a \
+                 device that has passed the fence test.",
             ),
             (
                 self.machines.len() == 2,

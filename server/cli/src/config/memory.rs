@@ -20,8 +20,8 @@ const SCALED_BYTES: usize = 1920 << 20;
 const CONNECTION_BYTES: u64 = 64 << 10;
 
 /// The data limit for a replica that may use `bytes` of memory. This is the formula in
-/// `docs/reference/limits.md`, solved for `memory_max`. If the buffers alone would not fit, we
-/// assume that they are never all full at once.
+/// `docs/reference/limits.md`, solved for `dataset_bytes_max`. If the buffers alone would not fit,
+/// we assume that they are never all full at once.
 fn limit_within(bytes: u64, connections: Option<usize>) -> u64 {
     let scale = BufferScale::new(bytes);
     let further = connections.unwrap_or(0).saturating_sub(scale.of(CONNECTIONS_MAX));
@@ -32,16 +32,16 @@ fn limit_within(bytes: u64, connections: Option<usize>) -> u64 {
 
 /// The data limit for a new cluster, in bytes; 0 for no limit.
 #[must_use]
-pub fn memory_max(config: &Config) -> u64 {
-    let bytes = config.limits.memory_bytes.unwrap_or_else(|| available_bytes(1));
-    config.limits.memory_max.unwrap_or(limit_within(bytes, config.client.connections_max))
+pub fn dataset_bytes_max(config: &Config) -> u64 {
+    let bytes = config.limits.process_memory_bytes.unwrap_or_else(|| available_bytes(1));
+    config.limits.dataset_bytes_max.unwrap_or(limit_within(bytes, config.client.connections_max))
 }
 
 /// The most data that this replica can hold at all, in bytes: a single copy, with only the fixed
 /// buffers. The default limit is lower, because it also allows for checkpoints and busy clients.
 #[must_use]
 pub fn capacity(config: &Config) -> u64 {
-    let bytes = config.limits.memory_bytes.unwrap_or_else(|| available_bytes(1));
+    let bytes = config.limits.process_memory_bytes.unwrap_or_else(|| available_bytes(1));
     (bytes.saturating_sub(FIXED_BYTES) / 17 * 16).max(bytes / 2)
 }
 

@@ -15,6 +15,7 @@ enum Change {
 use Change::{Duration, Moved, Removed};
 
 const CHANGES: &[(&str, Change)] = &[
+    ("replica.durability", Moved("replica.storage_backend")),
     ("replica.followers", Moved("unstable.followers")),
     ("replica.segment_bytes", Moved("unstable.segment_bytes")),
     ("replica.spin_us", Duration("unstable.spin", "us")),
@@ -25,9 +26,14 @@ const CHANGES: &[(&str, Change)] = &[
     ("timers.election_timeout_max_ms", Removed("the maximum is twice timers.election_timeout")),
     ("timers.lease_ms", Duration("timers.lease", "ms")),
     ("timers.quiesce_after_heartbeats", Removed("unstable.quiesce = true stops idle heartbeats")),
+    ("limits.memory_bytes", Moved("limits.process_memory_bytes")),
+    ("limits.memory_max", Moved("limits.dataset_bytes_max")),
     ("limits.batch_bytes_max", Moved("unstable.batch_bytes_max")),
     ("limits.window_bytes_max", Moved("unstable.window_bytes_max")),
-    ("limits.cache_bytes_max", Removed("the cache size is derived from limits.memory_bytes")),
+    (
+        "limits.cache_bytes_max",
+        Removed("the cache size is derived from limits.process_memory_bytes"),
+    ),
     (
         "limits.slow_writes_for_catch_up",
         Removed("the leader now always lets a lagging replica catch up"),

@@ -67,14 +67,8 @@ fn suggest(error: &toml::de::Error) -> Option<String> {
         return Some(format!("`{unknown}` belongs under [{}]", tables.join("] or [")));
     }
 
-    if keys_in(error).skip(1).any(|key| key == "memory_max") {
-        let difference = "`memory_max` limits the size of the data set, like `maxmemory` in Redis. \
-                          `memory_bytes` is the total memory that this replica may use";
-        return Some(difference.into());
-    }
-
     let equivalent = match unknown {
-        "maxmemory" => Some("use `memory_max` under [limits]"),
+        "maxmemory" => Some("use `dataset_bytes_max` under [limits]"),
         "requirepass" => Some("put passwords in a users file, and set `users` under [client]"),
         _ => None,
     };

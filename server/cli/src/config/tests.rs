@@ -16,7 +16,7 @@ const MINIMAL: &str = r#"
 fn minimal_file_gets_all_defaults_and_survives_a_round_trip() {
     let config = Config::parse(MINIMAL).unwrap();
     config.check().unwrap();
-    assert_eq!(config.replica.durability, MediumKind::File);
+    assert_eq!(config.replica.storage_backend, StorageBackend::File);
     assert_eq!(config.value_bytes_max(), 16 << 20);
     let text = toml::to_string(&config).unwrap();
     assert_eq!(Config::parse(&text).unwrap(), config);
@@ -50,10 +50,10 @@ fn misspelt_key_is_rejected_with_the_nearest_one() {
 #[test]
 fn errors_explain_types_and_similar_keys() {
     let error = |keys| parse_with(keys).unwrap_err().to_string();
-    assert!(error("limits.maxmemory = 1").contains("limits the size of the data set"));
+    assert!(error("limits.maxmemory = 1").contains("is a Redis setting"));
     assert!(error("client.sentinel_port_offset = '1'").contains("an integer from 0 to 65535"));
     assert!(error("limits = 1").contains("expected a table"));
-    assert!(error("maxmemory = 1").contains("`memory_max` under [limits]"));
+    assert!(error("maxmemory = 1").contains("`dataset_bytes_max` under [limits]"));
     assert!(error("client.requirepass = 'a'").contains("`users` under [client]"));
     assert!(error("bind 127.0.0.1").contains("must be TOML"));
     assert!(error("[member]").contains("in double brackets"));
@@ -102,7 +102,7 @@ fn durations_need_a_unit_and_one_key_sets_the_election_timeout() {
     let options = config.node_options();
     assert_eq!(options.heartbeat_interval, Duration::from_micros(250));
     assert_eq!(options.election_timeout_min, Duration::from_secs(1));
-    assert_eq!(options.election_timeout_max, Duration::from_secs(2));
+    assert_eq!(options.election_timeout_max(), Duration::from_secs(2));
     assert_eq!(Config::parse(&toml::to_string(&config).unwrap()).unwrap(), config);
 
     let error = |value| parse_with(&format!("timers.lease = {value}")).unwrap_err().to_string();
@@ -114,11 +114,11 @@ fn durations_need_a_unit_and_one_key_sets_the_election_timeout() {
 
 #[test]
 fn sizes_take_a_unit_or_count_bytes() {
-    let parse = |value| parse_with(&format!("limits.memory_max = {value}"));
+    let parse = |value| parse_with(&format!("limits.dataset_bytes_max = {value}"));
     for (value, bytes) in
         [("'256MiB'", 256 << 20), ("'1.5 GiB'", 3 << 29), ("'2MB'", 2 << 20), ("7", 7)]
     {
-        assert_eq!(parse(value).unwrap().limits.memory_max, Some(bytes));
+        assert_eq!(parse(value).unwrap().limits.dataset_bytes_max, Some(bytes));
     }
     for wrong in ["-1", "'-1MiB'", "'5s'", "''", "'99999PiB'", "1.5", "'0.5'"] {
         assert!(
@@ -149,7 +149,7 @@ fn following_the_error_about_obsolete_keys_gives_an_equivalent_file() {
 fn inconsistent_values_are_rejected() {
     let of = |text: &str| format!("{:#}", Config::parse(text).unwrap().check().unwrap_err());
     assert!(of(&MINIMAL.replacen("node = 1", "node = 2", 1)).contains("replica.node is 2"));
-    let text = MINIMAL.replace("directory =", "durability = \"disk\"\ndirectory =");
+    let text = MINIMAL.replace("directory =", "storage_backend = \"disk\"\ndirectory =");
     assert!(Config::parse(&text).unwrap_err().to_string().contains("`disk`"));
     let text = format!("{MINIMAL}\n[timers]\nheartbeat = '100ms'\n");
     assert!(of(&text).contains("three times the heartbeat"));
@@ -178,11 +178,11 @@ fn inconsistent_values_are_rejected() {
 }
 
 #[test]
-fn passive_followers_require_rdma_and_memory_durability() {
-    let passive = |transport: &str, durability: &str| {
+fn passive_followers_require_rdma_and_memory_storage_backend() {
+    let passive = |transport: &str, storage_backend: &str| {
         let keys = format!(
-            "transport = \"{transport}\"\ndurability = \
-             \"{durability}\"\ndirectory ="
+            "transport = \"{transport}\"\nstorage_backend = \
+             \"{storage_backend}\"\ndirectory ="
         );
         Config::parse(
             &(MINIMAL.replace("directory =", &keys) + "[unstable]\nfollowers = 'passive'"),
@@ -191,20 +191,20 @@ fn passive_followers_require_rdma_and_memory_durability() {
     };
     let config = passive("rdma", "memory");
     check_followers(&config).unwrap();
-    assert!(config.node_options().passive);
+    assert!(config.node_options().unstable.passive);
     let text = toml::to_string(&config).unwrap();
     assert_eq!(Config::parse(&text).unwrap(), config);
-    assert!(!Config::parse(MINIMAL).unwrap().node_options().passive);
+    assert!(!Config::parse(MINIMAL).unwrap().node_options().unstable.passive);
     let rejected = check_followers(&passive("tcp", "memory")).unwrap_err().to_string();
     assert!(rejected.contains("transport = \"rdma\""), "{rejected}");
-    for (durability, reason) in [
+    for (storage_backend, reason) in [
         ("file", "survive power failure"),
         ("emulated", "survive a crash of all processes"),
         ("dax", "cannot be registered"),
     ] {
-        let rejected = check_followers(&passive("rdma", durability)).unwrap_err().to_string();
-        assert!(rejected.contains(reason), "{durability}: {rejected}");
-        assert!(rejected.contains("durability = \"memory\""), "{durability}: {rejected}");
+        let rejected = check_followers(&passive("rdma", storage_backend)).unwrap_err().to_string();
+        assert!(rejected.contains(reason), "{storage_backend}: {rejected}");
+        assert!(rejected.contains("storage_backend = \"memory\""), "{storage_backend}: {rejected}");
     }
     assert_eq!(config.check().is_ok(), cfg!(feature = "rdma"));
 }
@@ -312,7 +312,9 @@ fn clients_over_rdma_need_permission_for_plaintext() {
 #[test]
 fn a_key_in_the_wrong_table_gets_its_table_and_an_unrelated_one_no_guess() {
     let error = |key| parse_with(&format!("{key} = 1")).unwrap_err().to_string();
-    assert!(error("client.memory_max").ends_with("\n`memory_max` belongs under [limits]"));
+    assert!(
+        error("client.dataset_bytes_max").ends_with("\n`dataset_bytes_max` belongs under [limits]")
+    );
     assert!(error("client.timeout").ends_with("did you mean `idle_timeout`?"));
     assert!(!error("checkpoints.interval").contains("did you mean"));
 }
@@ -322,7 +324,7 @@ fn a_value_with_the_wrong_unit_is_rejected_with_its_key() {
     for (key, wrong, right) in [
         ("timers.election_timeout", "'500m'", "'500ms'"),
         ("timers.heartbeat", "'1ns'", "'1ms'"),
-        ("limits.memory_max", "4096", "0"),
+        ("limits.dataset_bytes_max", "4096", "0"),
         ("checkpoints.log_bytes", "256", "'256KiB'"),
         ("client.buffer_bytes_max", "32", "'32MB'"),
         ("client.request_timeout", "0", "'10m'"),
@@ -347,7 +349,7 @@ fn a_smaller_log_has_a_history_only_on_request() {
 
 #[test]
 fn an_unquoted_string_gets_advice() {
-    for line in ["transport = tcp", "durability = file", "listen_peer = 127.0.0.1:7101"] {
+    for line in ["transport = tcp", "storage_backend = file", "listen_peer = 127.0.0.1:7101"] {
         let error = Config::parse(&format!("[replica]\n{line}\n")).unwrap_err().to_string();
         assert!(error.contains("double quotes"), "{error}");
     }

@@ -7,7 +7,7 @@ use crate::config::network;
 use crate::config::{Config, TransportKind};
 use crate::hint::Hint;
 use anyhow::{Context, Result, anyhow};
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate_pmem_log::{FileMedium, MappedMedium, OpenError};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -47,8 +47,8 @@ impl Findings {
 pub struct Summary {
     /// Whether a device has passed the fence test.
     pub supports_passive: bool,
-    /// False if an RDMA device has failed a test, or the requested transport or durability is not
-    /// usable.
+    /// False if an RDMA device has failed a test, or the requested transport or storage backend is
+    /// not usable.
     pub is_sound: bool,
 }
 
@@ -100,20 +100,21 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
         is_sound = false;
     }
 
-    if let Some(durability) = config.map(|config| config.replica.durability.to_string())
-        && !media.contains(&durability)
+    if let Some(storage_backend) = config.map(|config| config.replica.storage_backend.to_string())
+        && !media.contains(&storage_backend)
     {
         found.bad(&format!(
-            "durability {durability} is not usable, so the replica would not start: fix the \
-             problem listed above, or set replica.durability to a value that is listed below"
+            "storage backend {storage_backend} is not usable, so the replica would not start: fix \
+             the problem listed above, or set replica.storage_backend to a value that is listed \
+             below"
         ));
         is_sound = false;
     }
 
     match &passive {
-        Ok(device) => {
-            found.good(&format!("passive followers: supported by {device}, with durability memory"))
-        }
+        Ok(device) => found.good(&format!(
+            "passive followers: supported by {device}, with storage backend memory"
+        )),
         Err(reason) => found.bad(&format!(
             "passive followers: not supported: {reason}. This only matters if you set followers = \
              \"passive\" under [unstable]"
@@ -121,7 +122,7 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
     }
     let followers = if passive.is_ok() { "active, passive" } else { "active" };
     found.line(format!(
-        "\nthis machine supports: transport {}; durability {}; followers {followers}",
+        "\nthis machine supports: transport {}; storage backend {}; followers {followers}",
         join(&transports),
         join(&media)
     ));
@@ -143,28 +144,28 @@ fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
     })?;
     let _remove = RemoveOnDrop(scratch.clone());
 
-    let results: [(MediumKind, Result<(), OpenError>); 4] = [
-        (MediumKind::File, FileMedium::open(&scratch.join("file")).map(drop)),
-        (MediumKind::Dax, MappedMedium::dax(&scratch.join("dax")).map(drop)),
-        (MediumKind::Emulated, MappedMedium::open(&scratch.join("emulated")).map(drop)),
-        (MediumKind::Memory, Ok(())),
+    let results: [(StorageBackend, Result<(), OpenError>); 4] = [
+        (StorageBackend::File, FileMedium::open(&scratch.join("file")).map(drop)),
+        (StorageBackend::Dax, MappedMedium::dax(&scratch.join("dax")).map(drop)),
+        (StorageBackend::Emulated, MappedMedium::open(&scratch.join("emulated")).map(drop)),
+        (StorageBackend::Memory, Ok(())),
     ];
     let mut supported = Vec::new();
     for (kind, result) in results {
         let guarantee = kind.durability().guarantee();
         match result {
             Ok(()) => {
-                found.good(&format!("durability {kind} in {}: {guarantee}", parent.display()));
+                found.good(&format!("storage backend {kind} in {}: {guarantee}", parent.display()));
                 supported.push(kind.to_string());
             }
             Err(error) => found.bad(&format!(
-                "durability {kind} in {}: {}",
+                "storage backend {kind} in {}: {}",
                 parent.display(),
                 error.with_hint()
             )),
         }
     }
-    if supported.contains(&MediumKind::File.to_string()) {
+    if supported.contains(&StorageBackend::File.to_string()) {
         let place = format!("fsync in {}", parent.display());
         match fsync_times(&scratch.join("fsync")) {
             Ok(times) => found.good(&format!(

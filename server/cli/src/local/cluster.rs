@@ -11,7 +11,7 @@ use crate::local::processes::{ClusterProcesses, ReplicaProcess};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
 use quorate::NodeId;
-use quorate::options::MediumKind;
+use quorate::options::StorageBackend;
 use quorate::status::Status;
 use quorate_resp::tls::client::CA_VARIABLE;
 use std::io::{IsTerminal, Write};
@@ -69,8 +69,8 @@ fn run_in(
     manifest.write(directory)?;
     print_overview(&manifest, directory, &cluster)?;
 
-    // With `memory` durability, the previous cluster was lost when this command last exited.
-    let is_volatile = manifest.durability == MediumKind::Memory;
+    // With `memory` storage, the previous cluster was lost when this command last exited.
+    let is_volatile = manifest.storage_backend == StorageBackend::Memory;
     let mut needs_init = locked.needs_init() || is_volatile;
     let mut display = Display::default();
     while !interrupted.load(Ordering::Acquire) {
@@ -115,7 +115,7 @@ fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
     let manifest = Manifest {
         replicas: args.replicas.unwrap_or(defaults.replicas),
         base_port: args.base_port.unwrap_or(defaults.base_port),
-        durability: args.durability.unwrap_or(defaults.durability),
+        storage_backend: args.storage_backend.unwrap_or(defaults.storage_backend),
         transport: args.transport,
         followers: args.followers,
         quiesce: true,
@@ -137,20 +137,20 @@ fn check_matches(args: &ClusterArgs, existing: &Manifest, directory: &Path) -> R
             existing.replicas
         );
     }
-    if let Some(durability) = &args.durability
-        && *durability != existing.durability
+    if let Some(storage_backend) = &args.storage_backend
+        && *storage_backend != existing.storage_backend
     {
         bail!(
-            "the cluster in {directory} uses durability `{}`, not `{durability}`: omit \
-             --durability, or choose another directory with --dir",
-            existing.durability
+            "the cluster in {directory} uses storage backend `{}`, not `{storage_backend}`: omit \
+             --storage-backend, or choose another directory with --dir",
+            existing.storage_backend
         );
     }
     Ok(())
 }
 
 fn print_overview(manifest: &Manifest, directory: &Path, cluster: &ClusterProcesses) -> Result<()> {
-    let medium = manifest.durability;
+    let backend = manifest.storage_backend;
     // Without `--dir`, other commands look for the cluster in the default directory.
     let status = match manifest::directory(None) {
         Ok(default) if default == directory => String::new(),
@@ -168,7 +168,7 @@ fn print_overview(manifest: &Manifest, directory: &Path, cluster: &ClusterProces
             replica.id(),
         ));
     }
-    print(format_args!("durability: {}\n", medium.durability().guarantee()));
+    print(format_args!("durability: {}\n", backend.durability().guarantee()));
     print(format_args!("status page: {}\n", manifest.status_page_url()));
     let port = manifest.base_port;
     print(format_args!("try: redis-cli -p {port} set hello world   (Ctrl-C stops all)\n"));

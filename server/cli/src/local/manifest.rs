@@ -20,7 +20,8 @@ pub struct Manifest {
     /// Client port of replica 1.
     pub base_port: u16,
     /// `file`, `dax`, `emulated` or `memory`.
-    pub durability: quorate::options::MediumKind,
+    #[serde(alias = "durability")]
+    pub storage_backend: quorate::options::StorageBackend,
     /// Transport between replicas.
     pub transport: TransportKind,
     /// How followers vote.
@@ -41,7 +42,7 @@ impl Default for Manifest {
         Self {
             replicas: Self::REPLICAS,
             base_port: Self::BASE_PORT,
-            durability: quorate::options::MediumKind::File,
+            storage_backend: quorate::options::StorageBackend::File,
             transport: TransportKind::default(),
             followers: Followers::default(),
             quiesce: true,
@@ -162,7 +163,7 @@ impl Manifest {
             replica: ReplicaConfig {
                 node,
                 directory: directory.join(format!("replica-{node}")).join("log"),
-                durability: self.durability,
+                storage_backend: self.storage_backend,
                 transport: self.transport,
                 listen_peer: None,
                 secret_file: Some(directory.join(Self::SECRET_FILE_NAME)),
@@ -180,7 +181,7 @@ impl Manifest {
             metrics: MetricsConfig { listen: Some(self.metrics_address(node)) },
             timers: self.timers.clone(),
             limits: LimitConfig {
-                memory_bytes: Some(available_bytes(self.replicas.into())),
+                process_memory_bytes: Some(available_bytes(self.replicas.into())),
                 ..LimitConfig::default()
             },
             rdma: Default::default(),

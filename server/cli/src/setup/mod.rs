@@ -437,7 +437,9 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
         println!("\n{}", if is_new { "Next:" } else { "If the cluster is not running yet:" });
         if shares_machine {
             println!("  1. Start each replica: quorate serve --config {}/{CONFIG}", file("HOST"));
-            println!("     Replicas that share a machine should each set limits.memory_bytes.");
+            println!(
+                "     Replicas that share a machine should each set limits.process_memory_bytes."
+            );
         } else {
             println!("  1. On each host, install the package, copy its files and start it:");
             println!("       scp -p {}/* HOST:/etc/quorate/", file("HOST"));

@@ -56,7 +56,7 @@ export function snapshot(text) {
     isSafeToStop: value('quorate_safe_to_stop') === 1
       && members.every((it) => it.isUp || it.kind !== 'voter'),
     statusAgeSeconds: value('quorate_status_age_seconds'),
-    medium: all('quorate_durability_info')[0].medium,
+    storageBackend: all('quorate_durability_info')[0].storage_backend,
     version: all('quorate_build_info')[0].version,
     startedAt: value('process_start_time_seconds'),
     commitSlot: value('quorate_commit_slot'),

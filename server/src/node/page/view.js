@@ -245,7 +245,7 @@ export function render(state) {
 
   document.querySelector('main').hidden = false;
   show('identity', `replica ${replica.id} · version ${replica.version}`,
-    ` · durability: ${replica.medium}`);
+    ` · storage: ${replica.storageBackend}`);
   show('freshness', failure
     ? html('span', { class: 'pill stale' }, `Updated ${age((now - updatedAt) / 1000)} ago`)
     : html('span', { class: 'pill good' }, 'Live'));

@@ -16,7 +16,7 @@ pub use run::{Workload, interrupted_trim, workload};
 use crate::disk::CrashModel;
 use crate::explore::{Durable, Subject};
 use crate::recorder::Recorder;
-use quorate_pmem_log::{MediumKind, Profile};
+use quorate_pmem_log::{Profile, StorageBackend};
 use run::Run;
 
 /// A log on one kind of medium.
@@ -32,7 +32,7 @@ impl LogSubject {
     /// durable only after an explicit write-back.
     pub const PMEM: Self = Self {
         profile: Profile {
-            kind: MediumKind::Emulated,
+            kind: StorageBackend::Emulated,
             alignment: 8,
             sync_thread: false,
             zero_fill: false,
@@ -44,7 +44,7 @@ impl LogSubject {
     /// File with pages, synced by the writing thread.
     pub const PAGED: Self = Self {
         profile: Profile {
-            kind: MediumKind::File,
+            kind: StorageBackend::File,
             alignment: 4096,
             sync_thread: false,
             zero_fill: false,
@@ -56,7 +56,7 @@ impl LogSubject {
     /// Disk with sectors and group commit.
     pub const FILE: Self = Self {
         profile: Profile {
-            kind: MediumKind::File,
+            kind: StorageBackend::File,
             alignment: 4096,
             sync_thread: true,
             zero_fill: true,
@@ -75,7 +75,7 @@ impl LogSubject {
     #[must_use]
     pub fn crash_model(&self) -> CrashModel {
         match self.profile.kind {
-            MediumKind::File => CrashModel { unit: 512, open_persists: true },
+            StorageBackend::File => CrashModel { unit: 512, open_persists: true },
             _ => CrashModel { unit: 8, open_persists: false },
         }
     }

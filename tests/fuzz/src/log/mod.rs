@@ -14,7 +14,7 @@ use crate::medium::{Disk, Image, PROFILES, disk};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{
-    Log, LogError, LogOptions, Medium, MediumKind, OpenError, Profile, Record, Recovered,
+    Log, LogError, LogOptions, Medium, OpenError, Profile, Record, Recovered, StorageBackend,
 };
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const BOOTSTRAP_RECORD: &[u8] = b"the bootstrap record of a cluster of three";
 fn open(medium: &Arc<Disk>) -> Result<(Log, Recovered), OpenError> {
     let options = LogOptions {
         directory: PathBuf::new(),
-        medium: MediumKind::Memory,
+        medium: StorageBackend::Memory,
         node: NODE,
         segment_bytes: SEGMENT_BYTES,
     };

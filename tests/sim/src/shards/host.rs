@@ -11,7 +11,7 @@ use crate::trace::describe;
 use crate::transport::SimTransport;
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
-use quorate_pmem_log::{MediumKind, SyncSteps};
+use quorate_pmem_log::{StorageBackend, SyncSteps};
 use quorate_replica::threads::{Hosted, Replicas};
 use quorate_replica::{CheckpointSteps, Handle, Node, Task};
 use quorate_shards::links::{Multiplexer, ShardId};
@@ -135,7 +135,7 @@ impl World {
         };
 
         let replica = &mut replicas[shard];
-        if self.shape.profile.kind == MediumKind::Memory {
+        if self.shape.profile.kind == StorageBackend::Memory {
             replica.medium = SimMedium::new(self.shape.profile);
         }
         let mut syncs = SyncSteps::default();

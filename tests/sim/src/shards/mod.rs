@@ -32,7 +32,7 @@ use client::Client;
 use host::Host;
 use parking_lot::Mutex;
 use quorate_consensus::Buggify;
-use quorate_pmem_log::MediumKind;
+use quorate_pmem_log::StorageBackend;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -242,7 +242,7 @@ impl World {
         let host = self.random.below(HOSTS as u64) as usize;
         let peer = (host + self.random.between(1, 2) as usize) % HOSTS;
         let duration = self.random.pick(&[MS, 30 * MS, 400 * MS]);
-        let is_volatile = self.shape.profile.kind == MediumKind::Memory;
+        let is_volatile = self.shape.profile.kind == StorageBackend::Memory;
         let is_bootstrapped = self.shards.iter().all(|shard| shard.checks.committed > 0);
         let may_lose = host == self.fragile && is_bootstrapped;
         match self.random.below(7) {

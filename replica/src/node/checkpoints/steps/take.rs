@@ -81,7 +81,7 @@ impl Running<'_> {
                 self.parts.log.get().bytes_between(storage.committed(), slot),
             );
         }
-        let within = Nanos(2 * nanos(self.parts.env.options.election_timeout_max).0);
+        let within = Nanos(2 * nanos(self.parts.env.options.election_timeout_max()).0);
         let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
         if !is_behind && storage.consider_snapshot(now, slot, is_reachable) {
             self.parts.checkpoints.worker().submit(Job::CloseSnapshot);
@@ -97,7 +97,7 @@ impl Running<'_> {
             return false;
         };
         let now = env.now();
-        let patience = Nanos(4 * nanos(env.options.election_timeout_max).0);
+        let patience = Nanos(4 * nanos(env.options.election_timeout_max()).0);
         let position = storage.position_to_persist(self.core, now, patience);
         let Some((membership, ballot)) = position.filter(|_| checkpoints.may_persist_position(now))
         else {

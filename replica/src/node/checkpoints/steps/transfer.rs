@@ -63,7 +63,7 @@ impl Running<'_> {
         // A peer's log is now enough to catch up, or the peers are gone.
         let Some(need) = need else { return checkpoints.fetch_mut().end() };
 
-        let timeout_min = Nanos(2 * nanos(env.options.election_timeout_max).0);
+        let timeout_min = Nanos(2 * nanos(env.options.election_timeout_max()).0);
         let is_reachable = |source| self.core.is_peer_reachable(source, timeout_min);
         let choose = |previous| self.core.snapshot_source(need.at_least, previous);
         let Some(source) = checkpoints.fetch_mut().next_source(env.now(), is_reachable, choose)

@@ -108,7 +108,7 @@ impl Sessions {
             }
             Body::Proposal(proposal) => match self.epochs.leading(proposal.fence) {
                 Some(session) => session.submit(proposal, terms, now),
-                None => self.callers.reject(Body::Proposal(proposal), Reason::EpochEnded),
+                None => self.callers.reject(Body::Proposal(proposal), Reason::LeadershipEnded),
             },
             Body::Group { bytes, reply } => match parse_group(&bytes) {
                 Some(group) => self.proxy.submit(&group, bytes.clone(), reply, terms, now),

@@ -194,7 +194,7 @@ pub(crate) mod tests {
             "leader": 1, "ballot": "1.1", "commit_slot": slot, "applied_slot": slot,
             "last_slot": slot + 1, "digest": "0", "votes": true,
             "diverged": false,
-            "holds_lease": true, "configuration": null, "medium": "file",
+            "holds_lease": true, "configuration": null, "storage_backend": "file",
             "durability": "power failure", "unhealthy_reason": "", "waiting_requests": 0,
             "commands_in_flight": 0, "window_bytes": 0, "checkpoints": {}, "batch_commands": {},
             "addresses": addresses, "server": server,
