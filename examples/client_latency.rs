@@ -8,8 +8,11 @@
 
 use quorate::client::ClientNetwork;
 use quorate::options::StorageBackend;
-use quorate::{BytesMut, Client, ClientOptions, Context, Pending, Replica, StateMachine};
+use quorate::{
+    BytesMut, CheckpointView, Client, ClientOptions, Context, Pending, Replica, StateMachine,
+};
 use std::error::Error;
+use std::io::{self, Read};
 use std::io::{BufRead, BufReader, Write, stdin};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -31,8 +34,12 @@ impl StateMachine for Echo {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn checkpoint(&self, _version: u32) -> Option<CheckpointView> {
+        Some(CheckpointView::new(|_| Ok(())))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _version: u32) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -8,8 +8,9 @@
 
 use quorate::front_end::{FrontEnd, LocalClient};
 use quorate::options::StorageBackend;
-use quorate::{BytesMut, Context, Replica, StateMachine};
+use quorate::{BytesMut, CheckpointView, Context, Replica, StateMachine};
 use rustix::thread::{CpuSet, sched_getaffinity};
+use std::io::{self, Read};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -26,8 +27,12 @@ impl StateMachine for Echo {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn checkpoint(&self, _version: u32) -> Option<CheckpointView> {
+        Some(CheckpointView::new(|_| Ok(())))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _version: u32) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -261,10 +261,6 @@ impl DurableStateMachine for Database {
     fn view(&self) -> io::Result<quorate::AnyView> {
         Ok(Box::new(self.begin_read()?))
     }
-
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
-    }
 }
 
 /// The database file, which does not change while the reader is open.

@@ -15,16 +15,12 @@ impl StateMachine for Counter {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
-
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let image = self.0.to_le_bytes();
         Some(CheckpointView::new(move |out| out.write_all(&image)))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         let mut bytes = [0; 8];
         image.read_exact(&mut bytes).map(|()| self.0 = u64::from_le_bytes(bytes))
     }

@@ -75,6 +75,9 @@ typedef enum {
     QUORATE_QUORUM_AT_RISK = 13,
     // A bug in Quorate. Please report it.
     QUORATE_INTERNAL = 14,
+    // The application version cannot be activated, or this binary does not support the version
+    // that its replica needs.
+    QUORATE_VERSION = 15,
 } quorate_code;
 
 // What quorate_next_event() reports. New values may be added, so ignore any that you don't
@@ -134,6 +137,8 @@ typedef struct {
     uint64_t slot;
     // Milliseconds since the Unix epoch. A command sees the same value on every replica.
     uint64_t time_ms;
+    // The active application version, which is the same on every replica at this slot.
+    uint32_t version;
 } quorate_context;
 
 // Your state machine. Zero the struct, set `size`, `state`, `apply` and `query`, and then fill in
@@ -149,11 +154,21 @@ typedef struct {
 // `freeze` or `snapshot` fails, only that request or checkpoint fails. Any other failure takes the
 // replica out of service until it restarts. If `apply` gets an invalid command, write an error
 // reply and return 0, because failing would stop every replica.
+//
+// Every release must treat a command exactly alike, including the text of an error reply. If a
+// release adds or changes a command, or changes what `save` or `commit` writes, raise
+// `newest_version`. Keep the old behaviour while the context has an older `version`, and call
+// quorate_activate() once all replicas are upgraded. See docs/operating/upgrade.md.
 typedef struct {
     // sizeof(quorate_machine).
     size_t size;
     // The first argument of the callbacks. It must stay valid until quorate_stop() returns.
     void *state;
+    // The range of application versions that this binary can run, where 0 stands for 1. No
+    // callback applies or restores anything from another version. A new cluster starts with the
+    // oldest one.
+    uint32_t oldest_version;
+    uint32_t newest_version;
     // Applies a committed command, exactly once, and writes the reply. `command` is neither
     // aligned nor NUL-terminated.
     int (*apply)(void *state,
@@ -167,13 +182,14 @@ typedef struct {
                  const void *query,
                  size_t size,
                  quorate_writer *reply);
-    // In memory: serializes the whole state for a checkpoint. Unless you provide `freeze`,
-    // commands are blocked while it runs, and the output is buffered in memory. Your state must be
-    // empty every time you start the replica. The replica also calls this or `freeze` at startup,
-    // and discards the result.
-    int (*save)(void *state, quorate_writer *out);
-    // In memory: replaces the whole state with what `save` wrote, here or on another replica.
-    int (*restore)(void *state, quorate_reader *input);
+    // In memory: serializes the whole state for a checkpoint, in the format of the active
+    // application `version`. Unless you provide `freeze`, commands are blocked while it runs, and
+    // the output is buffered in memory. Your state must be empty every time you start the replica.
+    // The replica also calls this or `freeze` at startup, and discards the result.
+    int (*save)(void *state, quorate_writer *out, uint32_t version);
+    // In memory: replaces the whole state with what `save` wrote under `version`, here or on
+    // another replica.
+    int (*restore)(void *state, quorate_reader *input, uint32_t version);
     // In memory, optional: stores a cheap immutable copy of the state in `frozen`. `save` then
     // gets that copy instead of `state`, and runs concurrently with the other callbacks.
     int (*freeze)(void *state, void **frozen);
@@ -205,14 +221,14 @@ typedef struct {
     uint64_t (*next_deadline_ms)(void *state);
     // Required with `next_deadline_ms`: tells you that replicated time has advanced. It is called
     // at each deadline, and before each batch of commands with a new timestamp.
-    int (*advance)(void *state, uint64_t time_ms);
+    int (*advance)(void *state, const quorate_context *context);
     // Optional: called when quorate_reset_time() has set the time back. Subtract `by_ms` from any
     // deadlines that you store.
     int (*set_time_back)(void *state, uint64_t by_ms);
     // Optional: called when the state is carried over into a new cluster that was restored from a
     // backup. If you hand out unique numbers, skip any that the old cluster may have used after
     // the backup.
-    int (*enter_new_cluster)(void *state, uint64_t time_ms);
+    int (*enter_new_cluster)(void *state, const quorate_context *context);
 } quorate_machine;
 
 #ifdef __cplusplus
@@ -410,6 +426,16 @@ quorate_code quorate_remove_member(const quorate_queue *queue, uint16_t id, uint
 // QUORATE_QUORUM_AT_RISK at the timeout. Call it before each step of a rolling restart. It doesn't
 // lock anything, so stop only one replica at a time. It always fails with one or two voters.
 quorate_code quorate_safe_to_stop(const quorate_queue *queue, uint64_t user_data);
+
+// Makes `version` the active application version on all replicas. This cannot be undone:
+// afterwards, no replica can run a release that lacks that version. Call it on any replica, once
+// all members are upgraded and you no longer want to roll back. It also succeeds if `version` is
+// already active.
+//
+// It fails with QUORATE_VERSION if a member does not support `version` or is out of contact, and
+// the error names that member. After QUORATE_OUTCOME_UNKNOWN, call it again instead of rolling
+// back.
+quorate_code quorate_activate(const quorate_queue *queue, uint32_t version, uint64_t user_data);
 
 // Sets replicated time back to the replicas' clocks. Call this on the leader, only if the status
 // reports that time is ahead, and only after correcting the clocks.

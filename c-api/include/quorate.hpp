@@ -50,16 +50,18 @@ public:
     virtual ~StateMachine() = default;
     virtual std::string apply(const Context &, std::string_view command) = 0;
     virtual std::string query(const Context &, std::string_view query) const = 0;
+    virtual uint32_t oldest_version() const noexcept { return 1; }
+    virtual uint32_t newest_version() const noexcept { return 1; }
     virtual uint64_t next_deadline_ms() const noexcept { return 0; }
-    virtual void advance(uint64_t /*time_ms*/) {}
+    virtual void advance(const Context &) {}
     virtual void set_time_back(uint64_t /*by_ms*/) {}
-    virtual void enter_new_cluster(uint64_t /*time_ms*/) {}
+    virtual void enter_new_cluster(const Context &) {}
 };
 
 class InMemory : public StateMachine {
 public:
-    virtual void save(quorate_writer *out) const = 0;
-    virtual void restore(quorate_reader *input) = 0;
+    virtual void save(quorate_writer *out, uint32_t version) const = 0;
+    virtual void restore(quorate_reader *input, uint32_t version) = 0;
 };
 
 class OnDisk : public StateMachine {
@@ -109,6 +111,10 @@ template <class Machine, auto method, class... Arguments> int call(void *state, 
     return guard<Machine>(state, [&](Machine &machine) { (machine.*method)(with...); });
 }
 
+template <class Machine, auto method> int notify(void *state, const Context *at) {
+    return call<Machine, method>(state, *at);
+}
+
 template <class Machine, auto method>
 int execute(void *state, const Context *at, const void *data, size_t size, quorate_writer *out) {
     return guard<Machine>(state, [&](Machine &machine) {
@@ -120,12 +126,14 @@ template <class Machine> quorate_machine table(Machine &machine) {
     quorate_machine table{};
     table.size = sizeof table;
     table.state = &machine;
+    table.oldest_version = machine.oldest_version();
+    table.newest_version = machine.newest_version();
     table.apply = execute<Machine, &Machine::apply>;
     table.query = execute<Machine, &Machine::query>;
     table.next_deadline_ms = [](void *it) { return static_cast<Machine *>(it)->next_deadline_ms(); };
-    table.advance = call<Machine, &Machine::advance>;
+    table.advance = notify<Machine, &Machine::advance>;
     table.set_time_back = call<Machine, &Machine::set_time_back>;
-    table.enter_new_cluster = call<Machine, &Machine::enter_new_cluster>;
+    table.enter_new_cluster = notify<Machine, &Machine::enter_new_cluster>;
     return table;
 }
 

@@ -47,6 +47,9 @@ pub enum Code {
     QUORATE_QUORUM_AT_RISK = 13,
     /// A bug in Quorate. Please report it.
     QUORATE_INTERNAL = 14,
+    /// The application version cannot be activated, or this binary does not support the version
+    /// that its replica needs.
+    QUORATE_VERSION = 15,
 }
 
 pub(crate) struct Error {
@@ -92,6 +95,10 @@ impl From<Failure> for Error {
                 Members(_) | NotMember(_) | AlreadyVoter(_) | VoterAbsent(_) => {
                     Code::QUORATE_MEMBERSHIP
                 }
+                NotUpgraded { .. }
+                | VersionsUnknown(_)
+                | NewerVersionActive(_)
+                | UnsupportedVersion(_) => Code::QUORATE_VERSION,
                 QuorumAtRisk { .. } => Code::QUORATE_QUORUM_AT_RISK,
                 LogFull(_) | CheckpointFailed(_) | CheckpointUnreadable(_) => Code::QUORATE_IO,
                 _ => Code::QUORATE_UNAVAILABLE,
@@ -113,6 +120,9 @@ impl From<StartError> for Error {
             StartError::Options(error)
             | StartError::Node(quorate::errors::NodeError::Options(error)) => {
                 Self::invalid(error.message)
+            }
+            StartError::Node(quorate::errors::NodeError::UnsupportedVersion(error)) => {
+                Self::new(Code::QUORATE_VERSION, error.to_string())
             }
             error => {
                 let mut message = error.to_string();

@@ -16,6 +16,7 @@ use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Sy
 use quorate::{Builder, BytesMut, CheckpointView, StateMachine};
 use std::ffi::{c_char, c_int, c_void};
 use std::io::{self, Read, Write};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
@@ -27,6 +28,14 @@ pub struct Context {
     pub slot: u64,
     /// Milliseconds since the Unix epoch. A command sees the same value on every replica.
     pub time_ms: u64,
+    /// The active application version, which is the same on every replica at this slot.
+    pub version: u32,
+}
+
+impl From<&quorate::Context> for Context {
+    fn from(context: &quorate::Context) -> Self {
+        Self { slot: context.slot.0, time_ms: context.time_ms, version: context.version }
+    }
 }
 
 /// Your state machine. Zero the struct, set `size`, `state`, `apply` and `query`, and then fill in
@@ -42,6 +51,11 @@ pub struct Context {
 /// `freeze` or `snapshot` fails, only that request or checkpoint fails. Any other failure takes the
 /// replica out of service until it restarts. If `apply` gets an invalid command, write an error
 /// reply and return 0, because failing would stop every replica.
+///
+/// Every release must treat a command exactly alike, including the text of an error reply. If a
+/// release adds or changes a command, or changes what `save` or `commit` writes, raise
+/// `newest_version`. Keep the old behaviour while the context has an older `version`, and call
+/// quorate_activate() once all replicas are upgraded. See docs/operating/upgrade.md.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Machine {
@@ -49,6 +63,11 @@ pub struct Machine {
     pub size: usize,
     /// The first argument of the callbacks. It must stay valid until quorate_stop() returns.
     pub state: *mut c_void,
+    /// The range of application versions that this binary can run, where 0 stands for 1. No
+    /// callback applies or restores anything from another version. A new cluster starts with the
+    /// oldest one.
+    pub oldest_version: u32,
+    pub newest_version: u32,
     /// Applies a committed command, exactly once, and writes the reply. `command` is neither
     /// aligned nor NUL-terminated.
     pub apply: Option<
@@ -71,13 +90,16 @@ pub struct Machine {
         ) -> c_int,
     >,
 
-    /// In memory: serializes the whole state for a checkpoint. Unless you provide `freeze`,
-    /// commands are blocked while it runs, and the output is buffered in memory. Your state must be
-    /// empty every time you start the replica. The replica also calls this or `freeze` at startup,
-    /// and discards the result.
-    pub save: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
-    /// In memory: replaces the whole state with what `save` wrote, here or on another replica.
-    pub restore: Option<unsafe extern "C" fn(state: *mut c_void, input: &mut Reader) -> c_int>,
+    /// In memory: serializes the whole state for a checkpoint, in the format of the active
+    /// application `version`. Unless you provide `freeze`, commands are blocked while it runs, and
+    /// the output is buffered in memory. Your state must be empty every time you start the replica.
+    /// The replica also calls this or `freeze` at startup, and discards the result.
+    pub save:
+        Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer, version: u32) -> c_int>,
+    /// In memory: replaces the whole state with what `save` wrote under `version`, here or on
+    /// another replica.
+    pub restore:
+        Option<unsafe extern "C" fn(state: *mut c_void, input: &mut Reader, version: u32) -> c_int>,
     /// In memory, optional: stores a cheap immutable copy of the state in `frozen`. `save` then
     /// gets that copy instead of `state`, and runs concurrently with the other callbacks.
     pub freeze: Option<unsafe extern "C" fn(state: *mut c_void, frozen: &mut *mut c_void) -> c_int>,
@@ -115,14 +137,15 @@ pub struct Machine {
     pub next_deadline_ms: Option<unsafe extern "C" fn(state: *mut c_void) -> u64>,
     /// Required with `next_deadline_ms`: tells you that replicated time has advanced. It is called
     /// at each deadline, and before each batch of commands with a new timestamp.
-    pub advance: Option<unsafe extern "C" fn(state: *mut c_void, time_ms: u64) -> c_int>,
+    pub advance: Option<unsafe extern "C" fn(state: *mut c_void, context: &Context) -> c_int>,
     /// Optional: called when quorate_reset_time() has set the time back. Subtract `by_ms` from any
     /// deadlines that you store.
     pub set_time_back: Option<unsafe extern "C" fn(state: *mut c_void, by_ms: u64) -> c_int>,
     /// Optional: called when the state is carried over into a new cluster that was restored from a
     /// backup. If you hand out unique numbers, skip any that the old cluster may have used after
     /// the backup.
-    pub enter_new_cluster: Option<unsafe extern "C" fn(state: *mut c_void, time_ms: u64) -> c_int>,
+    pub enter_new_cluster:
+        Option<unsafe extern "C" fn(state: *mut c_void, context: &Context) -> c_int>,
 }
 
 impl Machine {
@@ -217,7 +240,7 @@ fn checked<F>(callback: Option<F>) -> F {
 
 type Execute =
     unsafe extern "C" fn(*mut c_void, &Context, *const c_void, usize, &mut Writer) -> c_int;
-type OnTime = unsafe extern "C" fn(*mut c_void, u64) -> c_int;
+type Notify = unsafe extern "C" fn(*mut c_void, &Context) -> c_int;
 
 impl Callbacks {
     #[inline]
@@ -229,7 +252,7 @@ impl Callbacks {
         request: &[u8],
         reply: &mut BytesMut,
     ) -> io::Result<()> {
-        let context = Context { slot: context.slot.0, time_ms: context.time_ms };
+        let context = Context::from(context);
         let (data, size) = (request.as_ptr().cast(), request.len());
         // SAFETY: the table's contract.
         writing(name, &mut reply.writer(), |out| unsafe {
@@ -237,10 +260,21 @@ impl Callbacks {
         })
     }
 
-    fn on_time(&self, name: &str, function: Option<OnTime>, ms: u64) -> io::Result<()> {
+    fn notify(
+        &self,
+        name: &str,
+        function: Option<Notify>,
+        context: &quorate::Context,
+    ) -> io::Result<()> {
         let Some(function) = function else { return Ok(()) };
         // SAFETY: the table's contract.
-        fallible(name, || unsafe { function(self.table.state, ms) })
+        fallible(name, || unsafe { function(self.table.state, &context.into()) })
+    }
+
+    fn set_time_back(&self, by_ms: u64) -> io::Result<()> {
+        let Some(function) = self.table.set_time_back else { return Ok(()) };
+        // SAFETY: the table's contract.
+        fallible("set_time_back", || unsafe { function(self.table.state, by_ms) })
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {
@@ -251,22 +285,28 @@ impl Callbacks {
 }
 
 /// The methods that both traits have.
-macro_rules! time_methods {
+macro_rules! shared_methods {
     () => {
         fn next_deadline_ms(&self) -> Option<u64> {
             self.callbacks.next_deadline_ms()
         }
 
-        fn advance(&mut self, ms: u64) -> io::Result<()> {
-            self.callbacks.on_time("advance", self.callbacks.table.advance, ms)
+        fn advance(&mut self, context: &quorate::Context) -> io::Result<()> {
+            self.callbacks.notify("advance", self.callbacks.table.advance, context)
         }
 
-        fn set_time_back(&mut self, ms: u64) -> io::Result<()> {
-            self.callbacks.on_time("set_time_back", self.callbacks.table.set_time_back, ms)
+        fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+            self.callbacks.set_time_back(by_ms)
         }
 
-        fn enter_new_cluster(&mut self, ms: u64) -> io::Result<()> {
-            self.callbacks.on_time("enter_new_cluster", self.callbacks.table.enter_new_cluster, ms)
+        fn enter_new_cluster(&mut self, context: &quorate::Context) -> io::Result<()> {
+            let function = self.callbacks.table.enter_new_cluster;
+            self.callbacks.notify("enter_new_cluster", function, context)
+        }
+
+        fn versions(&self) -> RangeInclusive<u32> {
+            let Machine { oldest_version, newest_version, .. } = self.callbacks.table;
+            oldest_version.max(1)..=newest_version.max(1)
         }
     };
 }
@@ -282,7 +322,7 @@ fn or_unwind<T>(outcome: io::Result<T>) -> T {
 }
 
 impl StateMachine for InMemory {
-    time_methods!();
+    shared_methods!();
 
     fn apply(&mut self, context: &quorate::Context, command: &[u8], reply: &mut BytesMut) {
         let callbacks = &self.callbacks;
@@ -294,29 +334,27 @@ impl StateMachine for InMemory {
         or_unwind(callbacks.execute("query", callbacks.table.query, context, query, reply));
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
-
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
         let Machine { state, save, freeze, .. } = self.callbacks.table;
         let Some(freeze) = freeze else {
             let mut image = Vec::new();
             // SAFETY: the table's contract.
-            or_unwind(writing("save", &mut image, |out| unsafe { checked(save)(state, out) }));
+            or_unwind(writing("save", &mut image, |out| unsafe {
+                checked(save)(state, out, version)
+            }));
             return Some(CheckpointView::new(move |out| out.write_all(&image)));
         };
         let mut copy = std::ptr::null_mut();
         // SAFETY: the table's contract.
         or_unwind(fallible("freeze", || unsafe { freeze(state, &mut copy) }));
         let frozen = Frozen { callbacks: Arc::clone(&self.callbacks), copy };
-        Some(CheckpointView::new(move |out| frozen.save(out)))
+        Some(CheckpointView::new(move |out| frozen.save(out, version)))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {
         let Machine { state, restore, .. } = self.callbacks.table;
         // SAFETY: the table's contract.
-        reading("restore", image, |input| unsafe { checked(restore)(state, input) })
+        reading("restore", image, |input| unsafe { checked(restore)(state, input, version) })
     }
 }
 
@@ -330,9 +368,11 @@ struct Frozen {
 unsafe impl Send for Frozen {}
 
 impl Frozen {
-    fn save(self, out: &mut dyn Write) -> io::Result<()> {
+    fn save(self, out: &mut dyn Write, version: u32) -> io::Result<()> {
         // SAFETY: the table's contract. The copy is not released before `self` is dropped.
-        writing("save", out, |out| unsafe { checked(self.callbacks.table.save)(self.copy, out) })
+        writing("save", out, |out| unsafe {
+            checked(self.callbacks.table.save)(self.copy, out, version)
+        })
     }
 }
 
@@ -349,7 +389,7 @@ struct OnDisk {
 }
 
 impl DurableStateMachine for OnDisk {
-    time_methods!();
+    shared_methods!();
 
     fn apply(
         &mut self,
@@ -367,10 +407,6 @@ impl DurableStateMachine for OnDisk {
         reply: &mut BytesMut,
     ) -> io::Result<()> {
         self.callbacks.execute("query", self.callbacks.table.query, context, query, reply)
-    }
-
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
     }
 
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {

@@ -209,6 +209,19 @@ pub extern "C" fn quorate_safe_to_stop(queue: Option<&Queue>, user_data: u64) ->
     submit(queue, user_data, |handle| with_value(handle.safe_to_stop(), |()| 0))
 }
 
+/// Makes `version` the active application version on all replicas. This cannot be undone:
+/// afterwards, no replica can run a release that lacks that version. Call it on any replica, once
+/// all members are upgraded and you no longer want to roll back. It also succeeds if `version` is
+/// already active.
+///
+/// It fails with QUORATE_VERSION if a member does not support `version` or is out of contact, and
+/// the error names that member. After QUORATE_OUTCOME_UNKNOWN, call it again instead of rolling
+/// back.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_activate(queue: Option<&Queue>, version: u32, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.activate(version), |()| 0))
+}
+
 /// Sets replicated time back to the replicas' clocks. Call this on the leader, only if the status
 /// reports that time is ahead, and only after correcting the clocks.
 #[unsafe(no_mangle)]

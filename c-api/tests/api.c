@@ -33,13 +33,12 @@ static int apply(void *state, const quorate_context *context, const void *comman
         break;
     default: node->sum++;
     }
-    return save(state, reply);
+    return save(state, reply, context->version);
 }
 
 static int query(void *state, const quorate_context *context, const void *text, size_t size,
                  quorate_writer *reply) {
-    (void)context;
-    if (size == 0) return save(state, reply);
+    if (size == 0) return save(state, reply, context->version);
     if (*(const char *)text == 'f') return ENOENT;
     INVALID(quorate_write(reply, NULL, 1));
     return 0;
@@ -47,9 +46,9 @@ static int query(void *state, const quorate_context *context, const void *text, 
 
 static uint64_t next_deadline_ms(void *state) { return ((Node *)state)->deadline_ms; }
 
-static int advance(void *state, uint64_t time_ms) {
+static int advance(void *state, const quorate_context *context) {
     Node *node = state;
-    if (node->deadline_ms && node->deadline_ms <= time_ms) node->sum = node->deadline_ms = 0;
+    if (node->deadline_ms && node->deadline_ms <= context->time_ms) node->sum = node->deadline_ms = 0;
     return 0;
 }
 
@@ -58,8 +57,8 @@ static int freeze(void *state, void **frozen) {
     return 0;
 }
 
-static int enter_new_cluster(void *state, uint64_t time_ms) {
-    ((Node *)state)->sum += time_ms ? 1000 : 0;
+static int enter_new_cluster(void *state, const quorate_context *context) {
+    ((Node *)state)->sum += context->time_ms ? 1000 : 0;
     return 0;
 }
 
@@ -125,7 +124,7 @@ static void bad_arguments_are_errors(void) {
     quorate_machine bad[5];
     for (int i = 0; i < 5; i++) bad[i] = machine_of(NULL);
     bad[0].size = 0, bad[1].restore = NULL, bad[2].advance = NULL, bad[3].release = NULL;
-    bad[4].position = save;
+    bad[4].sync = (int (*)(void *))puts;
     for (int i = 0; i < 5; i++) INVALID(quorate_start(options, &bad[i], &replica));
     REQUIRE(replica == NULL);
     quorate_options_free(options);

@@ -15,11 +15,13 @@ static inline void require(int holds, const char *text, int line) {
     _Exit(1);
 }
 
-static inline int save(void *state, quorate_writer *out) {
+static inline int save(void *state, quorate_writer *out, uint32_t version) {
+    (void)version;
     return quorate_write(out, state, sizeof(uint64_t));
 }
 
-static inline int restore(void *state, quorate_reader *input) {
+static inline int restore(void *state, quorate_reader *input, uint32_t version) {
+    (void)version;
     char bytes[9];
     size_t count;
     OK(quorate_read(input, bytes, sizeof bytes, &count));

@@ -13,8 +13,8 @@ struct Text : quorate::InMemory {
     std::string query(const quorate::Context &, std::string_view) const override {
         throw std::runtime_error("injected");
     }
-    void save(quorate_writer *out) const override { quorate::write(out, text); }
-    void restore(quorate_reader *input) override { text = quorate::read(input, 100); }
+    void save(quorate_writer *out, uint32_t) const override { quorate::write(out, text); }
+    void restore(quorate_reader *input, uint32_t) override { text = quorate::read(input, 100); }
 };
 
 int main() {

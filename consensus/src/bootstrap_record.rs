@@ -14,7 +14,8 @@ use bytes::{Buf, BufMut, Bytes};
 pub struct BootstrapRecord {
     /// The cluster's random ID. Connections and data directories from other clusters are rejected.
     pub cluster: u64,
-    /// The first configuration, with ID 1 and voters only.
+    /// The first configuration, with ID 1 and voters only. In a restored cluster, its application
+    /// version is the backup's.
     pub configuration: Configuration,
     /// The cluster from which this one was recovered after a permanent quorum loss (rule N7).
     pub recovered_from: Option<LostCluster>,
@@ -59,6 +60,8 @@ pub struct Origin {
     pub digest: u64,
     /// The protocol version that was active. The state may depend on it (rule V2).
     pub protocol: u16,
+    /// The application version that was active (rule V4).
+    pub application_version: u32,
 }
 
 /// The flags in the version field of a record.
@@ -69,7 +72,7 @@ impl BootstrapRecord {
     /// Little endian:
     ///
     /// ```text
-    /// 1 + flags u16 (1: recovered, 2: restored), count u16, cluster u64
+    /// 1 + flags u16 (1: recovered, 2: restored), count u16, cluster u64, application version u32
     /// lost cluster u64, certain u64, last u64, round u64, node u16    (only if recovered)
     /// slot u64, digest u64, protocol u16    (only if restored)
     /// node u16, incarnation u64             for each voter
@@ -82,6 +85,7 @@ impl BootstrapRecord {
         out.put_u16_le(1 + flags);
         out.put_u16_le(self.configuration.voters.len() as u16);
         out.put_u64_le(self.cluster);
+        out.put_u32_le(self.configuration.application_version);
         if let Some(lost) = self.recovered_from {
             for word in [lost.cluster, lost.certain.0, lost.last.0, lost.ballot_min.round] {
                 out.put_u64_le(word);
@@ -103,13 +107,14 @@ impl BootstrapRecord {
     /// The inverse of [`BootstrapRecord::encode`]. None for invalid bytes.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        if bytes.len() < 12 {
+        if bytes.len() < 16 {
             return None;
         }
         let flags =
             bytes.get_u16_le().checked_sub(1).filter(|flags| *flags <= RECOVERED | RESTORED)?;
         let count = usize::from(bytes.get_u16_le());
         let cluster = bytes.get_u64_le();
+        let application_version = bytes.get_u32_le();
         let recovered_from = match flags & RECOVERED {
             0 => None,
             _ => Some(LostCluster {
@@ -128,6 +133,7 @@ impl BootstrapRecord {
                 slot: Slot(bytes.try_get_u64_le().ok()?),
                 digest: bytes.try_get_u64_le().ok()?,
                 protocol: bytes.try_get_u16_le().ok()?,
+                application_version,
             }),
         };
         if count == 0 || bytes.len() != count * 10 {
@@ -142,7 +148,10 @@ impl BootstrapRecord {
         let is_sorted = voters.windows(2).all(|pair| pair[0].node < pair[1].node);
         (is_sorted && voters[0].node != NodeId(0)).then(|| Self {
             cluster,
-            configuration: Configuration::of_voters(1, voters),
+            configuration: Configuration {
+                application_version,
+                ..Configuration::of_voters(1, voters)
+            },
             recovered_from,
             origin,
         })
@@ -170,12 +179,17 @@ mod tests {
 
     #[test]
     fn encoding_round_trip_and_truncation() {
-        let backup = Some(Origin { slot: Slot(9), digest: 8, protocol: 2 });
+        let backup = Some(Origin { slot: Slot(9), digest: 8, protocol: 2, application_version: 6 });
+        let configuration = Configuration { application_version: 6, ..of(3) };
         let ballot_min = Ballot { round: 3, node: NodeId(2) };
         let lost = Some(LostCluster { cluster: 76, certain: Slot(4), last: Slot(5), ballot_min });
         for (recovered_from, origin) in [(None, None), (lost, None), (lost, backup)] {
-            let record =
-                BootstrapRecord { cluster: 77, configuration: of(3), recovered_from, origin };
+            let record = BootstrapRecord {
+                cluster: 77,
+                configuration: configuration.clone(),
+                recovered_from,
+                origin,
+            };
             let bytes = record.encode();
             assert_eq!(BootstrapRecord::decode(&bytes), Some(record));
             for cut in 0..bytes.len() {

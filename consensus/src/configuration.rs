@@ -5,7 +5,7 @@
 
 mod codec;
 
-use crate::protocol_version::PROTOCOL_FIRST;
+use crate::version::PROTOCOL_FIRST;
 use crate::{Incarnation, NodeId, Slot, ensures, invariant};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -55,6 +55,9 @@ pub struct Configuration {
     pub learners: Vec<Member>,
     /// The active protocol version (rule V2). All members supported it when it was proposed.
     pub protocol: u16,
+    /// The active application version (rule V4). All members supported it when it was proposed.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub application_version: u32,
     /// The members' addresses, sorted by node. Any that are missing here come from each replica's
     /// settings.
     pub addresses: Vec<Address>,
@@ -89,6 +92,7 @@ impl Configuration {
             voters,
             learners: Vec::new(),
             protocol: PROTOCOL_FIRST,
+            application_version: 1,
             addresses: Vec::new(),
         }
     }

@@ -77,7 +77,6 @@ mod message;
 mod paxos;
 mod payload;
 pub mod prng;
-mod protocol_version;
 mod role;
 #[cfg(feature = "serde")]
 mod serialize;
@@ -85,6 +84,7 @@ pub mod session;
 mod settings;
 pub mod trace;
 mod types;
+mod version;
 mod window;
 
 pub use acceptor::{Persist, PersistNumber};
@@ -93,11 +93,11 @@ pub use buggify::Buggify;
 pub use configuration::{Address, Configuration, ConfigurationError, Configurations, Member};
 pub use message::{Accept, Message, Row, RowFlags, Run};
 pub use paxos::{
-    Change, Gap, LATE_SLOTS, Lag, LogRead, MemberChange, Notice, Paxos, ReadReady,
+    ActivationError, Change, Gap, LATE_SLOTS, Lag, LogRead, MemberChange, Notice, Paxos, ReadReady,
     ReconfigurationError, Repair, Restored, Shipment, State, TransferError, chosen_by_finalization,
 };
 pub use payload::{Payload, ReplyPayload};
-pub use protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
 pub use role::RoleName;
 pub use settings::Settings;
 pub use types::{Ballot, Entry, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
+pub use version::{PROTOCOL_FIRST, PROTOCOL_NEWEST, Versions};

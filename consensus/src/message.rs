@@ -4,8 +4,8 @@
 //! [`Accept`] records and [`Row`]s as one-sided writes into the peer's memory. The *control*
 //! channel carries [`Message`]s, in order.
 
-use crate::protocol_version::PROTOCOL_FIRST;
-use crate::{Ballot, Entry, Incarnation, MemberChange, NodeId, Origin, Slot, Value};
+use crate::version::PROTOCOL_FIRST;
+use crate::{Ballot, Entry, Incarnation, MemberChange, NodeId, Origin, Slot, Value, Versions};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -74,6 +74,8 @@ pub struct Row {
     /// The sender's storage incarnation, which its vote belongs to (rule C6). It is 0 until the
     /// first row arrives.
     pub incarnation: Incarnation,
+    /// The application versions that the sender's binary supports (rule V1).
+    pub versions: Versions,
 }
 
 /// The flags of a [`Row`].
@@ -363,6 +365,15 @@ pub enum Message {
         is_catching_up: bool,
         /// The reason, in UTF-8.
         reason: Bytes,
+    },
+    /// Asks the leader to activate an application version (rule V4). There is no reply, because the
+    /// sender sees the result in the log.
+    Activate {
+        /// The ID of the sender's newest configuration. The request is ignored in any other
+        /// configuration.
+        configuration: u64,
+        /// The version to activate.
+        version: u32,
     },
     /// A fingerprint of everything that the sender has applied (rule D1).
     Digest {

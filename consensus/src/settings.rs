@@ -1,7 +1,7 @@
 //! Static configuration of a [`Paxos`](crate::Paxos) instance.
 
 use crate::trace::Trace;
-use crate::{Buggify, Incarnation, Nanos, NodeId};
+use crate::{Buggify, Incarnation, Nanos, NodeId, Versions};
 use alloc::vec::Vec;
 
 /// One replica's identity, timers and limits.
@@ -37,6 +37,8 @@ pub struct Settings {
     /// Newest protocol version that this replica supports. A lower value keeps the cluster
     /// compatible with older releases.
     pub protocol: u16,
+    /// The application versions that this replica supports.
+    pub versions: Versions,
     /// The leader lease duration, or 0 to disable leases.
     ///
     /// After acknowledging a heartbeat, a follower promises no other ballot for this long, which
@@ -88,6 +90,7 @@ impl Settings {
             campaign_delay_max: Nanos(0),
             priority: 100,
             protocol: crate::PROTOCOL_FIRST,
+            versions: Versions::default(),
             lease: Nanos(0),
             clock_drift_ppm: 1_000,
             quiesce_after_heartbeats: 0,

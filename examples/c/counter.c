@@ -26,12 +26,14 @@ static int query(void *state, const quorate_context *context, const void *reques
     return 0;
 }
 
-static int save(void *state, quorate_writer *out) {
+static int save(void *state, quorate_writer *out, uint32_t version) {
+    (void)version;
     quorate_write(out, state, sizeof(uint64_t));
     return 0;
 }
 
-static int restore(void *state, quorate_reader *input) {
+static int restore(void *state, quorate_reader *input, uint32_t version) {
+    (void)version;
     size_t count;
     quorate_read(input, state, sizeof(uint64_t), &count);
     return count == sizeof(uint64_t) ? 0 : quorate_fail("the checkpoint is too short");

@@ -4,17 +4,19 @@
 
 #include "store.hpp"
 
-static const char HELP[] = "commands: init, ready, put KEY VALUE, append KEY VALUE, delete KEY, "
-                           "get KEY, backup FILE, status";
+static const char HELP[] = "commands: init, ready, put KEY VALUE, append KEY VALUE, "
+                           "prepend KEY VALUE, delete KEY, get KEY, backup FILE, activate, status";
 
 static std::string execute(quorate::Replica &replica, quorate::Queue &queue, std::string line) {
     std::string_view rest = line;
     auto verb = take_word(rest);
     if (verb == "status") return replica.status();
-    if (verb == "put" || verb == "append" || verb == "delete") queue.propose(line);
+    if (verb == "put" || verb == "append" || verb == "prepend" || verb == "delete")
+        queue.propose(line);
     else if (verb == "get") queue.query(rest);
     else if (verb == "init") quorate::check(quorate_init(queue, 0));
     else if (verb == "ready") quorate::check(quorate_ready(queue, 0));
+    else if (verb == "activate") quorate::check(quorate_activate(queue, NEWEST_VERSION, 0));
     else if (verb == "backup") quorate::check(quorate_backup(queue, std::string(rest).c_str(), 0));
     else return HELP;
     auto reply = quorate::reply(queue.wait());

@@ -14,6 +14,11 @@
 #include <rocksdb/utilities/checkpoint.h>
 #include <rocksdb/utilities/write_batch_with_index.h>
 
+// The test builds an older release too, to try a rolling upgrade.
+#ifndef NEWEST_VERSION
+#define NEWEST_VERSION 2
+#endif
+
 // Removes the first word from `text` and returns it.
 inline std::string_view take_word(std::string_view &text, char separator = ' ') {
     auto word = text.substr(0, text.find(separator));
@@ -29,13 +34,21 @@ public:
         open();
     }
 
-    std::string apply(const quorate::Context &, std::string_view command) override {
+    uint32_t newest_version() const noexcept override { return NEWEST_VERSION; }
+
+    std::string apply([[maybe_unused]] const quorate::Context &context,
+                      std::string_view command) override {
         auto verb = take_word(command);
         auto key = take_word(command);
         if (key.empty()) return "error: the key is missing";
         if (verb == "put") check(batch_.Put(key, command));
         else if (verb == "append") check(batch_.Put(key, get(key).append(command)));
         else if (verb == "delete") check(batch_.Delete(key));
+#if NEWEST_VERSION >= 2
+        // Until version 2 is active, this must be an unknown command, as in the previous release.
+        else if (verb == "prepend" && context.version >= 2)
+            check(batch_.Put(key, std::string(command) + get(key)));
+#endif
         else return "error: unknown command";
         return "ok";
     }

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""test.py KV [--rdma]: kills replicas under load, then checks their databases with RocksDB's `ldb`.
+"""test.py KV [--rdma]: upgrades and kills replicas under load, then checks their databases.
 
-Each write appends a unique token to a key, so lost and duplicated writes both show up in the dump.
+The cluster starts with the previous release, KV-old. Each write appends a unique token to a key, so
+lost and duplicated writes both show up in the dump from RocksDB's `ldb`.
 """
 
 import itertools
@@ -15,6 +16,7 @@ import tempfile
 import threading
 import time
 
+NEW, OLD = sys.argv[1], sys.argv[1] + "-old"
 RDMA = "--rdma" in sys.argv
 HOST = os.environ["QUORATE_ADDRESSES"] if RDMA else f"127.76.{os.getpid() % 250}.1"
 MEMBERS = ",".join(f"{HOST}:{7100 + number}" for number in (1, 2, 3))
@@ -31,11 +33,12 @@ tokens, acknowledged, done = itertools.count(), [], threading.Event()
 class Replica:
     def __init__(self, number, home):
         self.number, self.home, self.lock = number, f"{home}/{number}", threading.Lock()
+        self.program = OLD
         self.start()
 
     def start(self):
         # Popen resets SIGPIPE in the child, so a SIGPIPE raised by the library would kill it.
-        command = [sys.argv[1], str(self.number), self.home, MEMBERS, *OPTIONS]
+        command = [self.program, str(self.number), self.home, MEMBERS, *OPTIONS]
         with open(f"{self.home}.stderr", "a") as log:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
             self.process = subprocess.Popen(command, text=True, **pipes)
@@ -43,6 +46,11 @@ class Replica:
     def kill(self):
         self.process.kill()
         assert self.process.wait() == -signal.SIGKILL, f"replica {self.number} had already died"
+
+    def replace_program(self, program):
+        self.kill()
+        self.program = program
+        self.start()
 
     def ask(self, line):
         time.sleep(0.001)  # Python's locks are not fair.
@@ -87,12 +95,48 @@ def settle(replicas):
     until("more writes", lambda: len(acknowledged) >= count + 50)
 
 
+def outgrow_checkpoints(replica):
+    taken = replica.status()["checkpoints"]["taken"]
+    until("new checkpoints", lambda: replica.status()["checkpoints"]["taken"] >= taken + 2)
+
+
+def upgrade(replicas):
+    canary = replicas[2]
+    canary.replace_program(NEW)
+    settle(replicas)
+    assert canary.ask("prepend new early") == "error: unknown command"
+    assert "replica 1 only supports version 1" in canary.ask("activate")
+    outgrow_checkpoints(canary)
+    canary.replace_program(OLD)
+    settle(replicas)
+
+    for replica in replicas:
+        replica.replace_program(NEW)
+        settle(replicas)
+    assert canary.ask("prepend new early") == "error: unknown command"
+    assert canary.ask("activate") == "ok"
+    assert [it.ask(f"prepend new {it.number}") for it in replicas] == ["ok"] * 3
+
+    # The old release refuses to start, or stops as soon as it learns that the activation committed.
+    canary.replace_program(OLD)
+    answer = canary.ask("ready")
+    canary.process.kill()
+    canary.process.wait()
+    with open(f"{canary.home}.stderr") as log:
+        assert "application version 2 is required" in (answer or log.read())
+    canary.program = NEW
+    canary.start()
+    settle(replicas)
+    assert [it.ask("get new") for it in replicas] == ["321"] * 3
+
+
 def run(replicas):
     assert replicas[0].ask("init") == "ok"
     writers = [threading.Thread(target=it.write_until_done, daemon=True) for it in replicas]
     for writer in writers:
         writer.start()
     settle(replicas)
+    upgrade(replicas)
 
     kills = 3 if RDMA else 20
     for _ in range(kills):
@@ -130,8 +174,8 @@ def run(replicas):
     stored = [int(token) for value in values for token in value.split(",")[:-1]]
     assert len(stored) == len(set(stored)), "a write was applied twice"
     assert set(acknowledged) <= set(stored), "an acknowledged write was lost"
-    print(f"{kills} leader kills, a lost disk and a kill of all replicas: the dumps are identical")
-    print(f"and contain all {len(acknowledged)} acknowledged writes exactly once")
+    print(f"an upgrade, {kills} leader kills, a lost disk and a kill of all replicas: the dumps")
+    print(f"are identical, and contain all {len(acknowledged)} acknowledged writes exactly once")
 
 
 with tempfile.TemporaryDirectory() as directory:

@@ -2,8 +2,9 @@
 pub(crate) mod connector;
 
 use connector::UnixSockets;
-use quorate::{BytesMut, Context, Replica, StateMachine};
+use quorate::{BytesMut, CheckpointView, Context, Replica, StateMachine};
 use std::error::Error;
+use std::io::{self, Read};
 
 /// Counts its commands.
 #[derive(Default)]
@@ -19,8 +20,16 @@ impl StateMachine for Counter {
         reply.extend_from_slice(self.0.to_string().as_bytes());
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn checkpoint(&self, _version: u32) -> Option<CheckpointView> {
+        let count = self.0;
+        Some(CheckpointView::new(move |out| out.write_all(&count.to_le_bytes())))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read, _version: u32) -> io::Result<()> {
+        let mut bytes = [0; 8];
+        image.read_exact(&mut bytes)?;
+        self.0 = u64::from_le_bytes(bytes);
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@
 use quorate_consensus::{Ballot, Incarnation, Slot, ValueKind, checksum, prng};
 
 /// The format version that this release writes and reads. It is stored in the superblock.
-pub(crate) const FORMAT_VERSION: u32 = 4;
+pub(crate) const FORMAT_VERSION: u32 = 5;
 /// The size of a record header, and of a segment header.
 pub(crate) const HEADER_BYTES: usize = 72;
 /// Both headers end in the checksum of their other bytes.

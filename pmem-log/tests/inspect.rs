@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const FIXTURE_SEGMENT: u64 = 16 << 10;
 /// All format versions and their media.
 const FIXTURES: [(u32, &[StorageBackend]); 1] =
-    [(4, &[StorageBackend::File, StorageBackend::Emulated])];
+    [(5, &[StorageBackend::File, StorageBackend::Emulated])];
 /// The boot ID in the fixtures.
 const FIXTURE_BOOT: Boot = Boot(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
 
@@ -227,7 +227,7 @@ fn every_format_version_opens() {
 #[test]
 fn an_emulated_log_is_intact_only_in_its_boot() {
     for (boot, lost_by_reboot) in [(FIXTURE_BOOT, false), (Boot(7), true)] {
-        let directory = copy_of_fixture(4, StorageBackend::Emulated);
+        let directory = copy_of_fixture(5, StorageBackend::Emulated);
         let (_, recovered) = open_in(directory.path(), StorageBackend::Emulated, boot);
         assert_eq!(recovered.lost_by_reboot, lost_by_reboot);
     }

@@ -21,9 +21,7 @@ impl StateMachine for Last {
         reply.extend_from_slice(&self.0);
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 fn start(addresses: &[String], directory: &Path) -> Vec<Host> {

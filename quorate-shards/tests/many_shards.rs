@@ -154,10 +154,6 @@ impl DurableStateMachine for Appender {
         let path = self.0.clone();
         Some(Arc::new(move || File::open(&path)?.sync_data()))
     }
-
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
-    }
 }
 
 #[test]

@@ -30,20 +30,16 @@ impl StateMachine for List {
         reply.extend_from_slice(&self.0);
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let bytes = Arc::clone(&self.0);
         Some(CheckpointView::new(move |out| out.write_all(&bytes)))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         let mut list = Vec::new();
         image.read_to_end(&mut list)?;
         self.0 = Arc::new(list);
         Ok(())
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        self
     }
 }
 

@@ -9,9 +9,10 @@ use crate::Rng;
 use crate::host::{DAY_MS, START_MS, any_magnitude, hash};
 use crate::probes::{self, Probes};
 use crate::workload::Workload;
-use quorate::{BytesMut, Context, Slot};
+use quorate::{BytesMut, Context, Describer, Slot};
 use quorate_replica::REPLY_BYTES_MAX;
 use quorate_sim::Requests;
+use std::ops::RangeInclusive;
 
 /// A history ends early once its requests, replies and checkpoints add up to this size.
 const HISTORY_BYTES_MAX: usize = 64 << 20;
@@ -29,19 +30,20 @@ pub(crate) struct Plan {
     commands: usize,
     /// Whether each step is printed.
     pub(crate) trace: bool,
+    pub(crate) describe: Describer,
 }
 
 impl Plan {
     /// The length depends on the seed's last digits instead of being random, so that any ten
     /// consecutive seeds include long histories.
-    pub(crate) fn new(seed: u64, commands_max: usize, trace: bool) -> Self {
+    pub(crate) fn new(seed: u64, commands_max: usize, trace: bool, describe: Describer) -> Self {
         let divisor = match (seed % 100, seed % 10) {
             (42, _) => 1,
             (_, 2) => 5,
             (_, 7) => 20,
             _ => 200,
         };
-        Self { seed, commands: commands_max.div_ceil(divisor), trace }
+        Self { seed, commands: commands_max.div_ceil(divisor), trace, describe }
     }
 
     /// Whether the history suppresses some kinds of commands. This alternates every ten seeds.
@@ -57,7 +59,8 @@ pub(crate) trait Recorder {
     /// Number of queries that follow each save point.
     const QUERIES_PER_SAVE: usize;
 
-    fn description(&self) -> fn(&[u8]) -> String;
+    /// The application versions that the state machine supports.
+    fn versions(&self) -> RangeInclusive<u32>;
 
     /// Makes a call and returns the reply.
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String>;
@@ -173,7 +176,6 @@ impl Phase {
 /// The calls of the first replica, in their order.
 pub(crate) struct History {
     pub(crate) plan: Plan,
-    describe: fn(&[u8]) -> String,
     pub(crate) steps: Vec<Step>,
     bytes: usize,
 }
@@ -187,15 +189,21 @@ impl History {
     ) -> Result<Self, String> {
         let random = &mut Rng::with_seed(hash(plan.seed));
         let mut requests = (workload.requests)();
-        let describe = machine.description();
-        let mut history = Self { plan, describe, steps: Vec::new(), bytes: 0 };
+        let mut history = Self { plan, steps: Vec::new(), bytes: 0 };
 
         let mut probes = Probes::default();
         let mut phase = Phase::draw(plan, random);
+        let (version, newest) = machine.versions().into_inner();
         let mut context =
-            Context { slot: Slot(1), time_ms: START_MS, reply_bytes_max: REPLY_BYTES_MAX };
+            Context { slot: Slot(1), time_ms: START_MS, version, reply_bytes_max: REPLY_BYTES_MAX };
         history.append(machine, context, Call::Advance, false)?;
+        let mut shares_slot = false;
         for remaining in (0..plan.commands).rev() {
+            // The versions become active early, so that most commands run under the newest one.
+            let upgrades = (newest - context.version) as usize;
+            if upgrades > 0 && !shares_slot && random.usize(..plan.commands) < 8 * upgrades {
+                context.version += 1;
+            }
             if random.usize(..plan.commands) < 2 {
                 phase = Phase::draw(plan, random);
             }
@@ -205,7 +213,7 @@ impl History {
             let saves = is_last || random.usize(..plan.commands) < M::SAVES;
             // A quarter of the commands share their slot with the next one. As in a cluster,
             // checkpoints and queries see only the state after a whole slot.
-            let shares_slot = !saves && random.u8(..4) == 0;
+            shares_slot = !saves && random.u8(..4) == 0;
             let call = if shares_slot { Call::Command } else { Call::LastCommand };
             let step = history.append(machine, context, call(command.clone()), saves)?;
             requests.on_reply(&command, &step.reply);
@@ -280,7 +288,7 @@ impl History {
         match &step.call {
             Call::Advance | Call::Tick => format!("slot {}, `advance` to {time_ms} ms", slot.0),
             Call::Command(command) | Call::LastCommand(command) => {
-                format!("slot {}, command {}", slot.0, (self.describe)(command))
+                format!("slot {}, command {}", slot.0, (self.plan.describe)(command))
             }
             Call::Query(query) => format!("slot {}, query \"{}\"", slot.0, query.escape_ascii()),
         }
@@ -308,8 +316,12 @@ mod tests {
 
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-        fn inner(&self) -> &dyn StateMachine {
-            self
+        fn checkpoint(&self, _: u32) -> Option<quorate::CheckpointView> {
+            None
+        }
+
+        fn restore(&mut self, _: &mut dyn std::io::Read, _: u32) -> std::io::Result<()> {
+            Err(std::io::ErrorKind::Unsupported.into())
         }
     }
 
@@ -317,7 +329,7 @@ mod tests {
     fn a_history_with_large_replies_ends_early() {
         let workload = Simulation::new(|| Verbose, |_, _| vec![], |_, _| vec![]).workload;
         let machine = &mut Hosts::default().reference(0).start(|| Box::new(Verbose));
-        let plan = Plan { seed: 0, commands: 100, trace: false };
+        let plan = Plan { seed: 0, commands: 100, trace: false, describe: quorate_sim::show_bytes };
         let history = History::record(&workload, machine, plan).unwrap();
         assert_eq!(history.steps.iter().filter(|step| !step.reply.is_empty()).count(), 65);
     }

@@ -13,13 +13,14 @@
 //! has to be installed and preloaded, and doesn't cover environment variables.
 
 use crate::Rng;
-use quorate::{BytesMut, CheckpointView, Context, Describer, StateMachine};
+use quorate::{AnyView, BytesMut, CheckpointView, Context, StateMachine};
 use quorate_interpose::{Settings, System};
 use quorate_replica::AnyStateMachine;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher, RandomState};
 use std::io::{self, Read};
 use std::num::NonZeroU64;
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -196,7 +197,8 @@ impl Host {
 
     /// Creates a state machine whose methods all run on this host.
     pub(crate) fn start(self, create: impl FnOnce() -> Box<dyn AnyStateMachine>) -> HostedMachine {
-        HostedMachine { inner: self.enter(create), host: Arc::new(self) }
+        let inner = self.enter(create);
+        HostedMachine { version: *inner.methods().versions().start(), inner, host: Arc::new(self) }
     }
 }
 
@@ -227,8 +229,11 @@ pub(crate) fn on_new_thread<R: Send>(seed: u64, run: impl FnOnce() -> R + Send) 
 pub(crate) struct HostedMachine {
     inner: Box<dyn AnyStateMachine>,
     host: Arc<Host>,
+    /// The application version of the last step of a history.
+    pub(crate) version: u32,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl StateMachine for HostedMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.host
@@ -243,8 +248,8 @@ impl StateMachine for HostedMachine {
         self.host.enter(|| self.inner.methods().next_deadline_ms())
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.host.enter_at(time_ms, || self.inner.methods_mut().advance(time_ms))
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.host.enter_at(context.time_ms, || self.inner.methods_mut().advance(context))
     }
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
@@ -255,25 +260,30 @@ impl StateMachine for HostedMachine {
         self.host.enter(|| self.inner.methods_mut().end_batch(context))
     }
 
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.host.enter(|| self.inner.methods_mut().enter_new_cluster(time_ms))
+    fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
+        self.host.enter(|| self.inner.methods_mut().enter_new_cluster(context))
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        let inner = self.host.enter(|| self.inner.methods().checkpoint())?;
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
+        let inner = self.host.enter(|| self.inner.methods().checkpoint(version))?;
         let host = Arc::clone(&self.host);
         Some(CheckpointView::new(move |out| host.enter(|| inner.write_to(out))))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.host.enter(|| self.inner.methods_mut().restore(image))
+    fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {
+        self.host.enter(|| self.inner.methods_mut().restore(image, version))
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn versions(&self) -> RangeInclusive<u32> {
+        self.inner.methods().versions()
     }
 
-    fn describer(&self) -> Option<Describer> {
-        self.inner.methods().describer()
+    fn view(&self) -> io::Result<AnyView> {
+        self.host.enter(|| self.inner.methods().view())
+    }
+
+    fn checkpoint_format(&self) -> Option<u32> {
+        // The simulation compares the states itself, after every command.
+        None
     }
 }

@@ -8,20 +8,22 @@ use crate::workload::{Create, Workload};
 use quorate::{BytesMut, Context};
 use quorate_replica::StateMachine;
 use quorate_sim::{attempt, serialize};
+use std::ops::RangeInclusive;
 
 impl Recorder for HostedMachine {
     const SAVES: usize = 12;
     const QUERIES_PER_SAVE: usize = 0;
 
-    fn description(&self) -> fn(&[u8]) -> String {
-        self.describer().unwrap_or(quorate_sim::show_bytes)
+    fn versions(&self) -> RangeInclusive<u32> {
+        StateMachine::versions(self)
     }
 
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
+        self.version = context.version;
         let mut reply = BytesMut::new();
         let outcome = attempt(|| {
             match call {
-                Call::Advance | Call::Tick => self.advance(context.time_ms)?,
+                Call::Advance | Call::Tick => self.advance(context)?,
                 Call::Command(command) | Call::LastCommand(command) => {
                     self.apply(context, command, &mut reply)
                 }
@@ -52,7 +54,7 @@ impl Recorder for HostedMachine {
 
 /// The serialized state. `None` if the state machine has no checkpoints.
 fn checkpoint(machine: &HostedMachine) -> Result<Option<Vec<u8>>, String> {
-    attempt(|| machine.checkpoint().map(serialize))
+    attempt(|| machine.checkpoint(machine.version).map(serialize))
         .map_err(|panic| format!("in the checkpoint taken after this step: panic: {panic}"))
 }
 
@@ -158,7 +160,7 @@ impl<'a> Replays<'a> {
                     && replica == Replica::Restarting
                 {
                     let host = self.hosts.draw(random.u64(..));
-                    let restored = self.restore(host, image);
+                    let restored = self.restore(host, image, step.context.version);
                     machine = restored.map_err(|why| {
                         at(format!("in the checkpoint taken after this step: {why}"))
                     })?;
@@ -169,9 +171,10 @@ impl<'a> Replays<'a> {
         })
     }
 
-    fn restore(&self, host: Host, image: &[u8]) -> Result<HostedMachine, String> {
+    fn restore(&self, host: Host, image: &[u8], version: u32) -> Result<HostedMachine, String> {
         let mut machine = host.start(self.create);
-        let restored = attempt(|| machine.restore(&mut &*image));
+        machine.version = version;
+        let restored = attempt(|| machine.restore(&mut &*image, version));
         restored
             .map_err(|panic| format!("panic: {panic}"))?
             .map_err(|error| format!("`restore` failed: {error}"))?;

@@ -58,7 +58,8 @@
 //!    one of those keeps restarting from checkpoints. Replicated time jumps ahead by up to 40 days
 //!    at once. In half of the seeds, some kinds of commands become rare for a while, so that the
 //!    state grows or drains. A history normally has 500 commands, but it has 5,000 if the seed ends
-//!    in 7, 20,000 if it ends in 2, and 100,000 if it ends in 42.
+//!    in 7, 20,000 if it ends in 2, and 100,000 if it ends in 42. It starts with the oldest of
+//!    your [versions](StateMachine::versions), and activates the others along the way.
 //! 2. **A cluster** of 1 to 7 replicas that executes up to several hundred commands. It runs
 //!    Quorate's production code with a simulated clock, network and disks, and injects faults into
 //!    them.
@@ -93,8 +94,7 @@
 //!   [`REQUEST_BYTES_MAX`], or a bug that takes more commands than
 //!   [`Simulation::history_commands_max`]. A history also ends once its replies and checkpoints add
 //!   up to 64 MiB.
-//! - **Bugs in `view`, `resolve`, `privileged_commands` and `enter_new_cluster`.** These methods
-//!   are never called, and commands are applied exactly as generated.
+//! - **Bugs in `view` and `enter_new_cluster`.** These methods are never called.
 //! - **Dependence on other properties of the host:** files, the working directory, the network, the
 //!   host name, the number of cores, the CPU type and its time stamp counter, `std::env::vars`, and
 //!   system calls that bypass the C library.
@@ -109,7 +109,7 @@
 //! - **Bugs in threads that the state machine spawns.** They see the real clock and environment,
 //!   and the simulation doesn't explore races.
 //! - **Performance problems.** A seed never fails because a command is slow or the state is large.
-//! - **Differences between two versions** of your application or its dependencies.
+//! - **Differences between two releases** of your application or its dependencies.
 //! - **Bugs in data that a [`StateMachine`] stores on its own.** Simulated crashes don't affect its
 //!   files. Implement [`DurableStateMachine`] and use [`Simulation::durable`] instead.
 //! - **Dependence on clocks, variables and the process ID on unsupported targets.** Simulating them
@@ -155,7 +155,7 @@ pub use fastrand::Rng;
 use history::Plan;
 use host::{Hosts, on_new_thread};
 use quorate::durable::DurableStateMachine;
-use quorate::{StateMachine, Typed, TypedStateMachine};
+use quorate::{Describer, StateMachine, Typed, TypedStateMachine};
 use quorate_sim::run_application;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -182,6 +182,7 @@ pub struct Simulation {
     machine: Machine,
     workload: Arc<Workload>,
     history_commands_max: usize,
+    describe: Describer,
     same_variables: BTreeSet<String>,
 }
 
@@ -215,7 +216,7 @@ impl Simulation {
             None => quorate_sim::show_bytes(bytes),
         };
         Self::with_generators(
-            Machine::in_memory(move || Typed::new(machine()).describe_with(show)),
+            Machine::in_memory(move || Typed::new(machine())),
             Arc::new(move |random, done| {
                 Typed::<M>::encode_command(&command(random, done)).expect(encoded).into()
             }),
@@ -228,6 +229,7 @@ impl Simulation {
             // One byte for the tag that `Typed` adds, and one for the enum variant.
             2,
         )
+        .describer(show)
     }
 
     /// Creates a simulation for a state machine that works with raw bytes.
@@ -334,6 +336,7 @@ impl Simulation {
             machine,
             workload: Arc::new(workload),
             history_commands_max: 100_000,
+            describe: quorate_sim::show_bytes,
             same_variables: BTreeSet::new(),
         }
     }
@@ -343,6 +346,14 @@ impl Simulation {
     #[must_use]
     pub fn history_commands_max(mut self, commands: usize) -> Self {
         self.history_commands_max = commands;
+        self
+    }
+
+    /// Sets how a failure report shows a command. By default it shows a typed command's `Debug`
+    /// output, and the first bytes of any other command.
+    #[must_use]
+    pub fn describer(mut self, describe: Describer) -> Self {
+        self.describe = describe;
         self
     }
 
@@ -406,7 +417,7 @@ impl Simulation {
         loop {
             let hosts = Hosts::new(same_variables.clone());
             let outcome = catch_unwind(AssertUnwindSafe(|| {
-                let plan = Plan::new(seed, self.history_commands_max, trace);
+                let plan = Plan::new(seed, self.history_commands_max, trace, self.describe);
                 match &self.machine {
                     Machine::InMemory(create) => {
                         in_memory::Replays::check(&self.workload, &**create, &hosts, plan)?;
@@ -439,6 +450,7 @@ impl Simulation {
         let deployment = Arc::new(Deployment {
             create: Arc::clone(create),
             hosts: hosts.clone(),
+            describe: self.describe,
             random: Mutex::new(Rng::with_seed(seed)),
         });
         let run = || run_application(deployment, (self.workload.requests)(), seed, trace);

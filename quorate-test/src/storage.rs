@@ -10,6 +10,7 @@ use quorate_replica::{DurableStateMachine, Syncer, pack_files, unpack_files};
 use quorate_sim::attempt;
 use std::io::{self, Read};
 use std::num::NonZeroU64;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::{fs, iter};
 use tempfile::TempDir;
@@ -218,8 +219,8 @@ impl Recorder for Storage<'_> {
     const SAVES: usize = 24;
     const QUERIES_PER_SAVE: usize = 16;
 
-    fn description(&self) -> fn(&[u8]) -> String {
-        self.machine.as_ref().expect(IS_OPEN).describer().unwrap_or(quorate_sim::show_bytes)
+    fn versions(&self) -> RangeInclusive<u32> {
+        self.machine.as_ref().expect(IS_OPEN).versions()
     }
 
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
@@ -231,10 +232,8 @@ impl Recorder for Storage<'_> {
         };
         let mut reply = BytesMut::new();
         let run = || match call {
-            Call::Advance => machine.advance(context.time_ms),
-            Call::Tick => {
-                machine.advance(context.time_ms).and_then(|()| machine.end_batch(context))
-            }
+            Call::Advance => machine.advance(context),
+            Call::Tick => machine.advance(context).and_then(|()| machine.end_batch(context)),
             Call::Command(command) => machine.apply(context, command, &mut reply),
             Call::LastCommand(command) => {
                 machine.apply(context, command, &mut reply)?;

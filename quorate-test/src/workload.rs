@@ -2,7 +2,7 @@
 
 use crate::host::{Hosts, lock};
 use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
-use quorate::StateMachine;
+use quorate::Describer;
 use quorate_replica::{AnyStateMachine, DurableStateMachine};
 use quorate_sim::{Application, Requests};
 use std::io;
@@ -88,12 +88,17 @@ impl<C, R> Requests for Generators<C, R> {
 pub(crate) struct Deployment {
     pub(crate) create: Arc<Create>,
     pub(crate) hosts: Hosts,
+    pub(crate) describe: Describer,
     pub(crate) random: Mutex<Rng>,
 }
 
 impl Application for Deployment {
-    fn machine(&self) -> Box<dyn StateMachine> {
+    fn machine(&self) -> Box<dyn AnyStateMachine> {
         let host = self.hosts.draw(lock(&self.random).u64(..));
         Box::new(host.start(&*self.create))
+    }
+
+    fn describer(&self) -> Describer {
+        self.describe
     }
 }

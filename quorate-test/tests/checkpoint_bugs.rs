@@ -46,20 +46,16 @@ impl StateMachine for Forgetful {
         reply.extend_from_slice(&self.sum.to_le_bytes());
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let bytes = self.sum.to_le_bytes();
         Some(CheckpointView::new(move |out| out.write_all(&bytes)))
     }
 
-    fn restore(&mut self, image: &mut dyn std::io::Read) -> std::io::Result<()> {
+    fn restore(&mut self, image: &mut dyn std::io::Read, _: u32) -> std::io::Result<()> {
         let mut sum = [0; 8];
         image.read_exact(&mut sum)?;
         *self = Self { sum: u64::from_le_bytes(sum), count: 0 };
         Ok(())
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        self
     }
 }
 

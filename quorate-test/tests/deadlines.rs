@@ -36,8 +36,8 @@ impl TypedStateMachine for Sessions {
         self.open.first().map(|(end, _)| *end)
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        let open = self.open.split_off(&(time_ms + 1, 0));
+    fn advance(&mut self, context: &TypedContext<Self>) -> io::Result<()> {
+        let open = self.open.split_off(&(context.time_ms + 1, 0));
         self.expired += self.open.len() as u64;
         self.open = open;
         Ok(())
@@ -92,9 +92,9 @@ impl TypedStateMachine for Lease {
         self.end_ms.get().filter(|_| self.mistake != Mistake::NoDeadline)
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+    fn advance(&mut self, context: &TypedContext<Self>) -> io::Result<()> {
         if self.mistake != Mistake::NeverRemoved {
-            self.expire(time_ms);
+            self.expire(context.time_ms);
         }
         Ok(())
     }

@@ -237,8 +237,8 @@ impl DurableStateMachine for Counters {
         Ok(())
     }
 
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
+    fn syncer(&self) -> Option<quorate::durable::Syncer> {
+        None
     }
 }
 

@@ -252,7 +252,7 @@ impl TypedStateMachine for Leases {
         }
     }
 
-    fn from_checkpoint(_: u32, image: &[u8]) -> io::Result<Self> {
+    fn from_checkpoint(image: &[u8], _: u32) -> io::Result<Self> {
         let mut leases: Self = quorate::typed::decode(image)?;
         if leases.variant == FixedHasherRebuiltAtRestore {
             leases.local.index = leases.ends.keys().copied().collect();
@@ -264,7 +264,7 @@ impl TypedStateMachine for Leases {
         None
     }
 
-    fn advance(&mut self, _: u64) -> io::Result<()> {
+    fn advance(&mut self, _: &TypedContext<Self>) -> io::Result<()> {
         if self.variant == ClockInAdvance {
             let now_ms = wall_ms();
             self.ends.retain(|_, end| *end > now_ms);

@@ -54,7 +54,8 @@ pub fn restore(backup: impl Read, replicas: &[Builder]) -> Result<RestoredBackup
 
 /// Like [`restore`], but for state that comes from somewhere other than a Quorate backup.
 ///
-/// `digest` identifies the state. If two replicas import the same digest, their `view`s must
+/// `view` must be in the format of application version `version`, which the new cluster starts
+/// with. `digest` identifies the state. If two replicas import the same digest, their `view`s must
 /// produce the same bytes.
 ///
 /// # Errors
@@ -62,10 +63,11 @@ pub fn restore(backup: impl Read, replicas: &[Builder]) -> Result<RestoredBackup
 /// empty.
 pub fn import(
     view: CheckpointView,
+    version: u32,
     digest: u64,
     replicas: &[Builder],
 ) -> Result<RestoredBackup, StartError> {
-    Ok(quorate_replica::import(view, digest, &directories(replicas)?, random)?)
+    Ok(quorate_replica::import(view, version, digest, &directories(replicas)?, random)?)
 }
 
 fn directories(replicas: &[Builder]) -> Result<Vec<LogOptions>, StartError> {

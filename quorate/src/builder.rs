@@ -2,7 +2,7 @@
 
 use crate::options::{Durability, NodeOptions, StorageBackend};
 use crate::status::Status;
-use crate::{AnyStateMachine, Handle, NodeId, Pending, StartError};
+use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, StartError};
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{Log, LogOptions};
@@ -44,6 +44,8 @@ pub struct Builder {
     pub(crate) adjustments: Adjustments,
     pub(crate) options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
+    describer: Option<Describer>,
+    privileged: Option<CommandFilter>,
     /// The mutex is only there to make the builder `Sync`.
     pub(crate) front_end: Option<Mutex<Box<dyn crate::front_end::FrontEnd>>>,
 }
@@ -135,6 +137,8 @@ impl Replica {
             adjustments: Adjustments::default(),
             options: None,
             leader_eligible: None,
+            describer: None,
+            privileged: None,
             front_end: None,
         }
     }
@@ -397,6 +401,28 @@ impl Builder {
         self
     }
 
+    /// Sets a function that names a slow or failing command in the status and the logs.
+    ///
+    /// Commands may contain secrets, so by default only a command's length is shown, and for a
+    /// typed state machine also its enum variant. The name is cut off after 200 bytes, and omitted
+    /// if the function panics.
+    #[must_use]
+    pub fn describer(mut self, describe: Describer) -> Self {
+        self.describer = Some(describe);
+        self
+    }
+
+    /// Sets a filter for commands that only a replica's own process may propose. Set the same
+    /// filter on every replica that has a client port.
+    ///
+    /// If the filter returns `true` or panics, the remote client gets
+    /// [`crate::Reason::Privileged`] and the command never enters the log.
+    #[must_use]
+    pub fn privileged_commands(mut self, is_privileged: CommandFilter) -> Self {
+        self.privileged = Some(is_privileged);
+        self
+    }
+
     /// Runs your service's event loop on the replica's thread, which saves two thread switches per
     /// command. This is not available for shards.
     #[must_use]
@@ -572,6 +598,8 @@ impl Builder {
         options.internal.node = self.node;
         options.internal.contacts = members;
         options.internal.seed = crate::random();
+        options.internal.describer = self.describer;
+        options.internal.privileged = self.privileged;
 
         let limit = crate::members::Configuration::ADDRESS_BYTES_MAX;
         if self.member_data.values().any(|data| data.len() > limit) {

@@ -80,8 +80,7 @@
 //! Start by implementing one of the state machine traits:
 //!
 #![cfg_attr(feature = "typed", doc = "- [`TypedStateMachine`] works with serde types, as above.")]
-//! - [`StateMachine`] works with raw bytes. Implement its checkpoint methods too, or the log can
-//!   never be trimmed.
+//! - [`StateMachine`] works with raw bytes.
 //! - [`durable::DurableStateMachine`] is for state that you keep in a database or in files.
 //!
 //! Then run it and talk to it:
@@ -121,7 +120,9 @@
 //!
 //! Create the cluster once, with [`Handle::init`]. You can change its members while it is running,
 //! starting with [`Handle::add_member`]. Take backups with [`Handle::backup`], and restore them
-//! with [`Builder::restore`].
+//! with [`Builder::restore`]. To ship a release with new commands, declare its
+//! [versions](StateMachine::versions), restart the replicas one by one, and then call
+//! [`Handle::activate`].
 //!
 //! Replicas authenticate each other with [`Builder::secret`], and clients authenticate with
 //! [`Builder::client_secret`]. `Builder::tls`, which requires the `tls` feature, encrypts both
@@ -199,7 +200,7 @@ pub mod members {
 
 /// A replica's status and notifications. See [`Handle::status`] and [`Handle::subscribe`].
 pub mod status {
-    pub use quorate_consensus::RoleName;
+    pub use quorate_consensus::{RoleName, Versions};
     pub use quorate_pmem_log::LogStatistics;
     pub use quorate_replica::{
         Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, Counters, Latencies, Notification,
@@ -238,7 +239,7 @@ pub mod errors {
     pub use quorate_pmem_log::{
         CheckpointError, Fault, LogError, OpenError, UnknownStorageBackend,
     };
-    pub use quorate_replica::NodeError;
+    pub use quorate_replica::{NodeError, UnsupportedVersion};
 }
 
 /// A replica's metrics in the Prometheus text format.

@@ -29,9 +29,7 @@ impl StateMachine for Counter {
         reply.extend_from_slice(&self.0.to_le_bytes());
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 fn count(reply: &[u8]) -> u64 {

@@ -36,9 +36,7 @@ impl StateMachine for Sum {
         }
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 static PANICS: AtomicU64 = AtomicU64::new(0);

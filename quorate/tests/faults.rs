@@ -1,18 +1,16 @@
 //! Injects a panic and an error into every state machine method.
-//!
-//! The state machines run inside wrappers that forward only the required methods. Each test checks
-//! that the faulty method was called, which also shows that a wrapper cannot disable a method.
 
 use quorate::durable::{
     Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
 };
 use quorate::options::StorageBackend;
 use quorate::{
-    AnyView, Builder, Bytes, BytesMut, CheckpointView, Client, CommandFilter, Consistency, Context,
-    Describer, Failure, Handle, Reason, Replica, StartError, StateMachine,
+    AnyStateMachine, AnyView, Builder, Bytes, BytesMut, CheckpointView, Client, CommandFilter,
+    Consistency, Context, Failure, Handle, Reason, Replica, StartError, StateMachine,
 };
 use quorate_rig::until;
 use std::io::{self, Cursor, Read};
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -42,21 +40,17 @@ impl Faulty {
     }
 
     fn start(&self, builder: Builder) -> Result<Replica, StartError> {
-        let machine = Wrapper::<_>(self.clone());
+        let machine = self.clone();
         let replica = if self.is_durable {
             builder.start(Durable::new(machine))
         } else {
-            builder.start(machine)
+            builder.start(Extended(machine))
         };
         replica.inspect(crate::init)
     }
 }
 
 impl StateMachine for Faulty {
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
-
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
         self.call("apply").unwrap();
     }
@@ -70,8 +64,8 @@ impl StateMachine for Faulty {
         Some(self.time_ms + 20)
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.time_ms = time_ms;
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.time_ms = context.time_ms;
         self.call("advance")
     }
 
@@ -83,7 +77,7 @@ impl StateMachine for Faulty {
         self.call("end_batch")
     }
 
-    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+    fn enter_new_cluster(&mut self, _: &Context) -> io::Result<()> {
         self.call("enter_new_cluster")
     }
 
@@ -91,23 +85,18 @@ impl StateMachine for Faulty {
         self.call("view").map(|()| Box::new(()) as AnyView)
     }
 
-    fn describer(&self) -> Option<Describer> {
-        self.call("describer").unwrap();
-        Some(|_| panic!("in the describer"))
+    fn versions(&self) -> RangeInclusive<u32> {
+        self.call("versions").unwrap();
+        1..=1
     }
 
-    fn privileged_commands(&self) -> Option<CommandFilter> {
-        self.call("privileged_commands").unwrap();
-        Some(|command| command[0] == b'!')
-    }
-
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         self.call("checkpoint").unwrap();
         let this = self.clone();
         Some(CheckpointView::new(move |_| this.call("write")))
     }
 
-    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, _: &mut dyn Read, _: u32) -> io::Result<()> {
         self.call("restore")
     }
 
@@ -115,36 +104,36 @@ impl StateMachine for Faulty {
         self.call("checkpoint_format").unwrap();
         None
     }
+}
+
+/// Adds the hidden methods that the server implements.
+struct Extended(Faulty);
+
+impl AnyStateMachine for Extended {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.0
+    }
+
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.0
+    }
 
     fn unresolved_commands(&self) -> Option<CommandFilter> {
-        self.call("unresolved_commands").unwrap();
+        self.0.call("unresolved_commands").unwrap();
         Some(|command| command[0] == b'a')
     }
 
-    fn resolve(&mut self, _: &Context, _: &[&[u8]], _: usize) -> Option<Vec<Option<Bytes>>> {
-        self.call("resolve").unwrap();
-        None
+    fn resolve(&mut self, _: &Context, _: &[&[u8]], _: usize) -> Vec<Option<Bytes>> {
+        self.0.call("resolve").unwrap();
+        Vec::new()
     }
 
-    fn prepare(&self, _: &[&[u8]]) {
-        self.call("prepare").unwrap();
-    }
-
-    fn prepare_queries(&self, _: &[&[u8]]) {
-        self.call("prepare_queries").unwrap();
-    }
-
-    fn last_work(&self) -> Duration {
-        self.call("last_work").unwrap();
-        Duration::ZERO
+    fn prefetch(&self, _: &[&[u8]]) {
+        self.0.call("prefetch").unwrap();
     }
 }
 
 impl DurableStateMachine for Faulty {
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
-    }
-
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) -> io::Result<()> {
         self.call("apply")
     }
@@ -158,8 +147,8 @@ impl DurableStateMachine for Faulty {
         Some(self.time_ms + 20)
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.time_ms = time_ms;
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.time_ms = context.time_ms;
         self.call("advance")
     }
 
@@ -171,7 +160,7 @@ impl DurableStateMachine for Faulty {
         self.call("end_batch")
     }
 
-    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+    fn enter_new_cluster(&mut self, _: &Context) -> io::Result<()> {
         self.call("enter_new_cluster")
     }
 
@@ -179,14 +168,9 @@ impl DurableStateMachine for Faulty {
         self.call("view").map(|()| Box::new(()) as AnyView)
     }
 
-    fn describer(&self) -> Option<Describer> {
-        self.call("describer").unwrap();
-        Some(|_| panic!("in the describer"))
-    }
-
-    fn privileged_commands(&self) -> Option<CommandFilter> {
-        self.call("privileged_commands").unwrap();
-        Some(|command| command[0] == b'!')
+    fn versions(&self) -> RangeInclusive<u32> {
+        self.call("versions").unwrap();
+        1..=1
     }
 
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
@@ -222,80 +206,12 @@ impl Snapshot for Faulty {
     }
 }
 
-struct Wrapper<M, const HAS_INNER_MUT: bool = true, const HAS_CHECKPOINT: bool = true>(M);
-
-impl<M: StateMachine, const HAS_INNER_MUT: bool, const HAS_CHECKPOINT: bool> StateMachine
-    for Wrapper<M, HAS_INNER_MUT, HAS_CHECKPOINT>
-{
-    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        self.0.apply(context, command, reply);
-    }
-
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        self.0.query(context, query, reply);
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        &self.0
-    }
-
-    fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
-        HAS_INNER_MUT.then_some(&mut self.0)
-    }
-
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        self.0.checkpoint().filter(|_| HAS_CHECKPOINT)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.0.restore(image)
-    }
-
-    fn checkpoint_format(&self) -> Option<u32> {
-        self.0.checkpoint_format()
-    }
-}
-
-impl<M: DurableStateMachine, const HAS_INNER_MUT: bool> DurableStateMachine
-    for Wrapper<M, HAS_INNER_MUT>
-{
-    fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
-        self.0.position()
-    }
-
-    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) -> io::Result<()> {
-        self.0.apply(context, command, reply)
-    }
-
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> io::Result<()> {
-        self.0.query(context, query, reply)
-    }
-
-    fn commit(&mut self, position: &[u8]) -> io::Result<()> {
-        self.0.commit(position)
-    }
-
-    fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
-        self.0.snapshot()
-    }
-
-    fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
-        self.0.install(files)
-    }
-
-    fn inner(&self) -> &dyn DurableStateMachine {
-        &self.0
-    }
-
-    fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
-        HAS_INNER_MUT.then_some(&mut self.0)
-    }
-}
-
 fn builder(directory: &tempfile::TempDir) -> Builder {
     let builder = Replica::builder(1).member(1, "127.0.0.1:0").directory(directory.path());
     builder
         .segment_bytes(1 << 20)
+        .describer(|_| panic!("in the describer"))
+        .privileged_commands(|command| command[0] == b'!')
         .leader_eligible(|| std::panic::resume_unwind(Box::new(())))
         .adjust(|options| options.request_timeout = Duration::from_secs(60))
 }
@@ -334,7 +250,7 @@ fn assert_out_of_service(replica: &Replica) {
 
 #[test]
 fn a_failed_hint_fails_nothing() {
-    let hints = "next_deadline_ms prepare prepare_queries last_work";
+    let hints = "next_deadline_ms prefetch";
     for_each_fault(hints, "next_deadline_ms", |machine, builder| {
         assert_eq!(exercise(&machine.start(builder).unwrap().handle()), []);
     });
@@ -397,31 +313,11 @@ fn a_failed_restore_blames_the_binary_as_soon_as_ready_fails() {
 
 #[test]
 fn a_failure_at_startup_is_an_error() {
-    let in_memory = "describer privileged_commands unresolved_commands checkpoint_format";
-    for_each_fault(
-        in_memory,
-        "describer privileged_commands position syncer",
-        |machine, builder| {
-            let error = machine.start(builder).unwrap_err().to_string();
-            assert!(error.contains("injected"), "{error}");
-        },
-    );
-}
-
-#[test]
-fn an_incomplete_wrapper_does_not_start() {
-    let directory = tempfile::tempdir().unwrap();
-    let without_inner_mut = || Wrapper::<_>(Wrapper::<_, false>(Faulty::default()));
-    let locked = || Arc::new(Mutex::new(without_inner_mut()));
-    for (started, advice) in [
-        (builder(&directory).start(without_inner_mut()), "inner_mut"),
-        (builder(&directory).start(Durable::new(without_inner_mut())), "inner_mut"),
-        (builder(&directory).start(locked()), "inner_mut"),
-        (builder(&directory).start(Durable::new(locked())), "inner_mut"),
-        (builder(&directory).start(Wrapper::<_, true, false>(Faulty::default())), "`checkpoint`"),
-    ] {
-        assert!(started.unwrap_err().to_string().contains(advice));
-    }
+    let in_memory = "versions unresolved_commands checkpoint_format";
+    for_each_fault(in_memory, "versions position syncer", |machine, builder| {
+        let error = machine.start(builder).unwrap_err().to_string();
+        assert!(error.contains("injected"), "{error}");
+    });
 }
 
 #[test]
@@ -437,8 +333,8 @@ fn a_state_machine_behind_a_lock_keeps_its_timers_and_its_access_checks() {
         assert!(machine.has_failed.load(SeqCst), "the timers were never consulted");
     }
 
-    let mutex = |machine| Wrapper::<_>(Arc::new(Mutex::new(machine)));
-    let rw_lock = |machine| Wrapper::<_>(Arc::new(RwLock::new(machine)));
+    let mutex = |machine| Arc::new(Mutex::new(machine));
+    let rw_lock = |machine| Arc::new(RwLock::new(machine));
     check(|builder, machine| builder.start(mutex(machine)));
     check(|builder, machine| builder.start(rw_lock(machine)));
     check(|builder, machine| builder.start(Durable::new(mutex(machine))));
@@ -456,61 +352,6 @@ fn a_panic_in_a_query_does_not_poison_the_lock() {
 }
 
 #[test]
-fn a_wrapper_that_returns_itself_from_inner_mut_does_not_start() {
-    /// `inner` returns the field if `WRAPS` is set, and `self` otherwise.
-    struct Cyclic<const WRAPS: bool>(Faulty);
-
-    impl<const WRAPS: bool> StateMachine for Cyclic<WRAPS> {
-        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn inner(&self) -> &dyn StateMachine {
-            if WRAPS { &self.0 } else { self }
-        }
-        fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
-            Some(self)
-        }
-    }
-
-    impl<const WRAPS: bool> DurableStateMachine for Cyclic<WRAPS> {
-        fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
-            Ok(None)
-        }
-        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) -> io::Result<()> {
-            Ok(())
-        }
-        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) -> io::Result<()> {
-            Ok(())
-        }
-        fn commit(&mut self, _: &[u8]) -> io::Result<()> {
-            Ok(())
-        }
-        fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
-            self.0.snapshot()
-        }
-        fn install(&mut self, _: &mut ReceivedFiles<'_>) -> io::Result<()> {
-            Ok(())
-        }
-        fn inner(&self) -> &dyn DurableStateMachine {
-            if WRAPS { &self.0 } else { self }
-        }
-        fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
-            Some(self)
-        }
-    }
-
-    let directory = tempfile::tempdir().unwrap();
-    for started in [
-        builder(&directory).start(Cyclic::<false>(Faulty::default())),
-        builder(&directory).start(Cyclic::<true>(Faulty::default())),
-        builder(&directory).start(Durable::new(Cyclic::<false>(Faulty::default()))),
-        builder(&directory).start(Durable::new(Cyclic::<true>(Faulty::default()))),
-    ] {
-        let error = started.unwrap_err().to_string();
-        assert!(error.contains("`inner_mut` must not return `self`"), "{error}");
-    }
-}
-
-#[test]
 fn a_view_of_the_wrong_type_fails_its_read_even_if_its_destructor_panics() {
     struct Explosive;
 
@@ -525,12 +366,11 @@ fn a_view_of_the_wrong_type_fails_its_read_even_if_its_destructor_panics() {
     impl StateMachine for Machine {
         fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn inner(&self) -> &dyn StateMachine {
-            self
-        }
         fn view(&self) -> io::Result<AnyView> {
             Ok(Box::new(Explosive))
         }
+
+        quorate_rig::no_checkpoints!();
     }
 
     let directory = tempfile::tempdir().unwrap();
@@ -544,6 +384,7 @@ fn a_view_of_the_wrong_type_fails_its_read_even_if_its_destructor_panics() {
 fn a_privileged_command_or_a_panic_in_the_filter_fails_only_that_command() {
     let builder =
         Replica::builder(1).member(1, "127.0.0.1:0").storage_backend(StorageBackend::Memory);
+    let builder = builder.privileged_commands(|command| command[0] == b'!');
     let replica = Faulty::default().start(builder.clients("127.0.0.1:0")).unwrap();
     let client = Client::connect([replica.clients_address().unwrap().to_string()]).unwrap();
     let pending = ["a", "!", "b", "", "c"].map(|command| client.propose(command.as_bytes()));

@@ -120,16 +120,12 @@ impl StateMachine for Large {
 
     fn query(&self, _: &quorate::Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
-
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let this = self.clone();
         Some(CheckpointView::new(move |_| this.wait()))
     }
 
-    fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+    fn restore(&mut self, _: &mut dyn std::io::Read, _: u32) -> std::io::Result<()> {
         self.wait()
     }
 }

@@ -17,6 +17,9 @@ mod tcp;
 mod transports;
 #[cfg(feature = "typed")]
 mod typed;
+#[cfg(feature = "typed")]
+mod upgrade;
+mod versions;
 
 /// Creates the cluster through `replica` once all members are running, unless it already exists.
 fn init(replica: &quorate::Replica) {

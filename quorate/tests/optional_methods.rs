@@ -38,7 +38,7 @@ impl StateMachine for Journal {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         Some(CheckpointView::new(|_| Err(io::Error::other("no format yet"))))
     }
 
@@ -46,9 +46,9 @@ impl StateMachine for Journal {
         self.deadline_ms
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.events.push(LogEvent::TimeStamp(time_ms));
-        self.deadline_ms.take_if(|at| *at <= time_ms);
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.events.push(LogEvent::TimeStamp(context.time_ms));
+        self.deadline_ms.take_if(|at| *at <= context.time_ms);
         Ok(())
     }
 
@@ -61,8 +61,8 @@ impl StateMachine for Journal {
         Ok(Box::new(self.clone()))
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 }
 
@@ -236,10 +236,6 @@ impl DurableStateMachine for Stored {
             Err(io::Error::other("pages were lost"))
         }))
     }
-
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
-    }
 }
 
 // Rules K12, R16.
@@ -270,22 +266,4 @@ fn commands_and_views_continue_during_a_sync_and_its_failure_is_that_of_the_stor
     until("the failure", || handle.propose(b"").wait().is_err());
     until("its report", || matches!(handle.status().problem, Some(Problem::StorageFailed { .. })));
     assert_eq!(handle.status().checkpoints.taken, 0);
-}
-
-#[test]
-fn a_wrapper_that_delegates_inner_mechanically_is_noticed() {
-    struct Delegating(Counter);
-
-    impl StateMachine for Delegating {
-        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn inner(&self) -> &dyn StateMachine {
-            self.0.inner()
-        }
-    }
-
-    let builder =
-        Replica::builder(1).member(1, "127.0.0.1:0").storage_backend(StorageBackend::Memory);
-    let error = builder.start(Delegating(Default::default())).unwrap_err().to_string();
-    assert!(error.contains("inner_mut"), "{error}");
 }

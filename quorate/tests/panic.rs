@@ -17,9 +17,7 @@ impl StateMachine for Fragile {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 fn start(directory: &Path) -> Replica {

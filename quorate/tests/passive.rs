@@ -10,9 +10,7 @@ impl StateMachine for Nothing {
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 fn passive(medium: StorageBackend) -> Builder {

@@ -129,8 +129,8 @@ impl DurableStateMachine for Journal {
         Ok(())
     }
 
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
+    fn syncer(&self) -> Option<quorate::durable::Syncer> {
+        None
     }
 }
 

@@ -21,9 +21,7 @@ impl StateMachine for Sum {
         reply.extend_from_slice(self.0.to_string().as_bytes());
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 fn start(node: u16, addresses: &[String], directory: &Path) -> Replica {

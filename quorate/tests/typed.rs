@@ -1,13 +1,12 @@
-//! Typed state machines: requests, invalid bytes, checkpoints and rolling upgrades.
+//! Typed state machines: requests, invalid bytes, and checkpoints. `upgrade.rs` has the upgrades.
 
-use quorate::typed::decode;
 use quorate::{
-    AnyStateMachine, BytesMut, Client, Consistency, Context, Failure, NodeId, Reason, Replica,
-    Slot, Typed, TypedClient, TypedContext, TypedStateMachine,
+    AnyStateMachine, BytesMut, Client, Consistency, Context, Failure, Reason, Replica, Slot, Typed,
+    TypedClient, TypedContext, TypedStateMachine,
 };
-use quorate_rig::{loopback_addresses, until};
+use quorate_rig::loopback_addresses;
 use serde::{Deserialize, Serialize};
-use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 /// A sum, as implemented by version `VERSION` of the application.
@@ -27,7 +26,7 @@ impl<const VERSION: u32> TypedStateMachine for Sum<VERSION> {
     type Query = ();
     type Answer = String;
 
-    const VERSION: u32 = VERSION;
+    const VERSIONS: RangeInclusive<u32> = 1..=VERSION;
 
     fn apply(&mut self, _: &TypedContext<Self>, command: Command) -> i64 {
         match command {
@@ -118,56 +117,28 @@ fn bytes_that_do_not_decode_are_rejected_and_change_nothing() {
     assert_eq!(sum::<1>(&replica).execute(&Command::Add(1)).wait().unwrap(), 1);
 }
 
-/// The same sum with a different layout, in version 2 of the application.
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct NamedSum {
-    name: String,
-    sum: i64,
-}
-
-impl TypedStateMachine for NamedSum {
-    type Command = i64;
-    type Reply = i64;
-    type Query = ();
-    type Answer = String;
-
-    const VERSION: u32 = 2;
-
-    fn apply(&mut self, _: &TypedContext<Self>, number: i64) -> i64 {
-        self.sum += number;
-        self.sum
-    }
-
-    fn query(&self, _: &TypedContext<Self>, (): ()) -> String {
-        format!("{} {}", self.name, self.sum)
-    }
-
-    fn from_checkpoint(version: u32, image: &[u8]) -> io::Result<Self> {
-        match version {
-            1 => Ok(Self { name: "old".into(), sum: decode::<Sum<1>>(image)?.0 }),
-            _ => decode(image),
-        }
-    }
-}
-
-fn image(machine: &impl AnyStateMachine) -> Vec<u8> {
+fn image(machine: &impl AnyStateMachine, version: u32) -> Vec<u8> {
     let mut image = Vec::new();
-    machine.methods().checkpoint().unwrap().write_to(&mut image).unwrap();
+    machine.methods().checkpoint(version).unwrap().write_to(&mut image).unwrap();
     image
 }
 
+/// Before 0.1, only the typed state recorded its active version. The replica therefore believes
+/// that such a backup is at version 1, and writing that format again could lose data.
 #[test]
-fn newer_binary_restores_an_older_checkpoint_and_an_older_one_rejects_a_newer() {
-    let old = image(&Typed::new(Sum::<1>(7)));
-    let mut new = Typed::new(NamedSum::default());
-    new.methods_mut().restore(&mut &old[..]).unwrap();
-    let context = Context { slot: Slot(1), time_ms: 0, reply_bytes_max: 100 };
-    let mut reply = BytesMut::new();
-    new.methods().query(&context, b"", &mut reply);
-    assert_eq!(reply, b"\0\x05old 7"[..]);
+fn old_backup_keeps_its_version() {
+    let old_image = b"\x02\0\0\0\x02\0\0\0\x0e";
+    let mut machine = Typed::new(Sum::<2>(0));
+    machine.methods_mut().restore(&mut &old_image[..], 1).unwrap();
+    assert_eq!(image(&machine, 1), old_image);
 
-    let error = Typed::new(Sum::<1>(0)).methods_mut().restore(&mut &image(&new)[..]).unwrap_err();
-    assert!(error.to_string().contains("upgrade it"), "{error}");
+    let context = Context { slot: Slot(1), time_ms: 0, version: 1, reply_bytes_max: 100 };
+    let negate = Typed::<Sum<2>>::encode_command(&Command::Negate).unwrap();
+    machine.methods_mut().apply(&context, &negate, &mut BytesMut::new());
+    assert_eq!(machine.state().0, -7);
+
+    let error = Typed::new(Sum::<1>(0)).methods_mut().restore(&mut &old_image[..], 1).unwrap_err();
+    assert!(error.to_string().contains("version 2 is required"), "{error}");
 }
 
 #[test]
@@ -201,61 +172,15 @@ fn checkpoint_that_would_not_decode_fails() {
 }
 
 #[test]
-fn new_commands_wait_until_every_replica_is_upgraded() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let addresses = loopback_addresses(3);
-    let new = start::<2>(1, &addresses, directory.path());
-    let activate = |replica: &Replica| TypedClient::<Sum<2>>::activate(&replica.handle()).wait();
-    let not_upgraded = |node| Err(Failure::Rejected(Reason::NotUpgraded(NodeId(node))));
-    assert_eq!(activate(&new), not_upgraded(1), "before the bootstrap");
-
-    let old = start::<1>(2, &addresses, directory.path());
-    let third = start::<2>(3, &addresses, directory.path());
-    assert_eq!(sum::<2>(&new).execute(&Command::Add(1)).wait().unwrap(), 1);
-    assert_eq!(sum::<2>(&third).execute(&Command::Add(2)).wait().unwrap(), 3);
-    let early = sum::<2>(&new).execute(&Command::Negate).wait().unwrap_err();
-    assert_eq!(early, Failure::Rejected(Reason::Undecodable));
-    assert_eq!(sum::<1>(&old).execute(&Command::Add(1)).wait().unwrap(), 4);
-
-    until("the status has the members", || new.status().configuration.is_some());
-    assert_eq!(activate(&new), not_upgraded(2));
-
-    // If the version is activated anyway, the old replica stops instead of diverging.
-    new.handle().propose(b"\x01quorate activate\x02").wait().unwrap();
-    assert_eq!(sum::<2>(&new).execute(&Command::Negate).wait().unwrap(), -4);
-    let stopped = sum::<1>(&old).query(&(), Consistency::Linearizable).wait().unwrap_err();
-    assert_eq!(stopped, Failure::Rejected(Reason::StateMachineFailed));
-    until("the status contains the reason", || {
-        old.status().unhealthy_reason().contains("upgrade it")
-    });
-
-    old.stop();
-    let upgraded = start::<2>(2, &addresses, directory.path());
-    let read = sum::<2>(&upgraded).query(&(), Consistency::Linearizable).wait().unwrap();
-    assert_eq!(read, "-4");
-    until("all members have reported their version", || activate(&third).is_ok());
-}
-
-#[test]
-#[ignore = "very slow"]
-fn long_a_remote_client_cannot_activate_a_version() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let replica = start::<1>(1, &loopback_addresses(1), directory.path());
-    let client = Client::connect([replica.clients_address().unwrap().to_string()]).unwrap();
-    assert!(client.propose(b"\x01quorate activate\x02").wait().is_err());
-    assert_eq!(sum::<1>(&replica).execute(&Command::Add(1)).wait().unwrap(), 1);
-}
-
-#[test]
 fn commands_and_checkpoints_have_the_recorded_format() {
     let command = Typed::<Sum<3>>::encode_command(&Command::Add(5)).unwrap();
-    let encodings = [command.to_vec(), image(&Typed::new(Sum::<3>(7)))];
+    let encodings = [command.to_vec(), image(&Typed::new(Sum::<3>(7)), 2)];
     quorate_support::assert_recorded("typed.hex", encodings);
 }
 
 #[test]
 fn a_command_is_described_by_its_variant_and_never_by_its_contents() {
-    let describe = Typed::new(Sum::<1>(0)).methods().describer().unwrap();
+    let describe = Typed::new(Sum::<1>(0)).default_describer().unwrap();
     assert_eq!(describe(&Typed::<Sum<1>>::encode_command(&Command::Add(1234)).unwrap()), "Add");
     assert_eq!(describe(b"Hunter2"), "");
 }

@@ -74,6 +74,7 @@ pub use state::state_machine::{
     AnyStateMachine, AnyView, CommandFilter, Context, Describer, REPLY_BYTES_MAX, StateMachine,
     no_view,
 };
+pub use state::version::UnsupportedVersion;
 pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};

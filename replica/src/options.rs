@@ -1,6 +1,7 @@
 //! A replica's options and their defaults.
 
 use crate::state::guard::guard;
+use crate::state::state_machine::{CommandFilter, Describer};
 use quorate_consensus::buggify::Buggify;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{
@@ -218,6 +219,10 @@ pub struct Internals {
     /// minute while the replica is quiescent (any request wakes it up). An ineligible replica hands
     /// over leadership and does not campaign, but still votes.
     pub leader_eligible: LeaderEligibility,
+    /// Names a slow or failing command in the status and the logs.
+    pub describer: Option<Describer>,
+    /// Recognizes the commands that remote clients may not propose.
+    pub privileged: Option<CommandFilter>,
     /// Fault injection; inactive outside the simulator.
     pub buggify: Buggify,
     /// Records the consensus core's steps; inactive outside the tests.

@@ -62,9 +62,7 @@ impl StateMachine for Machine {
         reply.extend_from_slice(&[self.count]);
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 struct Running {

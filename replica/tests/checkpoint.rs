@@ -33,20 +33,16 @@ impl StateMachine for Appender {
         reply.extend_from_slice(&self.0);
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let bytes = Arc::clone(&self.0);
         Some(CheckpointView::new(move |out| out.write_all(&bytes)))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         let mut list = Vec::new();
         image.read_to_end(&mut list)?;
         self.0 = Arc::new(list);
         Ok(())
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        self
     }
 }
 
@@ -63,9 +59,7 @@ impl StateMachine for WithoutCheckpoints {
         self.0.query(context, query, reply);
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 /// Proposes commands one after the other, so that each gets its own slot.
@@ -133,12 +127,12 @@ impl StateMachine for Sleeper {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        self.0.checkpoint()
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
+        self.0.checkpoint(version)
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {
+        self.0.restore(image, version)
     }
 }
 
@@ -242,18 +236,14 @@ impl StateMachine for Paused {
         self.machine.query(context, query, reply);
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        self.machine.checkpoint()
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
+        self.machine.checkpoint(version)
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {
         self.begun.store(true, Ordering::Relaxed);
         until("the restore may continue", || self.permitted.load(Ordering::Relaxed));
-        self.machine.restore(image)
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        self
+        self.machine.restore(image, version)
     }
 }
 

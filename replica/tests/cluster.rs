@@ -31,9 +31,7 @@ impl StateMachine for Appender {
         reply.extend_from_slice(&self.0);
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 fn start(network: &MemoryNetwork, node: u16, medium: StorageBackend, directory: &Path) -> Runner {

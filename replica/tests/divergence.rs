@@ -18,12 +18,12 @@ impl StateMachine for Byte {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let bytes = [self.0.load(Ordering::Relaxed)];
         Some(CheckpointView::new(move |out| out.write_all(&bytes)))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         let mut byte = [0];
         image.read_exact(&mut byte)?;
         self.0.store(byte[0], Ordering::Relaxed);
@@ -32,10 +32,6 @@ impl StateMachine for Byte {
 
     fn checkpoint_format(&self) -> Option<u32> {
         Some(1)
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        self
     }
 }
 

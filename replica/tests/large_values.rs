@@ -3,10 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::put_item;
-use quorate_replica::{Commands, Context, StateMachine};
+use quorate_replica::{AnyStateMachine, Commands, Context, StateMachine};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 const LARGE_BYTES: usize = 300 << 10;
 
@@ -28,12 +29,23 @@ impl StateMachine for SharingMachine {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn apply_shared(&mut self, _: &Context, command: Bytes, _: &mut BytesMut) {
-        self.0.lock().unwrap().push(command);
+    quorate_rig::no_checkpoints!();
+}
+
+struct Sharing(SharingMachine);
+
+impl AnyStateMachine for Sharing {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.0
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.0
+    }
+
+    fn apply_shared(&mut self, _: &Context, command: Bytes, _: &mut BytesMut) -> Duration {
+        self.0.0.lock().unwrap().push(command);
+        Duration::ZERO
     }
 }
 
@@ -44,7 +56,7 @@ fn cluster(machines: &[SharingMachine; 3]) -> (Driven, usize) {
         let mut start = Start::of(node);
         start.options.unstable.cache_bytes_max = 0;
         start.options.command_bytes_max = 3 * LARGE_BYTES;
-        start.node_in(&network, machine.clone())
+        start.node_in(&network, Sharing(machine.clone()))
     });
     let mut cluster = Driven::new(nodes, Nanos::MILLISECOND);
     cluster.within(5_000, "a leader", |cluster| cluster.leader().is_some());

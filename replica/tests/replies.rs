@@ -4,45 +4,63 @@
 use bytes::BytesMut;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{put_item, take_item};
-use quorate_replica::{Consistency, Context, StateMachine};
+use quorate_replica::{AnyStateMachine, Consistency, Context, StateMachine};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
-use std::cell::Cell;
 use std::time::Duration;
 
 const REPLY_BYTES: usize = 6 << 20;
 
 /// Counts its commands. Replies with the count, and to `long` with many copies of it. The command
-/// `slow` reports 15 ms of work, and replies with its slot.
+/// `slow` replies with its slot.
 #[derive(Default)]
-struct Counter(u8, Cell<Duration>);
+struct Counter(u8);
 
 impl StateMachine for Counter {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.0 += 1;
         if command == b"slow" {
-            self.1.set(Duration::from_millis(15));
             return reply.extend_from_slice(&[self.0, context.slot.0 as u8]);
         }
         reply.extend_from_slice(&vec![self.0; if command == b"long" { REPLY_BYTES } else { 1 }]);
     }
 
-    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {
-        self.1.set(Duration::from_millis(15));
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    quorate_rig::no_checkpoints!();
+}
+
+/// Charges 15 ms of work for every query, and for the command `slow`.
+#[derive(Default)]
+struct Metered(Counter);
+
+impl AnyStateMachine for Metered {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.0
     }
 
-    fn last_work(&self) -> Duration {
-        self.1.take()
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.0
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn apply_metered(
+        &mut self,
+        context: &Context,
+        command: &[u8],
+        reply: &mut BytesMut,
+    ) -> Duration {
+        self.0.apply(context, command, reply);
+        Duration::from_millis(if command == b"slow" { 15 } else { 0 })
+    }
+
+    fn query_metered(&self, _: &Context, _: &[u8], _: &mut BytesMut) -> Duration {
+        Duration::from_millis(15)
     }
 }
 
 fn start() -> Driven {
     let network = MemoryNetwork::new(1);
-    let start = |node| Start::of(node).node_in(&network, Counter::default());
+    let start = |node| Start::of(node).node_in(&network, Metered::default());
     let mut cluster = Driven::new(members().into_iter().map(start), Nanos::MILLISECOND);
     cluster.within(5_000, "a leader", |cluster| cluster.leader().is_some());
     cluster.turns(100);

@@ -35,10 +35,10 @@ impl StateMachine for Stamps {
         *self.deadline.lock().unwrap()
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.advances.lock().unwrap().push(time_ms);
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.advances.lock().unwrap().push(context.time_ms);
         let mut deadline = self.deadline.lock().unwrap();
-        *deadline = deadline.filter(|due| *due > time_ms);
+        *deadline = deadline.filter(|due| *due > context.time_ms);
         Ok(())
     }
 
@@ -47,9 +47,7 @@ impl StateMachine for Stamps {
         self.on_set_back.map_or(Ok(()), |call| call())
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 /// A single replica, whose clock is therefore the majority's clock.

@@ -2,7 +2,9 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
-use quorate_cli::admin::{checkpoint, init, members, rebuild, reset_time, status, top, transfer};
+use quorate_cli::admin::{
+    activate, checkpoint, init, members, rebuild, reset_time, status, top, transfer,
+};
 use quorate_cli::arguments::{Cli, Command, ConfigCommand};
 use quorate_cli::config::{Config, location, permissions};
 use quorate_cli::local::cluster;
@@ -94,6 +96,7 @@ fn run(cli: &Cli, allocator_error: Option<std::io::Error>) -> anyhow::Result<Exi
         Command::Restore(args) => restore::run(args),
         Command::Log(command) => log_command::run(command),
         Command::Rebuild(args) => rebuild::run(args),
+        Command::Activate(args) => activate::run(args),
         Command::ResetTime(cluster) => reset_time::run(cluster),
         Command::Recover(args) => recover::run(args),
         Command::Replay(args) => replay::run(args),

@@ -23,9 +23,7 @@ impl StateMachine for Slow {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    quorate_rig::no_checkpoints!();
 }
 
 fn start(node: u16, ports: &Ports, root: &Path, machine: Slow) -> Replica {

@@ -43,4 +43,3 @@ mod process_tls;
 mod process_upgrade;
 mod process_users;
 mod process_values;
-mod upgrade_gate;

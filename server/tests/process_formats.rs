@@ -169,9 +169,23 @@ fn a_corrupt_backup_of_commit_99dbfce0_is_refused() {
 }
 
 #[test]
-fn a_directory_of_commit_99dbfce0_is_refused_and_left_unchanged() {
+fn backup_of_commit_5b0e7372_restores() {
+    let (mut cluster, directory) = restored_replica("../5b0e7372/backup");
+    cluster.start_all();
+    assert_eq!(Client::new(&cluster.address(1)).insist("DEL absent"), Reply::Integer(0));
+    cluster.kill_all();
+    assert_eq!(replay(&directory).1, read("../5b0e7372/keys.jsonl"));
+}
+
+#[test]
+fn old_directories_are_refused_untouched() {
+    assert_refused_untouched("../99dbfce0/superblock");
+    assert_refused_untouched("../5b0e7372/superblock");
+}
+
+fn assert_refused_untouched(superblock: &str) {
     let (mut cluster, directory) = replica();
-    let superblock = fs::read(recorded("../99dbfce0/superblock")).unwrap();
+    let superblock = fs::read(recorded(superblock)).unwrap();
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("superblock"), &superblock).unwrap();
     let replica = cluster.replica(1);

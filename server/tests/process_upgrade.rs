@@ -6,7 +6,9 @@
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::load::Load;
 use crate::process::{Cluster, PATIENCE, QUORATE, quorate, wait};
+use crate::process_backup::ran;
 use quorate::options::PROTOCOL_NEWEST;
+use quorate_store::VERSION;
 
 /// The newest protocol version of release 0.1.
 const RELEASED_PROTOCOL: u16 = 2;
@@ -104,6 +106,21 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
     let Outcome::Reply(Reply::Error(rejected)) = rejected else { panic!("{rejected:?}") };
     assert!(rejected.contains("only supports protocol versions up to 1"), "{rejected}");
     account.check(&leader);
+}
+
+// Rule V4.
+#[test]
+fn activate_names_the_older_replica() {
+    let mut cluster = Cluster::prepare_of(1, "activate", "file", |_| {});
+    cluster.start_all();
+    cluster.leader();
+    let address = cluster.address(1);
+    let activate =
+        |version: u32, code| ran(&["activate", &version.to_string(), "--addr", &address], code);
+
+    assert!(activate(VERSION, 0).contains(&format!("application version {VERSION} is active")));
+    let refused = activate(VERSION + 1, 2);
+    assert!(refused.contains("replica 1 only supports version"), "{refused}");
 }
 
 /// `.ci/upgrade` builds the released binary, and passes its path in `QUORATE_RELEASED`.

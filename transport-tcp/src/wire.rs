@@ -20,7 +20,7 @@ pub(crate) const SIDE_MESSAGE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const HEADER_BYTES: usize = 48;
 
 const HELLO_MAGIC: [u8; 8] = *b"QUORATE\0";
-const WIRE_VERSION: u16 = 3;
+const WIRE_VERSION: u16 = 4;
 const FRAME_MAGIC: u16 = 0x5146;
 const FRAME_VERSION: u8 = 1;
 

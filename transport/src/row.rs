@@ -10,6 +10,7 @@
 //! | 16 | promised ballot, accepted ballot, accepted slot, ring credit, commit slot, applied slot |
 //! | 64 | heartbeat, ping, pong, the granted and the requested lease (two u32) |
 //! | 96 | flags, storage incarnation, high halves of the sequence and of the clock (two u32) |
+//! | 120 | oldest and newest supported application version (two u32) |
 //!
 //! A row is valid if its checksum matches and its sequence is higher than the last one. A torn or
 //! old row is ignored, and the next one overwrites it.
@@ -22,15 +23,18 @@
 use crate::integrity::{word32, word64};
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slot, checksum};
+use quorate_consensus::{
+    Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slot, Versions, checksum,
+};
 
 /// The size of a row, and of the region [`RegionId::row`].
-pub const ROW_BYTES: usize = 120;
+pub const ROW_BYTES: usize = 128;
 /// The size of a row without the part that changes rarely.
 pub const VOTE_BYTES: usize = 96;
 /// The sequence and the clock are split in halves, so that a vote has space for a 64-bit checksum.
 const LOW_HALVES: usize = 8;
 const HIGH_HALVES: usize = 112;
+const VERSIONS: usize = 120;
 
 /// Publishes this replica's row to one peer.
 #[derive(Debug)]
@@ -38,8 +42,8 @@ pub struct RowWriter {
     region: RegionId,
     incarnation: Incarnation,
     sequence: u64,
-    /// The heartbeat and the last three words of the last row in this epoch.
-    posted: Option<[u64; 4]>,
+    /// The heartbeat and the rarely changing words of the last row in this epoch.
+    posted: Option<[u64; 5]>,
     buggify: Buggify,
 }
 
@@ -88,6 +92,7 @@ impl RowWriter {
 
         let sequence = self.sequence + 1;
         let high_halves = row.clock_ms >> 32 << 32 | sequence >> 32;
+        let versions = u64::from(row.versions.newest) << 32 | u64::from(row.versions.oldest);
         let words = [
             0,
             row.clock_ms << 32 | u64::from(sequence as u32),
@@ -104,13 +109,14 @@ impl RowWriter {
             row.flags.0,
             row.incarnation.0,
             high_halves,
+            versions,
         ];
         let mut words = words.map(u64::to_le_bytes);
         let bytes = words.as_flattened_mut();
         let checksum = row_checksum(self.incarnation, bytes);
         bytes[..8].copy_from_slice(&checksum.to_le_bytes());
 
-        let rare = Some([row.heartbeat, row.flags.0, row.incarnation.0, high_halves]);
+        let rare = Some([row.heartbeat, row.flags.0, row.incarnation.0, high_halves, versions]);
         let length = if rare == self.posted { VOTE_BYTES } else { ROW_BYTES };
         let op = transport.write_inline(peer, self.region, 0, &bytes[..length], Signaling::Lazy)?;
         self.sequence = sequence;
@@ -194,6 +200,10 @@ impl RowReader {
             flags: RowFlags(word64(&bytes, 96)),
             incarnation: Incarnation(word64(&bytes, 104)),
             clock_ms,
+            versions: Versions {
+                oldest: word32(&bytes, VERSIONS),
+                newest: word32(&bytes, VERSIONS + 4),
+            },
         };
         Some((row, word64(&bytes, 40)))
     }

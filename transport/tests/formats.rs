@@ -9,7 +9,7 @@ use quorate_consensus::*;
 use quorate_support::assert_recorded;
 use quorate_transport::codec::{decode, encode};
 
-const ORIGIN: Origin = Origin { slot: Slot(41), digest: 42, protocol: 2 };
+const ORIGIN: Origin = Origin { slot: Slot(41), digest: 42, protocol: 2, application_version: 43 };
 
 fn address() -> Address {
     Address { node: NodeId(3), peer: "peer:1".into(), client: "client:2".into() }
@@ -22,6 +22,7 @@ fn configuration() -> Configuration {
     configuration.learners = vec![member(4), member(5)];
     configuration.addresses = vec![address()];
     configuration.change_slot = Slot(8);
+    configuration.application_version = 43;
     configuration
 }
 
@@ -81,6 +82,7 @@ fn messages() -> Vec<Message> {
         Lead { ballot, newest: last },
         Goodbye { to: NodeId(4), reason: bytes() },
         ClientAddress { address: bytes() },
+        Activate { configuration: 32, version: 33 },
     ]
 }
 

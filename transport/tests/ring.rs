@@ -467,6 +467,7 @@ fn one_sided_writes_have_the_recorded_format() {
         clock_ms: 19 << 32 | 20,
         flags: RowFlags(21),
         incarnation: Incarnation(22),
+        versions: (23..=24).into(),
     };
     let region = RegionId::row(LEADER);
     rig.follower.register(region, ROW_BYTES).unwrap();

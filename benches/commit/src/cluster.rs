@@ -64,8 +64,12 @@ impl StateMachine for Nothing {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn checkpoint(&self, _: u32) -> Option<quorate::CheckpointView> {
+        None
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read, _: u32) -> std::io::Result<()> {
+        Err(std::io::ErrorKind::Unsupported.into())
     }
 }
 

@@ -1,23 +1,26 @@
 //! How configurations are encoded in the log and in checkpoints.
 
 use super::{Address, Configuration, Configurations, Member};
-use crate::protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
+use crate::version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
 use crate::{Incarnation, NodeId, Slot, Value, ValueKind};
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::{Buf, BufMut, Bytes};
 
-/// The format version. Other versions are rejected.
-const VERSION: u8 = 2;
-const FIXED_BYTES: usize = 26;
+/// The format that this release writes.
+const FORMAT: u8 = 3;
+/// The format in backups from before 0.1, which has no application version.
+const FORMAT_OF_OLD_BACKUPS: u8 = 2;
+const FIXED_BYTES: usize = 30;
 const MEMBER_BYTES: usize = 10;
 
 impl Configuration {
     /// Little endian:
     ///
     /// ```text
-    /// version u8 = 2, finalized u8 (0 or 1)
+    /// format u8 = 3, finalized u8 (0 or 1)
     /// active protocol version u16           (a release rejects versions that it does not support)
+    /// active application version u32
     /// id u64, slot of the change u64
     /// counts of voters, learners and addresses u16
     /// node u16, incarnation u64             for each member
@@ -26,9 +29,10 @@ impl Configuration {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(FIXED_BYTES + MEMBER_BYTES * self.members().count());
-        out.put_u8(VERSION);
+        out.put_u8(FORMAT);
         out.put_u8(self.finalized.into());
         out.put_u16_le(self.protocol);
+        out.put_u32_le(self.application_version);
         out.put_u64_le(self.id);
         out.put_u64_le(self.change_slot.0);
         for count in [self.voters.len(), self.learners.len(), self.addresses.len()] {
@@ -101,7 +105,8 @@ fn take_u16(bytes: &mut &[u8]) -> Option<usize> {
 }
 
 fn take(bytes: &mut &[u8]) -> Option<Configuration> {
-    if bytes.try_get_u8().ok()? != VERSION {
+    let format = bytes.try_get_u8().ok()?;
+    if format != FORMAT && format != FORMAT_OF_OLD_BACKUPS {
         return None;
     }
     let finalized = bytes.try_get_u8().ok().filter(|flag| *flag <= 1)? == 1;
@@ -111,6 +116,7 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
         return None;
     }
 
+    let application_version = if format == FORMAT { bytes.try_get_u32_le().ok()? } else { 1 };
     let id = bytes.try_get_u64_le().ok()?;
     let change_slot = Slot(bytes.try_get_u64_le().ok()?);
     let [voters, learners, addresses] = [take_u16(bytes)?, take_u16(bytes)?, take_u16(bytes)?];
@@ -124,6 +130,7 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
         voters: take_members(bytes, voters)?,
         learners: take_members(bytes, learners)?,
         protocol,
+        application_version,
         addresses: Vec::new(),
     };
 
@@ -164,6 +171,7 @@ mod tests {
         configuration.finalized = false;
         configuration.change_slot = Slot(3);
         configuration.protocol = PROTOCOL_NEWEST;
+        configuration.application_version = 6;
         let address = |node, peer: &str, client: &str| Address {
             node: NodeId(node),
             peer: peer.into(),

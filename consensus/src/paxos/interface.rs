@@ -257,6 +257,13 @@ impl Paxos {
         self.replication().propose_configuration(change)
     }
 
+    /// Proposes to activate an application version (rule V4), and returns the slot. Does nothing
+    /// unless this replica leads, no other change is in progress, the version is newer than the
+    /// active one, and [`State::check_activation`](super::State::check_activation) passes.
+    pub fn propose_activation(&mut self, version: u32) -> Option<Slot> {
+        self.replication().propose_activation(version)
+    }
+
     /// The configuration that [`Paxos::propose_configuration`] would propose now.
     ///
     /// # Errors

@@ -21,6 +21,7 @@
 //! LeadershipTransfer -> Transitions
 //! ```
 
+mod activation;
 mod adoption;
 mod catch_up;
 mod checkpoint;
@@ -63,6 +64,7 @@ use repair::Repairer;
 use replication::Replication;
 use transitions::Transitions;
 
+pub use activation::ActivationError;
 pub use election::LATE_SLOTS;
 pub use follower::Gap;
 pub use leadership_transfer::TransferError;
@@ -437,6 +439,7 @@ impl Paxos {
             | Message::VoteSeen { .. }
             | Message::MembersRequest { .. }
             | Message::MembersRefusal { .. }
+            | Message::Activate { .. }
             | Message::Digest { .. }
             | Message::Goodbye { .. } => {}
         }

@@ -1,11 +1,11 @@
-//! Requests for membership changes, and the checks that they must pass (rules C4 to C9 and V1 to
-//! V3).
+//! Requests for membership changes, and the checks that they must pass (rules C4 to C9, V3 and
+//! V5).
 //!
 //! The leader's code to propose and finalize a change is in `replication.rs`.
 
 use super::state::State;
 use crate::configuration::ConfigurationError;
-use crate::{Address, Configuration, Incarnation, Member, NodeId, RowFlags, Slot};
+use crate::{Address, Configuration, Incarnation, Member, NodeId, RowFlags, Slot, Versions};
 use alloc::vec::Vec;
 use core::fmt;
 
@@ -110,6 +110,15 @@ pub enum ReconfigurationError {
         /// The active version.
         active: u16,
     },
+    /// A new voter does not support the active application version (rule V5).
+    UnsupportedVersion {
+        /// The new voter.
+        node: NodeId,
+        /// The versions that it supports.
+        supported: Versions,
+        /// The active version.
+        active: u32,
+    },
     /// Too few of the new voters are available, so the cluster would lose its quorum.
     QuorumUnavailable {
         /// Available new voters.
@@ -170,6 +179,11 @@ impl fmt::Display for ReconfigurationError {
                 "replica {node} only supports protocol versions up to {supported}, but the \
                  cluster uses version {active}; upgrade that replica to a newer release first"
             ),
+            Self::UnsupportedVersion { node, supported, active } => write!(
+                f,
+                "replica {node} only supports application {supported}, but the cluster uses \
+                 version {active}; restart that replica with a release that supports it"
+            ),
             Self::QuorumUnavailable { ready, needed } => write!(
                 f,
                 "this change would leave the cluster without a quorum: only {ready} of the new \
@@ -204,6 +218,7 @@ impl Readiness<'_> {
         let mut next = Configuration {
             id: latest.id + 1,
             protocol: latest.protocol,
+            application_version: latest.application_version,
             addresses: change.addresses.clone(),
             learners: members(&change.learners),
             ..Configuration::of_voters(0, Vec::new())
@@ -274,13 +289,7 @@ impl Readiness<'_> {
         member: Member,
     ) -> Result<(), ReconfigurationError> {
         let node = member.node;
-        let supported = self.protocol_supported_by(node);
-        let active = next.protocol;
-        let had_contact =
-            self.state.peers.get(node).is_some_and(|peer| peer.last_contact.is_some());
-        if had_contact && supported < active {
-            return Err(ReconfigurationError::ProtocolTooOld { node, supported, active });
-        }
+        self.check_versions(next, node)?;
         let within = self.state.settings.election_timeout_min;
         let row = self.state.peers.get(node).map(|peer| peer.row);
         let has_failed = row.is_some_and(|row| row.flags.has(RowFlags::STATE_MACHINE_FAILED));
@@ -314,19 +323,24 @@ impl Readiness<'_> {
         self.state.commit_slot.0.saturating_sub(self.state.replicated_slot(node).0)
     }
 
-    /// The newest protocol version that `node` supports, as of its last row (rule V1).
-    pub(super) fn protocol_supported_by(&self, node: NodeId) -> u16 {
-        if node == self.state.settings.node {
-            return self.state.settings.protocol;
-        }
-        self.state.peers.get(node).map_or(crate::PROTOCOL_FIRST, |peer| peer.row.flags.protocol())
-    }
-}
+    /// Checks that `node` can run the versions of `next`. A replica that has never been in contact
+    /// passes, because [`ReconfigurationError::NotReady`] describes its problem better.
+    fn check_versions(
+        &self,
+        next: &Configuration,
+        node: NodeId,
+    ) -> Result<(), ReconfigurationError> {
+        let peer = self.state.peers.get(node).filter(|peer| peer.last_contact.is_some());
+        let Some(row) = peer.map(|peer| peer.row) else { return Ok(()) };
 
-impl State {
-    /// The protocol version that is active at this replica's commit slot.
-    #[must_use]
-    pub fn protocol(&self) -> u16 {
-        self.configurations.at(self.commit_slot.next()).protocol
+        let (supported, active) = (row.flags.protocol(), next.protocol);
+        if supported < active {
+            return Err(ReconfigurationError::ProtocolTooOld { node, supported, active });
+        }
+        let (supported, active) = (row.versions, next.application_version);
+        if !supported.contains(active) {
+            return Err(ReconfigurationError::UnsupportedVersion { node, supported, active });
+        }
+        Ok(())
     }
 }

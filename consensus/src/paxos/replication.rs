@@ -13,8 +13,7 @@ use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Leader, Progress, Role};
 use crate::trace::{Word, trace};
 use crate::{
-    Ballot, Configuration, Member, Message, Nanos, NodeId, Row, RowFlags, Slot, Value, ensures,
-    requires,
+    Ballot, Configuration, Member, Message, NodeId, Row, RowFlags, Slot, Value, ensures, requires,
 };
 use alloc::collections::vec_deque;
 use alloc::vec::Vec;
@@ -586,37 +585,44 @@ impl Replication<'_> {
         self.state.acceptor.mark();
     }
 
-    /// Activates the newest protocol version that all members support, provided that the leader is
-    /// in contact with all of them (rule V2).
+    /// Activates the newest protocol version that all members support, if that is due (rule V2).
     pub(super) fn raise_protocol(&mut self) {
-        let Role::Leader(leader) = &self.state.role else { return };
-        if !self.state.configurations.is_final(self.state.commit_slot)
-            || self.state.commit_slot < leader.barrier
-            || leader.transfer.is_some()
+        if self.may_change_version()
+            && let Some(protocol) = self.state.protocol_to_activate()
         {
-            return;
+            let latest = self.state.configurations.latest().clone();
+            self.propose_versions(Configuration { protocol, ..latest });
         }
+    }
 
+    /// See [`Paxos::propose_activation`](super::Paxos::propose_activation).
+    pub(super) fn propose_activation(&mut self, version: u32) -> Option<Slot> {
         let latest = self.state.configurations.latest();
-        let within = Nanos(4 * self.state.settings.heartbeat_interval.0);
-        let supported = |node: NodeId| {
-            let is_current =
-                self.state.peers.get(node).is_some_and(|peer| {
-                    peer.row_is_current && peer.is_alive(self.state.now, within)
-                });
-            (is_current || node == self.state.settings.node)
-                .then(|| self.readiness().protocol_supported_by(node))
-        };
-        // `None` sorts lowest, so a single unreachable member prevents the upgrade.
-        let all = latest.members().map(|member| supported(member.node));
-        let Some(Some(newest)) = all.min() else { return };
-        let newest = newest.min(crate::PROTOCOL_NEWEST);
-        if newest <= latest.protocol {
-            return;
+        if version <= latest.application_version
+            || !self.may_change_version()
+            || self.state.check_activation(version).is_err()
+        {
+            return None;
         }
-        let next = Configuration { id: latest.id + 1, protocol: newest, ..latest.clone() };
-        self.append(next.to_value());
+        let next = Configuration { application_version: version, ..latest.clone() };
+        Some(self.propose_versions(next))
+    }
+
+    /// Whether this replica leads, and may propose a new configuration now (rule C4).
+    fn may_change_version(&self) -> bool {
+        let Role::Leader(leader) = &self.state.role else { return false };
+        self.state.configurations.is_final(self.state.commit_slot)
+            && self.state.commit_slot >= leader.barrier
+            && leader.transfer.is_none()
+    }
+
+    /// Proposes the latest configuration with new versions. The voters stay the same, so it is
+    /// already finalized.
+    fn propose_versions(&mut self, mut next: Configuration) -> Slot {
+        next.id += 1;
+        let slot = self.append(next.to_value());
         self.state.acceptor.mark();
         self.advance_commit();
+        slot
     }
 }

@@ -65,6 +65,7 @@ impl Paxos {
             clock_ms: 0,
             flags: self.row_flags(peer),
             incarnation: self.state.me().incarnation,
+            versions: self.state.settings.versions,
         }
     }
 

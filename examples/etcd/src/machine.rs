@@ -31,12 +31,12 @@ impl StateMachine for Store {
         encode_reply(response.map(|it| it.encode_to_vec()), reply);
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let store = self.clone();
         Some(CheckpointView::new(move |out| store.write_to(out)))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         let CheckpointHead { revision, compacted, keys, changes, leases } = read_message(image)?;
         let leases = Leases::restored(leases.unwrap_or_default());
         *self = Self { revision, compacted, leases, ..Self::default() };
@@ -58,8 +58,8 @@ impl StateMachine for Store {
         if self.has_garbage() { Some(0) } else { self.leases.next_deadline_ms() }
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.leases.advance(time_ms);
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.leases.advance(context.time_ms);
         for id in self.leases.expired(STEPS_MAX) {
             self.revoke(id);
         }
@@ -75,14 +75,10 @@ impl StateMachine for Store {
     /// Clients may have seen revisions that aren't in the backup, so we cancel their watches and
     /// make them list the keys again. `etcdutl snapshot restore --bump-revision --mark-compacted`
     /// does the same.
-    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+    fn enter_new_cluster(&mut self, _: &Context) -> io::Result<()> {
         self.revision += LOST_REVISIONS;
         self.compacted = self.revision;
         Ok(())
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        self
     }
 }
 

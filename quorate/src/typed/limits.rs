@@ -258,8 +258,7 @@ mod tests {
     fn large_ordinary_values_decode() {
         let address = std::net::IpAddr::from([10, 0, 0, 1]);
         let value = (vec![(7u8, Some(())); 100_000], address, "text".to_owned(), -1i128, 0.5, 'x');
-        let mut bytes = bytes::BytesMut::new();
-        super::super::encode(&value, &mut bytes).unwrap();
+        let bytes = super::super::encode(&value).unwrap();
         assert!(decode(&bytes) == Some(value));
     }
 }

@@ -1,52 +1,37 @@
 //! [`TypedStateMachine`], whose commands, queries, replies and state are serde types.
 //!
-//! # Why new commands must be activated
+//! # Why a new command is rejected until its version is active
 //!
 //! During a rolling upgrade, old and new binaries apply the same log, and the old binary cannot
 //! decode a new command. If it skipped a command that the new binary applies, their states would
 //! diverge permanently. If it stopped at anything it cannot decode, any client could halt the
-//! cluster by sending garbage.
+//! cluster by sending garbage. Both binaries therefore reject the command with the same reply: the
+//! old one because it cannot decode it, and the new one because of [`Context::version`].
 //!
-//! We therefore keep the active command version in the replicated state. Both binaries reject a
-//! command from a later version with the same error: the old one because it cannot decode it, and
-//! the new one because that version isn't active yet. `TypedClient::activate` raises the version
-//! once all members have reported that they support it.
-//!
-//! A binary that sees the activation of a version it doesn't support, for example after a rollback,
-//! stops applying commands. Because of that risk, only a replica's own process may propose an
-//! activation, and remote clients get an error (`StateMachine::privileged_commands`).
-//!
-//! We rejected two alternatives:
-//!
-//! * A format with field names, such as CBOR. An old binary would silently ignore unknown fields
-//!   and diverge. The encoding would also be larger.
-//! * Automatic activation, as we use for the replicas' protocol version. An application could then
-//!   never roll back after trying the new binary.
+//! A format with field names, such as CBOR, would not help. An old binary would silently ignore
+//! unknown fields and diverge.
 
 mod limits;
 
-use crate::status::PeerStatus;
 use crate::{
-    AnyStateMachine, AnyView, Bytes, BytesMut, CheckpointView, CommandFilter, Consistency, Context,
-    Describer, Failure, Handle, Pending, Reason, StateMachine,
+    AnyStateMachine, AnyView, Bytes, BytesMut, CheckpointView, Consistency, Context, Describer,
+    Failure, Handle, Pending, Reason, StateMachine,
 };
 use bytes::{Buf, BufMut};
 use postcard::ser_flavors::Flavor;
-use quorate_replica::{Durable, guard, no_view};
+use quorate_replica::{UnsupportedVersion, guard, no_view};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Debug};
 use std::future::Future;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::marker::PhantomData;
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// The first byte of an application command.
+/// The first byte of a command.
 const COMMAND: u8 = 0;
-/// The prefix of the command that activates a version. It is long so that a corrupted application
-/// command cannot be mistaken for it.
-const ACTIVATE: &[u8] = b"\x01quorate activate";
 
 /// The first byte of the reply to a request that was executed.
 const EXECUTED: u8 = 0;
@@ -97,15 +82,12 @@ const REFUSED: u8 = 1;
 /// # Rolling upgrades
 ///
 /// Values are encoded with [postcard](https://postcard.jamesmunns.com), so only add enum variants
-/// at the end, and never change an existing variant or what it does. For each release that adds
-/// commands:
-///
-/// 1. Raise [`VERSION`](Self::VERSION), and return it from [`version_of`](Self::version_of) for the
-///    new commands.
-/// 2. Upgrade the replicas one at a time. They still reject the new commands at this point. The old
-///    binary cannot restore a checkpoint written by the new one, so if a replica has been offline
-///    for a long time, upgrade it first.
-/// 3. Once all replicas run the new binary, call [`TypedClient::activate`].
+/// at the end, and never change an existing variant. In a release that adds commands, raise the end
+/// of [`VERSIONS`](Self::VERSIONS), and return that version from [`version_of`](Self::version_of)
+/// for the new commands. They are rejected with [`Reason::Undecodable`] until you call
+/// [`Handle::activate`]. If the release also changes the state's type, implement
+/// [`to_checkpoint`](Self::to_checkpoint) and [`from_checkpoint`](Self::from_checkpoint).
+/// `docs/operating/upgrade.md` has an example and the whole procedure.
 pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned + Debug;
@@ -116,15 +98,15 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// The reply to a query.
     type Answer: Serialize + DeserializeOwned;
 
-    /// The newest command version that this binary supports. A new cluster starts at version 1.
-    const VERSION: u32 = 1;
+    /// The application versions that this binary can run. See [`StateMachine::versions`].
+    const VERSIONS: RangeInclusive<u32> = 1..=1;
 
     /// Whether replicas compare their entire states at checkpoints to detect divergence (see
     /// `StateMachine::checkpoint_format`).
     ///
-    /// Enable this only if equal states always serialize to the same bytes within one
-    /// [`VERSION`](Self::VERSION). If they don't, as with a `HashMap`, the comparison takes healthy
-    /// replicas out of service.
+    /// Enable this only if equal states always serialize to the same bytes in all releases
+    /// with the same newest version. If they don't, as with a `HashMap`, the comparison takes
+    /// healthy replicas out of service.
     const COMPARES_STATES: bool = false;
 
     /// Applies a committed command.
@@ -138,12 +120,26 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
         1
     }
 
-    /// Decodes the state from a checkpoint that this version or an older one wrote. If you change
-    /// the state's type, override this method to [`decode`] the old type and convert it.
+    /// Encodes the state for a checkpoint under the active `version`. This runs on a background
+    /// thread, on a clone of the state.
+    ///
+    /// Override this if a release changes the state's type. For the versions before that release,
+    /// convert the state to its old type and [`encode`] that, so that the previous release can
+    /// still read every checkpoint until you activate the new one.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be encoded. The replica then keeps its log.
+    fn to_checkpoint(self, _version: u32) -> io::Result<Vec<u8>> {
+        encode(&self)
+    }
+
+    /// Decodes what [`to_checkpoint`](Self::to_checkpoint) wrote for `version`, in this release or
+    /// another one. If you override that method, override this one to [`decode`] the old type and
+    /// convert it.
     ///
     /// # Errors
     /// Fails if the bytes cannot be decoded.
-    fn from_checkpoint(_version: u32, image: &[u8]) -> io::Result<Self> {
+    fn from_checkpoint(image: &[u8], _version: u32) -> io::Result<Self> {
         decode(image)
     }
 
@@ -153,7 +149,7 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     }
 
     /// See [`StateMachine::advance`].
-    fn advance(&mut self, _time_ms: u64) -> io::Result<()> {
+    fn advance(&mut self, _context: &TypedContext<Self>) -> io::Result<()> {
         Ok(())
     }
 
@@ -168,7 +164,7 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     }
 
     /// See [`StateMachine::enter_new_cluster`].
-    fn enter_new_cluster(&mut self, _time_ms: u64) -> io::Result<()> {
+    fn enter_new_cluster(&mut self, _context: &TypedContext<Self>) -> io::Result<()> {
         Ok(())
     }
 
@@ -182,7 +178,7 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
 ///
 /// The type parameter keeps one state machine from passing its context to another by accident. Such
 /// a wrapper would compile without forwarding the optional items, and the inner state machine would
-/// silently lose its timers and its version. If you do write one, forward **every** item (Clippy's
+/// silently lose its timers and its versions. If you do write one, forward **every** item (Clippy's
 /// `missing_trait_methods` checks the methods), and convert with `TypedContext::from(**context)`.
 /// Unit tests create a context with `from` as well.
 pub struct TypedContext<M>(Context, PhantomData<fn() -> M>);
@@ -229,8 +225,18 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     }
 }
 
-/// Appends a value. Fails for what postcard does not support, for example `#[serde(flatten)]`.
-fn encode<T: Serialize>(value: &T, out: &mut BytesMut) -> io::Result<()> {
+/// Encodes a value, for [`TypedStateMachine::to_checkpoint`].
+///
+/// # Errors
+/// Fails if the type uses a serde feature that postcard doesn't support, such as
+/// `#[serde(flatten)]`.
+pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
+    let mut bytes = BytesMut::new();
+    put_value(value, &mut bytes)?;
+    Ok(bytes.into())
+}
+
+fn put_value<T: Serialize>(value: &T, out: &mut BytesMut) -> io::Result<()> {
     let written = postcard::serialize_with_flavor(value, Output(out));
     written.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))
 }
@@ -260,26 +266,18 @@ pub struct Typed<M>(Adapter<M>);
 
 /// Translates between bytes and the types of `M`.
 struct Adapter<M> {
-    describer: Describer,
     machine: M,
-    /// The active command version. It is replicated and stored in checkpoints.
-    active: u32,
+    /// The version of the last restored checkpoint, below which the active version never falls.
+    /// It only exceeds the replica's version after the restore of a backup from before 0.1, when
+    /// the replica did not record versions yet.
+    version_min: u32,
 }
 
 impl<M: TypedStateMachine> Typed<M> {
     /// Wraps the initial state, which must be the same on every replica.
     #[must_use]
     pub fn new(machine: M) -> Self {
-        let describer =
-            |bytes: &[u8]| Self::decode_command(bytes).map(variant_name).unwrap_or_default();
-        Self(Adapter { describer, machine, active: 1 })
-    }
-
-    /// Sets how the status and the logs describe a slow or failing command. By default they show
-    /// only its enum variant and its length, because commands may contain secrets.
-    #[must_use]
-    pub fn describe_with(self, describer: Describer) -> Self {
-        Self(Adapter { describer, ..self.0 })
+        Self(Adapter { machine, version_min: 1 })
     }
 
     /// Returns the current state, for example to inspect it after [`crate::backup::load`] or a
@@ -296,7 +294,7 @@ impl<M: TypedStateMachine> Typed<M> {
     pub fn encode_command(command: &M::Command) -> io::Result<Bytes> {
         let mut bytes = BytesMut::new();
         bytes.put_u8(COMMAND);
-        encode(command, &mut bytes)?;
+        put_value(command, &mut bytes)?;
         Ok(bytes.freeze())
     }
 
@@ -306,7 +304,7 @@ impl<M: TypedStateMachine> Typed<M> {
     /// Fails if the type uses a serde feature that postcard doesn't support.
     pub fn encode_query(query: &M::Query) -> io::Result<Bytes> {
         let mut bytes = BytesMut::new();
-        encode(query, &mut bytes)?;
+        put_value(query, &mut bytes)?;
         Ok(bytes.freeze())
     }
 
@@ -329,23 +327,14 @@ impl<M: TypedStateMachine> Typed<M> {
 }
 
 impl<M: TypedStateMachine> Adapter<M> {
-    /// # Panics
-    /// Panics if this binary doesn't support the version. If it continued, it would diverge from
-    /// the other replicas.
-    fn activate(&mut self, version: u32) {
-        assert!(
-            version <= M::VERSION,
-            "the cluster has activated command version {version}, but this binary only supports \
-             version {}: upgrade it",
-            M::VERSION
-        );
-        self.active = self.active.max(version);
+    fn context(&self, context: &Context) -> TypedContext<M> {
+        Context { version: context.version.max(self.version_min), ..*context }.into()
     }
 }
 
 impl<M> Debug for Typed<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Typed").field("active", &self.0.active).finish_non_exhaustive()
+        f.debug_struct("Typed").finish_non_exhaustive()
     }
 }
 
@@ -353,7 +342,7 @@ impl<M> Debug for Typed<M> {
 fn put_reply<T: Serialize>(value: &T, reply: &mut BytesMut) {
     reply.put_u8(EXECUTED);
     // The client reports an incomplete reply as undecodable.
-    let _ = guard(|| encode(value, reply));
+    let _ = guard(|| put_value(value, reply));
 }
 
 /// The leading type or variant name in the `Debug` output of `value`, if there is one.
@@ -385,67 +374,52 @@ impl<M: TypedStateMachine> AnyStateMachine for Typed<M> {
         &mut self.0
     }
 
-    fn as_durable(&mut self) -> Option<&mut Durable> {
-        None
+    fn default_describer(&self) -> Option<Describer> {
+        Some(|bytes| Self::decode_command(bytes).map(variant_name).unwrap_or_default())
     }
 }
 
 impl<M: TypedStateMachine> StateMachine for Adapter<M> {
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
-
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        if let Some(Ok(version)) = command.strip_prefix(ACTIVATE).map(decode) {
-            self.activate(version);
-            return put_reply(&(), reply);
-        }
+        let context = self.context(context);
         // An older binary cannot decode an inactive command, so we must reject it in exactly the
         // same way.
-        let is_active = |command: &M::Command| M::version_of(command) <= self.active;
+        let is_active = |command: &M::Command| M::version_of(command) <= context.version;
         // Decoding runs the application's code, but cannot change the state.
         match guard(|| Typed::<M>::decode_command(command).filter(is_active)).ok().flatten() {
-            Some(command) => put_reply(&self.machine.apply(&(*context).into(), command), reply),
+            Some(command) => put_reply(&self.machine.apply(&context, command), reply),
             None => reply.put_u8(REFUSED),
         }
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
         match limits::decode(query) {
-            Some(query) => put_reply(&self.machine.query(&(*context).into(), query), reply),
+            Some(query) => put_reply(&self.machine.query(&self.context(context), query), reply),
             None => reply.put_u8(REFUSED),
         }
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
         let machine = self.machine.clone();
-        let active = self.active;
-        Some(CheckpointView::new(move |out| out.write_all(&serialize(machine, active)?)))
+        let version = version.max(self.version_min);
+        Some(CheckpointView::new(move |out| write_checkpoint(machine, version, out)))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         let mut bytes = Vec::new();
         image.read_to_end(&mut bytes)?;
         let mut rest = &bytes[..];
-        if rest.len() < 8 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-
-        let written_by = rest.get_u32_le();
-        let active = rest.get_u32_le();
-        if written_by > M::VERSION {
-            return Err(io::Error::new(
-                io::ErrorKind::Unsupported,
-                format!(
-                    "the checkpoint was written by application version {written_by}, but this \
-                     binary is version {}: upgrade it",
-                    M::VERSION
-                ),
-            ));
-        }
-        self.machine = M::from_checkpoint(written_by, rest)?;
-        self.active = active;
+        let format = rest.try_get_u32_le()?;
+        let active = rest.try_get_u32_le()?;
+        // The replica has checked its own version, which a backup from before 0.1 does not have.
+        UnsupportedVersion::check(format, M::VERSIONS.into())?;
+        self.machine = M::from_checkpoint(rest, format)?;
+        self.version_min = active;
         Ok(())
+    }
+
+    fn versions(&self) -> RangeInclusive<u32> {
+        M::VERSIONS
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {
@@ -456,8 +430,8 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
         self.machine.view()
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.machine.advance(time_ms)
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.machine.advance(&self.context(context))
     }
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
@@ -465,47 +439,41 @@ impl<M: TypedStateMachine> StateMachine for Adapter<M> {
     }
 
     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
-        self.machine.end_batch(&(*context).into())
+        self.machine.end_batch(&self.context(context))
     }
 
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.machine.enter_new_cluster(time_ms)
-    }
-
-    fn describer(&self) -> Option<Describer> {
-        Some(self.describer)
-    }
-
-    fn privileged_commands(&self) -> Option<CommandFilter> {
-        // An activation stops every replica that does not support its version.
-        Some(|command| command.starts_with(ACTIVATE))
+    fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
+        self.machine.enter_new_cluster(&self.context(context))
     }
 
     fn checkpoint_format(&self) -> Option<u32> {
-        M::COMPARES_STATES.then_some(M::VERSION)
+        M::COMPARES_STATES.then_some(*M::VERSIONS.end())
     }
 }
 
-/// Serializes a checkpoint: the binary's version (u32), the active version (u32), and the state.
+/// Writes a checkpoint: the version of its format (u32), the active version (u32), and the state.
+/// The two versions only differ in backups from before 0.1.
 ///
 /// # Errors
 /// Fails if the state cannot be encoded and decoded again. We check both because the log must never
 /// be trimmed up to a checkpoint that no replica can restore.
-fn serialize<M: TypedStateMachine>(machine: M, active: u32) -> io::Result<BytesMut> {
+fn write_checkpoint<M: TypedStateMachine>(
+    machine: M,
+    version: u32,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let unsupported = |error| {
         io::Error::other(format!(
             "the state cannot be encoded and decoded again ({error}). Avoid untagged and \
              internally tagged enums and `serde(flatten)`, which postcard does not support, and \
-             check `from_checkpoint` if you implement it"
+             check that `to_checkpoint` and `from_checkpoint` use the same type for version \
+             {version}"
         ))
     };
-    let mut bytes = BytesMut::new();
-    bytes.put_u32_le(M::VERSION);
-    bytes.put_u32_le(active);
-    encode(&machine, &mut bytes).map_err(unsupported)?;
-    drop(machine);
-    M::from_checkpoint(M::VERSION, &bytes[8..]).map_err(unsupported)?;
-    Ok(bytes)
+    let image = machine.to_checkpoint(version).map_err(unsupported)?;
+    M::from_checkpoint(&image, version).map_err(unsupported)?;
+    out.write_all([version.to_le_bytes(); 2].as_flattened())?;
+    out.write_all(&image)
 }
 
 /// Sends typed requests to a [`Typed`] state machine.
@@ -556,38 +524,10 @@ impl<M: TypedStateMachine> TypedClient<M> {
             Requests::Remote(client) => client.query(bytes, consistency),
         })
     }
-
-    /// Activates the commands that were added up to [`TypedStateMachine::VERSION`]. This cannot be
-    /// undone. `handle` must belong to a replica in this process.
-    ///
-    /// The request fails with [`Reason::NotUpgraded`] until every member has reported this version.
-    /// A member has not reported it if it is offline, runs an older binary, or has not yet created
-    /// a [`TypedClient`] from its [`Handle`]. The request also fails if this replica has not joined
-    /// its cluster yet.
-    #[must_use]
-    pub fn activate(handle: &Handle) -> TypedPending<()> {
-        let status = handle.status();
-        let Some(members) = &status.configuration else {
-            return TypedPending::rejected(Reason::NotUpgraded(status.node));
-        };
-        let is_old = |peer: &&PeerStatus| {
-            members.names(peer.node) && (peer.outdated || peer.app_tag < M::VERSION)
-        };
-        if let Some(old) = status.peers.iter().find(is_old) {
-            return TypedPending::rejected(Reason::NotUpgraded(old.node));
-        }
-
-        let mut bytes = BytesMut::from(ACTIVATE);
-        let encoded = encode(&M::VERSION, &mut bytes).map(|()| bytes.freeze());
-        TypedPending::new(encoded, |bytes| handle.propose(bytes))
-    }
 }
 
-impl<M: TypedStateMachine> From<Handle> for TypedClient<M> {
-    /// Creates a client for a local replica. This also sets the replica's application tag
-    /// to this binary's version, which [`TypedClient::activate`] checks.
+impl<M> From<Handle> for TypedClient<M> {
     fn from(handle: Handle) -> Self {
-        handle.set_app_tag(M::VERSION);
         Self { requests: Requests::Local(handle), machine: PhantomData }
     }
 }

@@ -6,6 +6,7 @@ use crate::state::durable::Durable;
 use crate::state::omissions::Omissions;
 use crate::state::parts::Parts;
 use crate::state::state_machine::AnyStateMachine;
+use crate::state::version::UnsupportedVersion;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crc32c::crc32c;
 use quorate_consensus::batch::CommandLimit;
@@ -101,7 +102,9 @@ impl Preamble {
         image: &mut dyn Read,
     ) -> io::Result<()> {
         self.head.contents.check(machine.as_durable().is_some())?;
-        machine.methods_mut().restore(image)?;
+        let version = self.head.application_version();
+        UnsupportedVersion::check(version, machine.methods().versions().into())?;
+        machine.methods_mut().restore(image, version)?;
         let Some(durable) = machine.as_durable() else { return Ok(()) };
         match StoredPosition::stored_in(durable)? {
             Some(stored) if stored.preamble.head.has_state_of(&self.head) => Ok(()),
@@ -184,6 +187,11 @@ impl Head {
     /// The state machine's time, in milliseconds since 1970.
     pub(crate) fn machine_time_ms(&self) -> u64 {
         self.time_ms.saturating_sub(self.set_back_ms)
+    }
+
+    /// The application version under which the checkpoint was taken.
+    pub(crate) fn application_version(&self) -> u32 {
+        self.configurations.latest().application_version
     }
 
     /// Whether both heads describe the same state, regardless of their cluster.

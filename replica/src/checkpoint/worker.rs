@@ -9,6 +9,7 @@ use crate::state::durable::Snapshot;
 use crate::state::guard::{discard, guard_io};
 use crate::state::state_digests::StateSample;
 use crate::state::state_machine::AnyStateMachine;
+use crate::state::version::UnsupportedVersion;
 use crate::status::CheckpointTaken;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::checksum;
@@ -631,6 +632,11 @@ impl Worker {
             match guard_io(|| self.load(machine.as_mut(), &checkpoint)) {
                 Ok(restored) => {
                     result = Ok(Some(restored));
+                    break;
+                }
+                // An older checkpoint would only lead to the same version through the log.
+                Err(error) if UnsupportedVersion::within(&error).is_some() => {
+                    result = Err(error);
                     break;
                 }
                 // The checkpoint is intact, and the next start needs it.

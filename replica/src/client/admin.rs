@@ -142,6 +142,24 @@ impl Handle {
         self.operate(|reply| Operation::Members { goal, reply })
     }
 
+    /// Makes `version` the active [application version](crate::StateMachine::versions) on all
+    /// replicas. **This cannot be undone:** afterwards, no replica can run a release that lacks
+    /// that version. Call it on any member, once all of them are upgraded and you no longer want to
+    /// roll back.
+    ///
+    /// Resolves when the activation is committed, or right away if `version` is already active.
+    /// Commands that are proposed after that run under the new version.
+    ///
+    /// The request is rejected with [`Reason::NotUpgraded`] if a member (even a learner) does not
+    /// support `version`, and with [`Reason::VersionsUnknown`] if a member is out of contact until
+    /// the timeout. It is rejected with [`Reason::NewerVersionActive`] if `version` is below the
+    /// active one, and with [`Reason::Busy`] while another activation is in progress on this
+    /// replica. After [`Failure::Unknown`], call it again instead of rolling back.
+    #[must_use]
+    pub fn activate(&self, version: u32) -> Pending<()> {
+        self.operate(|reply| Operation::Activate { version, reply })
+    }
+
     /// Sets the maximum size of a submission for the whole cluster, up to 32 MiB minus 1 KiB.
     /// Resolves when the limit is in force on this replica; the others follow as they apply the
     /// log. The limit is part of the replicated state, so checkpoints and backups include it.

@@ -157,8 +157,7 @@ impl Handle {
     /// There must be at least one command, and [`Handle::command_bytes_max`] limits their total
     /// size.
     ///
-    /// Resolves to their replies. If the replies exceed 16 MiB, or the batch's
-    /// [work](crate::StateMachine::last_work) budget runs out, the remaining commands are not
+    /// Resolves to their replies. If the replies exceed 16 MiB, the remaining commands are not
     /// executed and get no reply. Propose those again.
     #[must_use]
     pub fn propose_all(

@@ -32,6 +32,7 @@ pub(crate) enum Operation {
     Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
     Members { goal: MemberChange, reply: ReplySender<Configuration> },
     Limit { bytes: usize, reply: ReplySender<()> },
+    Activate { version: u32, reply: ReplySender<()> },
     Change { change: Change, reply: ReplySender<Slot> },
 }
 
@@ -47,6 +48,7 @@ impl Operation {
             | Self::AwaitTimeout { reply }
             | Self::Rebuild { reply }
             | Self::ResetTime { reply }
+            | Self::Activate { reply, .. }
             | Self::Limit { reply, .. } => drop(reply.send(Err(failure))),
             Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
             Self::Members { reply, .. } => drop(reply.send(Err(failure))),

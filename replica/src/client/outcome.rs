@@ -1,7 +1,8 @@
 //! The results and errors of client requests.
 
+use crate::state::version::UnsupportedVersion;
 use bytes::Bytes;
-use quorate_consensus::{NodeId, ReconfigurationError, Slot};
+use quorate_consensus::{NodeId, ReconfigurationError, Slot, Versions};
 
 /// Why a request got no reply, and whether it may still have taken effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -189,7 +190,7 @@ pub enum Reason {
     /// [`crate::StateMachine::checkpoint`] returned `None`.
     #[error(
         "the state machine does not support checkpoints, or declined to take one right now; \
-         implement `checkpoint` and `restore` for it, or try again later if it has them"
+         have its `checkpoint` method return one, or try again later"
     )]
     NoCheckpoints,
     /// The checkpoint could not be written.
@@ -219,12 +220,34 @@ pub enum Reason {
          version"
     )]
     Undecodable,
-    /// The given member is offline, or does not support the version being activated.
+    /// A member does not support the application version that was to be activated.
     #[error(
-        "replica {0} has not reported that it supports this version; check that it is upgraded, \
-         running and connected, and has created its `TypedClient`"
+        "cannot activate application version {version}, because replica {node} only supports \
+         {supported}; upgrade that replica first"
     )]
-    NotUpgraded(NodeId),
+    NotUpgraded {
+        /// The member.
+        node: NodeId,
+        /// The versions that it supports.
+        supported: Versions,
+        /// The requested version.
+        version: u32,
+    },
+    /// This member is out of contact, so it may not support the version that was to be activated.
+    #[error(
+        "cannot activate the application version, because replica {0} is not connected and may \
+         run an older release; start that replica or remove it from the cluster"
+    )]
+    VersionsUnknown(NodeId),
+    /// The version that was to be activated is older than this active one.
+    #[error(
+        "application version {0} is already active, and a version cannot be lowered; to go back, \
+         restore a backup from before the activation"
+    )]
+    NewerVersionActive(u32),
+    /// This replica's binary cannot run the application version of its data.
+    #[error(transparent)]
+    UnsupportedVersion(UnsupportedVersion),
     /// A remote client connected to a replica that belongs to a different cluster.
     #[error(
         "the replica belongs to cluster {found:016x}, but this client uses cluster \

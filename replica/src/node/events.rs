@@ -70,6 +70,9 @@ impl Running<'_> {
                     request.on_refusal(configuration, is_catching_up, reason, self.parts.env.now());
                 }
             }
+            Message::Activate { configuration, version } => {
+                self.on_activate(configuration, version);
+            }
             Message::Forward { groups } => self.on_forward(from, groups),
             Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
                 // The peer assumes that a source without heartbeats has failed (rule E11).

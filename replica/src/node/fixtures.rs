@@ -34,8 +34,12 @@ impl crate::StateMachine for Empty {
 
     fn query(&self, _: &crate::Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn crate::StateMachine {
-        self
+    fn checkpoint(&self, _: u32) -> Option<crate::CheckpointView> {
+        None
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read, _: u32) -> std::io::Result<()> {
+        Err(std::io::ErrorKind::Unsupported.into())
     }
 }
 
@@ -71,7 +75,7 @@ impl Leader {
         let mut core = Paxos::new(options.settings(incarnation), restored, Nanos(0));
         core.on_time(core.poll_timeout().max(seconds(1)));
 
-        let status = initial_status(&options, &log, &Metrics::new());
+        let status = initial_status(&options, Default::default(), &log, &Metrics::new());
         let shared = Shared::new(Arc::new(NoWake), None, status, &options);
         let log = ReplicaLog::new(log, recovered, &options);
         let env = Environment { options, shared, clock: Clock::default(), clock_offset: None };

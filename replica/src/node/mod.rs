@@ -512,6 +512,7 @@ impl Node {
         }
         // A dropped reply is an unknown outcome.
         clients.limit = None;
+        clients.activation = None;
         if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
             bootstrap.fail_init_requests(&Reason::Stopped);
         }

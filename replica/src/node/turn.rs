@@ -123,6 +123,7 @@ impl Running<'_> {
         self.pursue_lifecycle();
         self.pursue_members();
         self.pursue_limit();
+        self.pursue_activation();
         self.preserve_space();
         self.consider_checkpoint();
         self.parts.checkpoints.limit_log(&mut self.parts.log);

@@ -113,6 +113,8 @@ struct Survivor {
     /// The plan of an earlier recovery of this directory, if that recovery was interrupted.
     interrupted: Option<LostCluster>,
     origin: Option<Origin>,
+    /// The application version that the cluster began with.
+    first_version: u32,
     /// Every slot up to this one is known to be chosen.
     certain: Slot,
     /// First usable slot of the log.
@@ -177,6 +179,7 @@ impl Survivor {
             cluster: interrupted.map_or(record.cluster, |lost| lost.cluster),
             interrupted,
             origin: record.origin,
+            first_version: record.configuration.application_version,
             certain,
             log_from,
             last: interrupted.map_or(recovered.last_slot, |lost| lost.last),
@@ -303,6 +306,8 @@ pub struct Recovery {
     promised: Ballot,
     /// The highest configuration ID in use.
     newest_id: u64,
+    /// The configuration in force after `values`.
+    latest: Configuration,
 }
 
 impl std::fmt::Debug for Recovery {
@@ -408,6 +413,7 @@ impl Recovery {
             holes,
             ballot_min: ballot_min.unwrap_or(Ballot::ZERO),
             promised: promised.unwrap_or(Ballot::ZERO),
+            latest: known.latest().clone(),
             newest_id: known.iter().map(|(_, configuration)| configuration.id).max().unwrap_or(0),
             first,
         })
@@ -500,8 +506,8 @@ impl Recovery {
             last: self.last(),
             ballot_min: self.ballot_min,
         };
-        let Self { first, configuration, values, promised, newest_id, .. } = self;
-        let Survivor { directory, log: reader, certain, origin, .. } = first;
+        let Self { first, configuration, values, promised, newest_id, latest, .. } = self;
+        let Survivor { directory, log: reader, certain, origin, first_version, .. } = first;
         let identity = reader.recovered().identity.clone();
         let last_slot = reader.recovered().last_slot;
         let own_promise = Record::Promise(reader.recovered().promised);
@@ -528,15 +534,25 @@ impl Recovery {
         let voters = vec![Member { node, incarnation }];
         let record = BootstrapRecord {
             cluster,
-            configuration: Configuration::of_voters(1, voters.clone()),
+            configuration: Configuration {
+                application_version: first_version,
+                ..Configuration::of_voters(1, voters.clone())
+            },
             recovered_from: Some(lost),
             origin,
         };
         writer.set_bootstrap_record(record.encode())?;
 
         let addresses = configuration.addresses.into_iter().filter(|at| at.node == node).collect();
-        let single =
-            Configuration { id: newest_id + 1, addresses, ..Configuration::of_voters(1, voters) };
+        // The state may already depend on the active versions, so they carry over (rules V2, V4).
+        let Configuration { protocol, application_version, .. } = latest;
+        let single = Configuration {
+            id: newest_id + 1,
+            protocol,
+            application_version,
+            addresses,
+            ..Configuration::of_voters(1, voters)
+        };
         let ballot = Ballot { round: promised.round + 1, node };
         writer.append(&Record::Promise(ballot), certain)?;
         let mut slot = certain;

@@ -395,6 +395,9 @@ impl<M: AnyStateMachine> Replay<M> {
             _ => contents.check_reachable(from, to)?,
         }
 
+        let supported = machine.methods().versions().into();
+        let mut state = ReplicatedState::new(Box::new(machine), supported);
+        state.version = record.configuration.application_version;
         let mut replay = Self {
             log,
             record,
@@ -405,7 +408,7 @@ impl<M: AnyStateMachine> Replay<M> {
             next_command: None,
             from,
             applied: from,
-            state: ReplicatedState::new(Box::new(machine)),
+            state,
         };
         if let Some(start) = start {
             replay.restore(&store, &start)?;
@@ -528,11 +531,11 @@ impl<M: AnyStateMachine> Replay<M> {
                 "there is nothing to back up: no slot has been applied yet; replay to a later slot",
             ));
         }
-        let view = self.state.machine.methods().checkpoint();
+        let view = self.state.checkpoint();
         let view = view.ok_or_else(|| {
             io::Error::other(
-                "cannot write a backup: the state machine does not support checkpoints. Implement \
-                 `checkpoint` and `restore` for it",
+                "cannot write a backup: the state machine does not support checkpoints. Have its \
+                 `checkpoint` method return one",
             )
         })?;
         let preamble = self.state.preamble(self.applied, &self.record, checkpoint::Contents::View);
@@ -726,14 +729,19 @@ mod tests {
     impl StateMachine for Silent {
         fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
-        fn inner(&self) -> &dyn StateMachine {
-            self
+
+        fn checkpoint(&self, _: u32) -> Option<crate::CheckpointView> {
+            None
+        }
+
+        fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
+            Err(io::ErrorKind::Unsupported.into())
         }
     }
 
     #[test]
     fn only_the_copy_of_a_command_that_takes_effect_counts_as_executed() {
-        let mut state = ReplicatedState::new(Box::new(Silent));
+        let mut state = ReplicatedState::new(Box::new(Silent), Default::default());
         let value = Value::new(ValueKind::Commands, batch(&[(5, "ab")]).freeze());
         assert!(!executes(&mut state, Slot(1), 2, &value).unwrap(), "its session is not open");
         state.sessions.control(Slot(2), SessionCommand::Open { session: 5, owner: 0, idle_ms: 0 });

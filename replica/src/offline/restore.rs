@@ -101,19 +101,22 @@ pub fn restore_into(
 
 /// Like [`restore`], but for a state that does not come from a Quorate cluster. `digest` identifies
 /// the state, so equal digests must mean that `view` writes equal bytes. The new cluster continues
-/// after slot 1.
+/// after slot 1, with `version` as its application version.
 ///
 /// # Errors
 /// See [`RestoreError`].
 pub fn import(
     view: CheckpointView,
+    version: u32,
     digest: u64,
     members: &[LogOptions],
     random: impl Fn() -> u64,
 ) -> Result<RestoredBackup, RestoreError> {
     // These members are ignored, as they are in any backup.
     let voter = Member { node: NodeId(1), incarnation: Incarnation(1) };
-    let configurations = Configurations::new(Configuration::of_voters(1, vec![voter]));
+    let mut configuration = Configuration::of_voters(1, vec![voter]);
+    configuration.application_version = version;
+    let configurations = Configurations::new(configuration);
     let id = CheckpointId { slot: Slot(1), digest, cluster: NO_CLUSTER };
     let source = Source::new(Preamble::empty(id, configurations), view);
     let members = members.iter().cloned().map(NewLog::create);

@@ -19,15 +19,12 @@
 //!   [`Durable`] adapts it to [`StateMachine`], so there is only one code path for commands.
 
 use crate::checkpoint::view::CheckpointView;
-use crate::state::capabilities::{check_inner, identity};
 use crate::state::guard::guard_io;
-use crate::state::state_machine::{
-    AnyStateMachine, AnyView, CommandFilter, Context, Describer, StateMachine, no_view, wrapped,
-};
+use crate::state::state_machine::{AnyStateMachine, AnyView, Context, StateMachine, no_view};
 use bytes::BytesMut;
-use std::any::Any;
 use std::cell::OnceCell;
 use std::io::{self, Read, Seek};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 /// A replicated state machine that keeps its state in its own storage, such as a database. Wrap it
@@ -39,7 +36,7 @@ use std::sync::{Arc, OnceLock};
 /// their commands durable. After a crash, the replica reapplies everything after the last commit,
 /// so each command takes effect in the storage exactly once.
 ///
-/// Commands that arrive during a commit wait until it returns. Implement [`syncer`](Self::syncer)
+/// Commands that arrive during a commit wait until it returns. Return a [`syncer`](Self::syncer)
 /// to keep the fsync out of that wait.
 ///
 /// An error or a panic in a `&self` method or in [`snapshot`](Self::snapshot) fails only that
@@ -48,8 +45,9 @@ use std::sync::{Arc, OnceLock};
 /// although it keeps voting. Never return an error for an invalid command, because that would
 /// happen on every replica. Write an error reply instead.
 ///
-/// Changes that the optional methods make are part of the open transaction.
-pub trait DurableStateMachine: Send + Any {
+/// Changes that the optional methods make are part of the open transaction. A wrapper has to
+/// forward those methods too: see [Wrappers](StateMachine#wrappers).
+pub trait DurableStateMachine: Send + 'static {
     /// Returns the position that was passed to the last [`commit`](Self::commit), or `None` if the
     /// storage is new. Called at startup and after [`install`](Self::install).
     ///
@@ -74,7 +72,7 @@ pub trait DurableStateMachine: Send + Any {
 
     /// Stores `position` together with all changes since the last commit, atomically and durably.
     /// The replica relies on this to trim its log. None of the open transaction's changes may
-    /// survive a crash before this call. If you implement [`syncer`](Self::syncer), the commit does
+    /// survive a crash before this call. If you return a [`syncer`](Self::syncer), the commit does
     /// not have to be durable yet.
     ///
     /// Treat the position as opaque bytes. It contains the applied slot, the sessions, and the
@@ -106,28 +104,13 @@ pub trait DurableStateMachine: Send + Any {
     /// starts.
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()>;
 
-    /// The state machine that this one wraps. **Return `self` unless you are writing a wrapper.**
-    /// All optional methods forward to it by default: see [`StateMachine::inner`]. If the wrapped
-    /// state machine is inside an `Arc<Mutex<M>>` or an `Arc<RwLock<M>>`, return that `Arc`.
-    fn inner(&self) -> &dyn DurableStateMachine;
-
-    /// The mutable counterpart of [`inner`](Self::inner). The replica refuses to start if a wrapper
-    /// omits it.
-    fn inner_mut(&mut self) -> Option<&mut dyn DurableStateMachine> {
-        None
-    }
-
-    /// Runs the startup checks on the wrappers inside a lock, which `inner_mut` cannot reach.
-    #[doc(hidden)]
-    fn check_locked_wrappers(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Lets [`commit`](Self::commit) return without waiting for the disk. Called once.
+    /// Says how commits become durable. Called once. **Return `None` only if
+    /// [`commit`](Self::commit) waits for the disk,** because the replica then trims its log right
+    /// after a commit. A wrapper must return the inner state machine's answer.
     ///
-    /// Return a function that makes all earlier commits durable, including those of an earlier
-    /// process. `commit` then only has to be atomic: after a crash, the storage may be at any
-    /// commit since the last sync, and the replica keeps its log from that sync on.
+    /// Otherwise, return a function that makes all earlier commits durable, including those of an
+    /// earlier process. `commit` then only has to be atomic: after a crash, the storage may be at
+    /// any commit since the last sync, and the replica keeps its log from that sync on.
     ///
     /// The replica calls the function after [`position`](Self::position) has returned a stored
     /// position. It also calls it on another thread, concurrently with commands, before it trims
@@ -137,58 +120,45 @@ pub trait DurableStateMachine: Send + Any {
     /// **If the function needs the storage's write lock,** as with redb, begin each transaction at
     /// its first change, and never in `commit` or at startup. Otherwise the function would wait
     /// forever. Commands wait during such a sync, but syncs are rare.
-    fn syncer(&self) -> Option<Syncer> {
-        wrapped(self, self.inner())?.syncer()
+    fn syncer(&self) -> Option<Syncer>;
+
+    /// See [`StateMachine::versions`]. The previous release must be able to open your storage and
+    /// install your snapshots until the new version is active. Therefore don't migrate the storage
+    /// when you open it, but in the first command or batch that has the new [`Context::version`].
+    fn versions(&self) -> RangeInclusive<u32> {
+        1..=1
     }
 
     /// See [`StateMachine::next_deadline_ms`]. It is called after each batch, so cache the value.
     fn next_deadline_ms(&self) -> Option<u64> {
-        wrapped(self, self.inner())?.next_deadline_ms()
+        None
     }
 
     /// See [`StateMachine::advance`].
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.advance(time_ms))
+    fn advance(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
     }
 
     /// See [`StateMachine::set_time_back`].
-    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.set_time_back(by_ms))
+    fn set_time_back(&mut self, _by_ms: u64) -> io::Result<()> {
+        Ok(())
     }
 
     /// See [`StateMachine::end_batch`].
-    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.end_batch(context))
+    fn end_batch(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
     }
 
     /// See [`StateMachine::enter_new_cluster`].
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.enter_new_cluster(time_ms))
+    fn enter_new_cluster(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
     }
 
     /// See [`StateMachine::view`]. The replica commits the open transaction first, so a read
     /// transaction sees everything. A view may still be in use during `snapshot` or `install`.
     fn view(&self) -> io::Result<AnyView> {
-        wrapped(self, self.inner()).map_or_else(no_view, |inner| inner.view())
+        no_view()
     }
-
-    /// See [`StateMachine::describer`].
-    fn describer(&self) -> Option<Describer> {
-        wrapped(self, self.inner())?.describer()
-    }
-
-    /// See [`StateMachine::privileged_commands`].
-    fn privileged_commands(&self) -> Option<CommandFilter> {
-        wrapped(self, self.inner())?.privileged_commands()
-    }
-}
-
-/// Checks each layer of `machine` at startup.
-pub(super) fn check_wrappers(machine: &mut dyn DurableStateMachine) -> io::Result<()> {
-    let has_inner = wrapped(&*machine, machine.inner()).is_some();
-    check_inner(identity(&*machine), has_inner, machine.inner_mut().as_deref().map(identity))?;
-    machine.check_locked_wrappers()?;
-    machine.inner_mut().map_or(Ok(()), check_wrappers)
 }
 
 /// Makes earlier commits durable: see [`DurableStateMachine::syncer`].
@@ -400,10 +370,6 @@ impl Adapter {
 }
 
 impl StateMachine for Adapter {
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
-
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         if let Err(error) = self.intact().and_then(|machine| machine.apply(context, command, reply))
         {
@@ -427,8 +393,8 @@ impl StateMachine for Adapter {
         self.machine.view()
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.intact()?.advance(time_ms)
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.intact()?.advance(context)
     }
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
@@ -439,21 +405,17 @@ impl StateMachine for Adapter {
         self.intact()?.end_batch(context)
     }
 
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.intact()?.enter_new_cluster(time_ms)
+    fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
+        self.intact()?.enter_new_cluster(context)
     }
 
-    fn describer(&self) -> Option<Describer> {
-        self.machine.describer()
-    }
-
-    fn privileged_commands(&self) -> Option<CommandFilter> {
-        self.machine.privileged_commands()
+    fn versions(&self) -> RangeInclusive<u32> {
+        self.machine.versions()
     }
 
     /// Returns the view for a marker, which contains none of the state. The log is trimmed up to a
     /// marker, so the preceding commit must be made durable first (rule K12).
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         let Some(sync) = self.syncer().cloned() else { return Some(CheckpointView::EMPTY) };
         let failed = Arc::clone(&self.sync_error);
         Some(CheckpointView::new(move |_| {
@@ -462,7 +424,7 @@ impl StateMachine for Adapter {
         }))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         self.machine.install(&mut unpack_files(image))
     }
 }

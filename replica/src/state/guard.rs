@@ -7,7 +7,7 @@
 //!   drops the state machine, but keeps voting.
 //! * If it could not (`query`, `view`, `checkpoint`, `snapshot`, …), only that request fails. The
 //!   same input reaches every replica, so anything harsher would let one request stop the cluster.
-//! * If it was only a hint (`prepare`, `last_work`, …), the replica uses a safe default.
+//! * If it was only a hint (`prefetch`, `next_deadline_ms`, …), the replica uses a safe default.
 
 use std::any::Any;
 use std::cell::Cell;

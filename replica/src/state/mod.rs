@@ -14,3 +14,4 @@ pub(crate) mod replies;
 pub(crate) mod resolution;
 pub(crate) mod state_digests;
 pub(crate) mod state_machine;
+pub(crate) mod version;

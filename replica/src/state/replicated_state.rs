@@ -2,6 +2,7 @@
 //!
 //! A running replica and an offline replay apply committed values with the same code.
 
+use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Contents, Head, Preamble};
 use crate::client::outcome::Reason;
 use crate::client::view::View;
@@ -13,6 +14,7 @@ use crate::state::replies::{
     Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
 };
 use crate::state::state_machine::{AnyStateMachine, AnyView, Context, REPLY_BYTES_MAX};
+use crate::state::version::UnsupportedVersion;
 use bytes::Bytes;
 use quorate_consensus::batch::{
     CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime,
@@ -22,7 +24,7 @@ use quorate_consensus::checksum;
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, Payload, ReplyPayload, Slot, Value, ValueKind,
-    prng,
+    Versions, prng,
 };
 use quorate_pmem_log::CheckpointId;
 use std::io;
@@ -51,6 +53,10 @@ pub(crate) struct ReplicatedState<M: AnyStateMachine + ?Sized> {
     /// a restart the core only knows the configuration at the commit slot, or not even that (rule
     /// C11).
     configuration: Option<(Slot, Configuration)>,
+    /// The application version that is active after the applied slot.
+    pub(crate) version: u32,
+    /// The application versions that `machine` supports.
+    supported: Versions,
     /// Whether the value that was applied last contains [`CompareStates`].
     pub(crate) is_compared: bool,
     /// The command that is being applied.
@@ -138,8 +144,8 @@ pub(crate) struct AppliedCommands<'a> {
 }
 
 impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
-    /// The state before the first slot.
-    pub(crate) fn new(machine: Box<M>) -> Self {
+    /// The state before the first slot. Set `version` once the bootstrap record is known.
+    pub(crate) fn new(machine: Box<M>, supported: Versions) -> Self {
         Self {
             machine,
             sessions: SessionTable::new(),
@@ -151,6 +157,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             entered: 0,
             limit: CommandLimit::default(),
             configuration: None,
+            version: supported.oldest,
+            supported,
             is_compared: false,
             position: Position::default(),
             replies: Replies::default(),
@@ -175,6 +183,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     /// Restores the configurations from a checkpoint.
     pub(crate) fn resume_configurations(&mut self, configurations: &Configurations) {
         self.configuration = Some((configurations.latest_slot(), configurations.latest().clone()));
+        self.version = configurations.latest().application_version;
     }
 
     /// The configuration in force after the applied slot, in the cluster of `record`.
@@ -213,11 +222,23 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         Preamble { head, sessions, omissions: self.omissions.clone(), parts: self.parts.clone() }
     }
 
+    /// Takes a view of the state machine, in the active version's format.
+    pub(crate) fn checkpoint(&self) -> Option<CheckpointView> {
+        self.machine.methods().checkpoint(self.version)
+    }
+
+    /// The context for a call at `slot`. An older timestamp counts as the newest one so far.
+    pub(super) fn context(&self, slot: Slot, stamp_ms: u64) -> Context {
+        let time_ms = self.machine_time_ms(stamp_ms);
+        Context { slot, time_ms, version: self.version, reply_bytes_max: REPLY_BYTES_MAX }
+    }
+
     /// Keeps the committed value of `slot` if it is a configuration.
     fn apply_configuration(&mut self, slot: Slot, value: &Value) {
         if value.kind == ValueKind::Configuration
             && let Some(configuration) = Configuration::decode(&value.bytes)
         {
+            self.version = configuration.application_version;
             self.configuration = Some((slot, configuration));
         }
     }
@@ -229,6 +250,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         value: &Value,
         outcomes: &mut impl Outcomes,
     ) -> io::Result<()> {
+        UnsupportedVersion::check(self.version, self.supported)?;
         self.extend_digest(slot.0 ^ value.checksum);
         self.position.set(0);
         self.is_compared = false;
@@ -242,15 +264,16 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 self.sessions.end_epoch();
             }
             self.apply_configuration(slot, value);
-            return Ok(());
+            // Stop at the activation itself, so that no query runs under the new version either.
+            return Ok(UnsupportedVersion::check(self.version, self.supported)?);
         };
 
         let stamp = u64::from_le_bytes(*stamp);
         if stamp > self.time_ms {
             self.time_ms = stamp;
             self.sessions.advance(stamp);
-            let time_ms = self.machine_time_ms(stamp);
-            self.machine.methods_mut().advance(time_ms)?;
+            let context = self.context(slot, stamp);
+            self.machine.methods_mut().advance(&context)?;
         }
 
         self.room = self.budget;
@@ -270,12 +293,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         if self.parts.is_empty() {
             // A panic from here on must not be blamed on the last command.
             self.position.set(0);
-            let time_ms = self.machine_time_ms(self.time_ms);
-            self.machine.methods_mut().end_batch(&Context {
-                slot,
-                time_ms,
-                reply_bytes_max: REPLY_BYTES_MAX,
-            })?;
+            let context = self.context(slot, self.time_ms);
+            self.machine.methods_mut().end_batch(&context)?;
         }
         Ok(())
     }
@@ -317,13 +336,12 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
             return outcomes.on_deferred(header, first);
         }
 
-        let time_ms = self.machine_time_ms(self.time_ms);
-        let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let context = self.context(slot, self.time_ms);
         let position = |rest: usize| self.position.set(bytes_after + rest);
         let room = if header.is_one_request { self.budget } else { self.room };
         let due = DueCommands { group, duplicates, value, room };
         let Applied { replies, end, spent } =
-            self.replies.apply(self.machine.methods_mut(), &context, due, position);
+            self.replies.apply(&mut *self.machine, &context, due, position);
         if end < header.count {
             self.omissions.note(place(end), false);
         }
@@ -358,8 +376,8 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
                 && cluster != self.entered
             {
                 self.entered = cluster;
-                let time_ms = self.machine_time_ms(self.time_ms);
-                self.machine.methods_mut().enter_new_cluster(time_ms)?;
+                let context = self.context(slot, self.time_ms);
+                self.machine.methods_mut().enter_new_cluster(&context)?;
             } else if let Some(ResetTime { set_back_ms }) = ResetTime::decode(item)
                 && set_back_ms > self.set_back_ms
             {
@@ -393,8 +411,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         now_ms: u64,
         queries: &[u8],
     ) -> Result<Bytes, Reason> {
-        let time_ms = self.machine_time_ms(now_ms);
-        let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let context = self.context(applied, now_ms);
         let ran = guard(|| self.run_queries(&context, queries));
 
         // Do this even after a failure, because the next commands' replies use the same buffer.
@@ -413,18 +430,18 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     }
 
     fn run_queries(&mut self, context: &Context, queries: &[u8]) {
-        let machine = self.machine.methods();
+        let machine = &*self.machine;
         let mut rest = queries;
         let mut work = Duration::ZERO;
         self.replies.reserve(64);
         for index in 0usize.. {
             if index.is_multiple_of(PREPARED) {
-                let _ = guard(|| machine.prepare_queries(next_items(rest, &mut [&[]; PREPARED])));
+                let _ = guard(|| machine.prefetch(next_items(rest, &mut [&[]; PREPARED])));
             }
             let has_room = self.replies.has_room_for_query() && work < WORK_BUDGET;
             let Some(query) = take_item(&mut rest).filter(|_| has_room) else { break };
-            self.replies.add(|reply| machine.query(context, query, reply));
-            work = work.saturating_add(guard(|| machine.last_work()).unwrap_or_default());
+            let cost = self.replies.add(|reply| machine.query_metered(context, query, reply));
+            work = work.saturating_add(cost);
         }
     }
 
@@ -457,8 +474,12 @@ mod tests {
             reply.put_u8(self.0);
         }
 
-        fn inner(&self) -> &dyn crate::StateMachine {
-            self
+        fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+            None
+        }
+
+        fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
+            Err(io::ErrorKind::Unsupported.into())
         }
     }
 
@@ -501,7 +522,7 @@ mod tests {
     // Rule S13.
     #[test]
     fn a_state_from_a_checkpoint_between_two_parts_applies_the_resolved_batch() {
-        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        let mut state = ReplicatedState::new(Box::new(Counter::default()), Versions::default());
         state.sessions.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
         let resolved = batch(7, 1).bytes;
         let part = |offset: usize, end: usize| {
@@ -515,7 +536,7 @@ mod tests {
         let configuration = Configuration::of_voters(1, vec![voter]);
         let record =
             BootstrapRecord { cluster: 1, configuration, recovered_from: None, origin: None };
-        let mut restored = ReplicatedState::new(Box::new(Counter::default()));
+        let mut restored = ReplicatedState::new(Box::new(Counter::default()), Versions::default());
         restored.resume(state.preamble(Slot(2), &record, Contents::View));
 
         // This original would find no session.
@@ -528,7 +549,7 @@ mod tests {
     // Rule S11.
     #[test]
     fn a_fenced_command_after_a_barrier_has_no_effect() {
-        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        let mut state = ReplicatedState::new(Box::new(Counter::default()), Versions::default());
         for (session, idle_ms) in [(7, EPOCH_IDLE_MS), (8, 0)] {
             state.sessions.control(Slot(1), SessionCommand::Open { session, owner: 0, idle_ms });
         }
@@ -544,7 +565,7 @@ mod tests {
     // Rule S15.
     #[test]
     fn a_copy_has_no_effect_after_a_timestamp_above_its_deadline() {
-        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        let mut state = ReplicatedState::new(Box::new(Counter::default()), Versions::default());
         state.sessions.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
 
         // The second batch is from an earlier leader, and was adopted.
@@ -559,7 +580,7 @@ mod tests {
     // Rule S14.
     #[test]
     fn a_delayed_copy_or_an_initial_limit_does_not_undo_a_change_of_the_limit() {
-        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        let mut state = ReplicatedState::new(Box::new(Counter::default()), Versions::default());
         let first = CommandLimit { number: state.limit.next_number(), bytes: 200 };
         let second = CommandLimit { number: first.next_number(), bytes: 300 };
         let commands = [first, CommandLimit::initial(100), second, first];
@@ -575,7 +596,7 @@ mod tests {
     // Rules S1, S2.
     #[test]
     fn retries_gaps_and_unknown_sessions_do_not_reach_the_state_machine() {
-        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        let mut state = ReplicatedState::new(Box::new(Counter::default()), Versions::default());
         let open = SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 };
         state.sessions.control(Slot(1), open);
 

@@ -12,8 +12,8 @@
 //! * If other requests used it up, the command is deferred. It keeps its sequence number, and its
 //!   session resends it. The caller only notices a delay.
 //!
-//! The work that a command does ([`crate::StateMachine::last_work`]) is just as unpredictable, and
-//! is charged to the same budget.
+//! The work that a command does (`AnyStateMachine::apply_metered`) is just as unpredictable, and is
+//! charged to the same budget.
 //!
 //! # Why a request and a batch have the same budget
 //!
@@ -24,7 +24,7 @@
 
 use crate::arena;
 use crate::state::guard::guard;
-use crate::state::state_machine::{Context, StateMachine};
+use crate::state::state_machine::{AnyStateMachine, Context};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{Group, put_item, take_item};
 use quorate_consensus::{Payload, ReplyPayload, Value};
@@ -49,7 +49,7 @@ fn bytes_of(work: Duration) -> usize {
     (share / WORK_BUDGET.as_nanos() as u64) as usize
 }
 
-/// Number of commands that the state machine prepares together.
+/// Number of commands that the state machine prefetches together.
 pub(crate) const PREPARED: usize = 32;
 
 /// Collects replies as length-prefixed items. The buffers are reused, unless they are large.
@@ -112,9 +112,9 @@ impl Replies {
 
     /// Applies commands. Calls `position` before each one, with the distance of its item from the
     /// end of the group.
-    pub(crate) fn apply(
+    pub(crate) fn apply<M: AnyStateMachine + ?Sized>(
         &mut self,
-        machine: &mut dyn StateMachine,
+        machine: &mut M,
         context: &Context,
         DueCommands { group, duplicates, value, room }: DueCommands<'_>,
         position: impl Fn(usize),
@@ -128,20 +128,20 @@ impl Replies {
         let mut work_bytes = 0;
         while index < count && self.items.len() + work_bytes < room {
             if count > 1 && (index as usize).is_multiple_of(PREPARED) {
-                let _ = guard(|| machine.prepare(next_items(commands, &mut [&[]; PREPARED])));
+                let _ = guard(|| machine.prefetch(next_items(commands, &mut [&[]; PREPARED])));
             }
             position(commands.len());
             if let Some(command) = take_item(&mut commands)
                 && index >= duplicates
             {
-                self.add(|reply| {
+                let work = self.add(|reply| {
                     if command.len() >= shared_bytes_min {
-                        machine.apply_shared(context, value.slice_ref(command).into(), reply);
+                        machine.apply_shared(context, value.slice_ref(command).into(), reply)
                     } else {
-                        machine.apply(context, command, reply);
+                        machine.apply_metered(context, command, reply)
                     }
                 });
-                work_bytes += bytes_of(guard(|| machine.last_work()).unwrap_or_default());
+                work_bytes += bytes_of(work);
             }
             index += 1;
         }

@@ -20,14 +20,15 @@
 
 use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};
+use crate::checkpoint::view::CheckpointView;
 use crate::state::guard::guard;
-use crate::state::state_machine::{AnyStateMachine, Context, REPLY_BYTES_MAX, StateMachine};
+use crate::state::state_machine::{AnyStateMachine, Context, StateMachine};
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
     BATCH_HEADER_BYTES, CONTROL_SESSION, GROUP_HEADER_BYTES, Group, GroupHeader, put_item,
     take_group, take_item,
 };
-use quorate_consensus::{Slot, Value, ValueKind};
+use quorate_consensus::{Slot, Value, ValueKind, Versions};
 use std::io;
 use std::iter::from_fn;
 
@@ -58,7 +59,7 @@ struct Recorder {
     /// The [`Position`] of each command that it has received.
     due: Vec<usize>,
     /// Whether something other than a command has changed the state.
-    /// [`crate::StateMachine::resolve`] would not know about that change, so it does not get the
+    /// `AnyStateMachine::resolve` would not know about that change, so it does not get the
     /// commands that follow.
     is_interrupted: bool,
 }
@@ -72,7 +73,7 @@ impl StateMachine for Recorder {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+    fn enter_new_cluster(&mut self, _: &Context) -> io::Result<()> {
         self.is_interrupted = true;
         Ok(())
     }
@@ -82,8 +83,12 @@ impl StateMachine for Recorder {
         Ok(())
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        None
+    }
+
+    fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 }
 
@@ -94,20 +99,17 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         let Some((stamp, mut rest)) = batch.bytes.split_at_checked(BATCH_HEADER_BYTES) else {
             return batch.clone();
         };
-        let (due, time_ms) = self.dry_run(slot, batch);
+        let (due, stamp_ms) = self.dry_run(slot, batch);
         // A position is a command's distance from the end of the batch, which `apply` knows from
         // the bytes that remain. It stores that in a cell that it shares with the recorder.
         let command_at = |from_end: &usize| take_item(&mut &rest[rest.len() - from_end..]);
         let commands: Vec<&[u8]> = due.iter().filter_map(command_at).collect();
 
-        let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let context = self.context(slot, stamp_ms);
         let used = batch.bytes.len() + PREFIX_BYTES * commands.len();
-        let replacements = self.machine.methods_mut().resolve(
-            &context,
-            &commands,
-            RESOLVED_BYTES_MAX.saturating_sub(used),
-        );
-        let mut replacements = due.into_iter().zip(replacements.unwrap_or_default()).peekable();
+        let replacements =
+            self.machine.resolve(&context, &commands, RESOLVED_BYTES_MAX.saturating_sub(used));
+        let mut replacements = due.into_iter().zip(replacements).peekable();
 
         // The other commands stay in the batch, because their senders learn from the log what to
         // resend.
@@ -132,7 +134,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         }
         if bytes.len() > RESOLVED_BYTES_MAX {
             // The result is too large. Apply the original commands instead, which
-            // `crate::StateMachine::resolve` requires a state machine to handle identically on
+            // `AnyStateMachine::resolve` requires a state machine to handle identically on
             // every replica.
             return batch.clone();
         }
@@ -140,12 +142,12 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
     }
 
     /// Returns the [`Position`] of each command in `batch` that would reach the state machine if
-    /// all replies were small, and the replicated time at which they would.
+    /// all replies were small, and the timestamp at which they would.
     fn dry_run(&mut self, slot: Slot, batch: &Value) -> (Vec<usize>, u64) {
         let position = Position::default();
         let recorder =
             Recorder { position: position.clone(), due: Vec::new(), is_interrupted: false };
-        let mut copy = ReplicatedState::new(Box::new(recorder));
+        let mut copy = ReplicatedState::new(Box::new(recorder), Versions::default());
         copy.position = position;
         copy.time_ms = self.time_ms;
         copy.set_back_ms = self.set_back_ms;
@@ -166,7 +168,7 @@ impl<M: AnyStateMachine + ?Sized> ReplicatedState<M> {
         copy.replies = std::mem::take(&mut self.replies);
         copy.apply(slot, batch, &mut ()).expect("the recorder never fails");
         self.replies = copy.replies;
-        (copy.machine.due, self.machine_time_ms(copy.time_ms))
+        (copy.machine.due, copy.time_ms)
     }
 }
 
@@ -192,26 +194,42 @@ mod tests {
 
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-        fn inner(&self) -> &dyn StateMachine {
-            self
+        fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+            None
         }
 
-        fn resolve(
-            &mut self,
-            _: &Context,
-            commands: &[&[u8]],
-            _: usize,
-        ) -> Option<Vec<Option<Bytes>>> {
-            self.passed = commands.iter().map(|command| [command, &b"!"[..]].concat()).collect();
-            Some(self.passed.iter().map(|replacement| Some(replacement.clone().into())).collect())
+        fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
+            Err(io::ErrorKind::Unsupported.into())
         }
     }
 
-    fn resolve_and_apply(state: &mut ReplicatedState<Lists>, slot: u64, batch: BytesMut) -> Lists {
+    #[derive(Default)]
+    struct Resolving(Lists);
+
+    impl AnyStateMachine for Resolving {
+        fn methods(&self) -> &dyn StateMachine {
+            &self.0
+        }
+
+        fn methods_mut(&mut self) -> &mut dyn StateMachine {
+            &mut self.0
+        }
+
+        fn resolve(&mut self, _: &Context, commands: &[&[u8]], _: usize) -> Vec<Option<Bytes>> {
+            self.0.passed = commands.iter().map(|command| [command, &b"!"[..]].concat()).collect();
+            self.0.passed.iter().map(|replacement| Some(replacement.clone().into())).collect()
+        }
+    }
+
+    fn resolve_and_apply(
+        state: &mut ReplicatedState<Resolving>,
+        slot: u64,
+        batch: BytesMut,
+    ) -> Lists {
         let batch = Value { kind: ValueKind::Commands, checksum: 0, bytes: batch.freeze().into() };
         let resolved = state.resolve(Slot(slot), &batch);
         state.apply(Slot(slot), &resolved, &mut ()).unwrap();
-        std::mem::take(&mut *state.machine)
+        std::mem::take(&mut state.machine.0)
     }
 
     // Rule S13.
@@ -220,7 +238,8 @@ mod tests {
         let changes =
             [NewCluster { cluster: 1 }.to_group(), ResetTime { set_back_ms: 1 }.to_group()];
         for change in changes {
-            let mut state = ReplicatedState::new(Box::new(Lists::default()));
+            let mut state =
+                ReplicatedState::new(Box::new(Resolving::default()), Versions::default());
             let open = SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 };
             state.sessions.control(Slot(1), open);
 
@@ -244,7 +263,7 @@ mod tests {
     // Rule S13: with duplicates, gaps, long replies, and sessions that open, close and expire.
     #[test]
     fn the_applied_commands_are_the_first_ones_that_were_resolved() {
-        let mut state = ReplicatedState::new(Box::new(Lists::default()));
+        let mut state = ReplicatedState::new(Box::new(Resolving::default()), Versions::default());
         state.budget = 400;
         let mut draws = 0;
         let mut below = |end: u64| {

@@ -6,9 +6,10 @@ use bytes::{Bytes, BytesMut};
 use quorate_consensus::Slot;
 use std::any::Any;
 use std::io::{self, Read};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// The slot and the time at which a command or query runs.
+/// The slot, the time and the application version under which a command or query runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Context {
     /// The command's slot. For a query, this is the newest applied slot.
@@ -20,6 +21,9 @@ pub struct Context {
     /// is this replica's own estimate, extrapolated from the newest timestamp, so use it only for
     /// display.
     pub time_ms: u64,
+    /// The active application version, which is the same on every replica at this slot. See
+    /// [`StateMachine::versions`].
+    pub version: u32,
     /// The size that the reply should not exceed. It is the same on every replica and for every
     /// request. A larger reply still reaches a caller in this process, but a remote client gets
     /// [`crate::Reason::ReplyDropped`] even though the command has taken effect.
@@ -36,22 +40,8 @@ pub type AnyView = Box<dyn Any + Send>;
 /// busy.
 pub type CommandFilter = fn(&[u8]) -> bool;
 
-/// Returns a command's name for operators. See [`StateMachine::describer`].
+/// Returns a command's name for operators.
 pub type Describer = fn(&[u8]) -> String;
-
-/// Returns `inner`, unless that is `machine` itself.
-///
-/// A state machine that wraps nothing returns `self` instead of `None` so that mechanical
-/// delegation, `self.0.inner()`, still finds it. Comparing addresses is not enough, because a
-/// wrapper can share its address with its field.
-#[inline]
-pub(super) fn wrapped<'a, M: Any + ?Sized, I: Any + ?Sized>(
-    machine: &M,
-    inner: &'a I,
-) -> Option<&'a I> {
-    let is_same = std::ptr::addr_eq(machine, inner) && M::type_id(machine) == I::type_id(inner);
-    (!is_same).then_some(inner)
-}
 
 /// An in-memory state machine that Quorate replicates. If your state is on disk, implement
 /// [`crate::DurableStateMachine`] instead.
@@ -61,15 +51,16 @@ pub(super) fn wrapped<'a, M: Any + ?Sized, I: Any + ?Sized>(
 /// affect a reply. At startup, the replica restores its newest checkpoint and replays the log from
 /// there.
 ///
-/// Only [`apply`](Self::apply), [`query`](Self::query) and [`inner`](Self::inner) are required. The
-/// other methods enable optional features:
+/// [`apply`](Self::apply), [`query`](Self::query), [`checkpoint`](Self::checkpoint) and
+/// [`restore`](Self::restore) are required. The other methods enable optional features:
 ///
 /// | for | implement |
 /// | --- | --- |
-/// | log trimming and backups | [`checkpoint`](Self::checkpoint), [`restore`](Self::restore) |
+/// | rolling upgrades | [`versions`](Self::versions) |
 /// | leases and expiry | [`next_deadline_ms`](Self::next_deadline_ms), [`advance`](Self::advance) |
 /// | long reads that do not block commands | [`view`](Self::view) |
 /// | revisions or fencing tokens | [`enter_new_cluster`](Self::enter_new_cluster) |
+/// | detecting diverged state early | [`checkpoint_format`](Self::checkpoint_format) |
 ///
 /// While one of your methods runs, the replica keeps voting and sending heartbeats, but does not
 /// answer other requests. A method must never wait for a replica, because that could deadlock.
@@ -83,7 +74,59 @@ pub(super) fn wrapped<'a, M: Any + ?Sized, I: Any + ?Sized>(
 ///
 /// If a `&mut self` method fails, the state may be half updated. The replica stops executing
 /// commands and queries until it is restarted, and [`crate::Status::problem`] says why.
-pub trait StateMachine: Send + Any {
+///
+/// # Wrappers
+///
+/// A wrapper has to forward the optional methods too, because their defaults do nothing. If it
+/// omitted `advance`, for example, the inner state machine's leases would never expire. Clippy's
+/// `missing_trait_methods` lint reports any method that you forget:
+///
+/// ```
+/// # use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};
+/// # use bytes::BytesMut;
+/// use std::io::{self, Read};
+/// use std::ops::RangeInclusive;
+/// use std::sync::Arc;
+/// use std::sync::atomic::{AtomicU64, Ordering};
+///
+/// struct Metered<M> { inner: M, commands: Arc<AtomicU64> }
+///
+/// #[deny(clippy::missing_trait_methods)]
+/// impl<M: StateMachine> StateMachine for Metered<M> {
+///     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
+///         self.commands.fetch_add(1, Ordering::Relaxed);
+///         self.inner.apply(context, command, reply);
+///     }
+///     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
+///         self.inner.query(context, query, reply);
+///     }
+///     fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
+///         self.inner.checkpoint(version)
+///     }
+///     fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {
+///         self.inner.restore(image, version)
+///     }
+///     fn versions(&self) -> RangeInclusive<u32> { self.inner.versions() }
+///     fn next_deadline_ms(&self) -> Option<u64> { self.inner.next_deadline_ms() }
+///     fn advance(&mut self, context: &Context) -> io::Result<()> { self.inner.advance(context) }
+///     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+///         self.inner.set_time_back(by_ms)
+///     }
+///     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+///         self.inner.end_batch(context)
+///     }
+///     fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
+///         self.inner.enter_new_cluster(context)
+///     }
+///     fn view(&self) -> io::Result<AnyView> { self.inner.view() }
+///     fn checkpoint_format(&self) -> Option<u32> { self.inner.checkpoint_format() }
+/// }
+/// ```
+///
+/// `Arc<Mutex<M>>` and `Arc<RwLock<M>>`, with the locks from `std::sync`, are wrappers that forward
+/// every method. Other threads may use the lock to read the state, but must not change it, and
+/// commands wait while they hold it.
+pub trait StateMachine: Send + 'static {
     /// Applies a committed command and appends the reply to `reply`. Each command is applied
     /// exactly once.
     ///
@@ -99,61 +142,8 @@ pub trait StateMachine: Send + Any {
     /// panic fails the query with [`crate::Reason::QueryFailed`].
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut);
 
-    /// The state machine that this one wraps. **Return `self` unless you are writing a wrapper.**
-    ///
-    /// By default, the optional methods forward to the wrapped state machine, so that a wrapper
-    /// cannot silently disable its timers or access checks. This method has no default so that you
-    /// cannot forget it when you write a wrapper.
-    ///
-    /// A wrapper must also implement [`inner_mut`](Self::inner_mut) and `checkpoint`, or the
-    /// replica refuses to start. `checkpoint` and `restore` are not forwarded, because only you
-    /// know whether the wrapper has replicated state of its own. A wrapper that changes the format
-    /// of commands must also override the methods that look at commands. If a wrapper omits
-    /// `restore`, its first restore fails, but the checkpoint stays intact.
-    ///
-    /// **If the wrapped state machine is behind a lock, return the lock**, as in `&self.0`.
-    /// `Arc<Mutex<M>>` and `Arc<RwLock<M>>`, with the locks from `std::sync`, are state machines
-    /// that forward every method to `M`. Returning `self` instead would disable `M`'s timers and
-    /// access checks. Other threads may use the lock to read the state, but must not change it, and
-    /// commands wait while they hold it. With any other kind of lock, you have to forward every
-    /// method yourself.
-    ///
-    /// ```
-    /// # use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};
-    /// # use bytes::BytesMut;
-    /// struct Metered<M> { inner: M, commands: u64 }
-    ///
-    /// impl<M: StateMachine> StateMachine for Metered<M> {
-    ///     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-    ///         self.commands += 1;
-    ///         self.inner.apply(context, command, reply);
-    ///     }
-    ///     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-    ///         self.inner.query(context, query, reply);
-    ///     }
-    ///     fn inner(&self) -> &dyn StateMachine { &self.inner }
-    ///     fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> { Some(&mut self.inner) }
-    ///     fn checkpoint(&self) -> Option<CheckpointView> { self.inner.checkpoint() }
-    ///     fn restore(&mut self, image: &mut dyn std::io::Read) -> std::io::Result<()> {
-    ///         self.inner.restore(image)
-    ///     }
-    /// }
-    /// ```
-    fn inner(&self) -> &dyn StateMachine;
-
-    /// The mutable counterpart of [`inner`](Self::inner). Only wrappers implement this method, and
-    /// it must never return `self`.
-    fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
-        None
-    }
-
-    /// Runs the startup checks on the wrappers inside a lock, which `inner_mut` cannot reach.
-    #[doc(hidden)]
-    fn check_locked_wrappers(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Takes a snapshot of the current state for a checkpoint.
+    /// Takes a snapshot of the current state for a checkpoint, in the format of the active
+    /// application `version`. You can ignore `version` until a release changes that format.
     ///
     /// Commands wait until this method returns, so share the data (with an `Arc` or a persistent
     /// data structure) rather than copying it. Another thread then serializes the view while
@@ -163,23 +153,33 @@ pub trait StateMachine: Send + Any {
     /// Return `None` to decline this checkpoint; a panic makes it fail. Either way, the replica
     /// asks again after 10 s, or when someone requests a checkpoint. Without checkpoints the log is
     /// never trimmed, and a replica that has lost its disk must replay all of it.
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        None
-    }
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView>;
 
-    /// Replaces the whole state with the contents of a checkpoint. The checksums have already been
-    /// verified.
+    /// Replaces the whole state with the contents of a checkpoint that was taken under `version`,
+    /// which is one of [`versions`](Self::versions). The checksums have already been verified.
     ///
     /// This runs on another thread, and no other method is called in the meantime. You may drop the
     /// old state first to save memory, because after an error the only method that can be called is
     /// `restore` again.
     ///
     /// # Errors
-    /// Return an error if you cannot read the format, for example because a newer version wrote it.
-    /// The replica then tries an older checkpoint, and stops voting if none can be restored.
-    fn restore(&mut self, _image: &mut dyn Read) -> io::Result<()> {
-        let message = "the state machine does not implement `restore`";
-        Err(io::Error::new(io::ErrorKind::Unsupported, message))
+    /// Return an error if you cannot read the checkpoint. The replica then tries an older one, and
+    /// stops voting if none can be restored.
+    fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()>;
+
+    /// The application versions that this binary can run. The default is `1..=1`. The result must
+    /// not depend on the state.
+    ///
+    /// Raise the end of the range in each release that adds a command, changes a command's effect
+    /// or reply, or changes the format of checkpoints. Until [`crate::Handle::activate`] makes that
+    /// version active, the release must behave exactly like the previous one, so check
+    /// [`Context::version`] before you do anything new. A replica never calls a state machine to
+    /// apply or restore anything from a version outside this range.
+    ///
+    /// A new cluster starts with the oldest version. `docs/operating/upgrade.md` describes the
+    /// whole procedure, including when you can drop an old version.
+    fn versions(&self) -> RangeInclusive<u32> {
+        1..=1
     }
 
     /// Returns the next time at which the state changes without a command, for example because a
@@ -192,45 +192,44 @@ pub trait StateMachine: Send + Any {
     /// deadline that you never clear costs 250 slots per second. A panic counts as a deadline one
     /// second ahead.
     fn next_deadline_ms(&self) -> Option<u64> {
-        wrapped(self, self.inner())?.next_deadline_ms()
+        None
     }
 
-    /// Called when replicated time has advanced to `time_ms`. The call comes before a batch's
-    /// commands, even if no deadline is due.
+    /// Called when replicated time has advanced to `context.time_ms`. The call comes before a
+    /// batch's commands, even if no deadline is due.
     ///
     /// # Leases and outages
     ///
     /// Time also passes while the cluster has no quorum, when clients cannot renew their leases. To
-    /// keep leases from expiring because of an outage, store the last `time_ms` in your state, and
+    /// keep leases from expiring because of an outage, store the last time in your state, and
     /// while there are leases, ask for a deadline at most half a second later. If a call comes much
     /// later than that, an outage has just ended, and you can give each lease its full duration
     /// again.
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.advance(time_ms))
+    fn advance(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
     }
 
     /// Called when [`crate::Handle::reset_time`] has set replicated time back by `by_ms`. Subtract
     /// `by_ms` from your stored deadlines to preserve their remaining time. Otherwise they will
     /// expire that much later.
-    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.set_time_back(by_ms))
+    fn set_time_back(&mut self, _by_ms: u64) -> io::Result<()> {
+        Ok(())
     }
 
     /// Called after all of a slot's commands (if any) have been applied, and before any of their
     /// replies is sent. Every replica makes this call between the same two commands, so it may
     /// change the state.
-    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.end_batch(context))
+    fn end_batch(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
     }
 
     /// Called when the state moves to a new cluster, after a restore from a backup or a recovery
-    /// from quorum loss. The call comes before the new cluster's first command, at replicated time
-    /// `time_ms`.
+    /// from quorum loss. The call comes before the new cluster's first command.
     ///
     /// The old cluster may have executed commands that are missing from this state. If you hand out
     /// revisions or fencing tokens, skip past any that the old cluster may have used.
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.inner_mut().map_or(Ok(()), |inner| inner.enter_new_cluster(time_ms))
+    fn enter_new_cluster(&mut self, _context: &Context) -> io::Result<()> {
+        Ok(())
     }
 
     /// Takes a read-only snapshot of the current state for [`crate::Handle::view`], for example by
@@ -240,21 +239,7 @@ pub trait StateMachine: Send + Any {
     /// # Errors
     /// An error or a panic fails the read with [`crate::Reason::QueryFailed`].
     fn view(&self) -> io::Result<AnyView> {
-        wrapped(self, self.inner()).map_or_else(no_view, |inner| inner.view())
-    }
-
-    /// Returns a function that names a slow or failing command in the status and the logs. By
-    /// default only the command's length is shown, because commands may contain secrets. Called
-    /// once, at startup.
-    fn describer(&self) -> Option<Describer> {
-        wrapped(self, self.inner())?.describer()
-    }
-
-    /// Returns a filter for commands that only a replica's own process may propose. If the filter
-    /// returns `true` or panics, the remote client gets [`crate::Reason::Privileged`] and the
-    /// command never enters the log. Called once, at startup.
-    fn privileged_commands(&self) -> Option<CommandFilter> {
-        wrapped(self, self.inner())?.privileged_commands()
+        no_view()
     }
 
     /// Return `Some` to let the replicas compare their entire states whenever the leader takes a
@@ -265,86 +250,13 @@ pub trait StateMachine: Send + Any {
     /// replica that returns the same number, even after a `restore`. A replica whose bytes differ
     /// from the majority's stops serving clients. Change the number whenever you change the
     /// encoding, and return `None` if the bytes depend on anything else, such as a `HashMap`'s
-    /// iteration order. A wrapper does not inherit this promise.
+    /// iteration order.
     fn checkpoint_format(&self) -> Option<u32> {
         None
     }
-
-    /// Lets the leader replace commands before it proposes them, for example to replace a script
-    /// with its effects. Only the leader calls this method, so it does not have to be
-    /// deterministic, but **it must leave the state unchanged.**
-    ///
-    /// Unless [`unresolved_commands`](Self::unresolved_commands) returns a filter, this is also
-    /// called once at startup with no commands. Returning `None` from that call turns the feature
-    /// off.
-    ///
-    /// `commands` are the next batch's commands, in order. The state is the one just before that
-    /// batch, so [`advance`](Self::advance) has not yet been called for the time in `context`.
-    /// Return a replacement or `None` for each command; the list may be shorter than `commands`. In
-    /// total, the replacements may be up to `room` bytes (about 1 GiB) longer than the commands
-    /// that they replace. If the batch grows by more than the command size limit, it spans several
-    /// slots and is applied in the last one. In that case log readers see the original commands;
-    /// otherwise they see the replacements.
-    ///
-    /// If the batch commits, every replica applies exactly these commands to this same state, at
-    /// the time in `context`. Long replies or heavy work may end the batch early, in which case its
-    /// remaining commands are passed to this method again. A replacement is therefore always
-    /// applied to the state that it was computed for.
-    ///
-    /// `apply` must still handle the original commands. It receives them if the replacements exceed
-    /// `room`, or if they follow `enter_new_cluster` or `set_time_back` in the same batch.
-    fn resolve(
-        &mut self,
-        context: &Context,
-        commands: &[&[u8]],
-        room: usize,
-    ) -> Option<Vec<Option<Bytes>>> {
-        self.inner_mut()?.resolve(context, commands, room)
-    }
-
-    /// Returns a filter that limits [`resolve`](Self::resolve) to batches with at least one
-    /// matching command. This matters for throughput, because a batch that needs resolving must
-    /// wait until all earlier batches are applied. If the filter panics, the command does not
-    /// match. Called once, at startup.
-    fn unresolved_commands(&self) -> Option<CommandFilter> {
-        wrapped(self, self.inner())?.unresolved_commands()
-    }
-
-    /// Called instead of [`apply`](Self::apply) for a command of at least 256 KiB that fills at
-    /// least seven eighths of its log entry. The default calls `apply`.
-    ///
-    /// You can keep `command` rather than copy it. It shares the entry's receive buffer and keeps
-    /// all of it alive, but that buffer is at most twice the entry's size.
-    fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
-        self.apply(context, &command, reply);
-    }
-
-    /// Announces the commands that are about to be applied, if there is more than one. You can
-    /// prefetch the memory that they need, so that their cache misses overlap. A panic is ignored.
-    fn prepare(&self, commands: &[&[u8]]) {
-        if let Some(inner) = wrapped(self, self.inner()) {
-            inner.prepare(commands);
-        }
-    }
-
-    /// Like [`prepare`](Self::prepare), for queries.
-    fn prepare_queries(&self, queries: &[&[u8]]) {
-        if let Some(inner) = wrapped(self, self.inner()) {
-            inner.prepare_queries(queries);
-        }
-    }
-
-    /// Returns the cost of the last command or query, expressed as its duration on a typical host.
-    ///
-    /// A batch ends after 40 ms of work, and its remaining commands move to later batches. This
-    /// prevents many expensive commands from ending up in one entry that blocks every replica for
-    /// minutes. For a command, the result **must be the same on every replica**, so count steps and
-    /// never read a clock. A panic counts as zero.
-    fn last_work(&self) -> Duration {
-        wrapped(self, self.inner()).map_or(Duration::ZERO, |inner| inner.last_work())
-    }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl StateMachine for Box<dyn StateMachine> {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         (**self).apply(context, command, reply);
@@ -354,28 +266,44 @@ impl StateMachine for Box<dyn StateMachine> {
         (**self).query(context, query, reply);
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        &**self
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
+        (**self).checkpoint(version)
     }
 
-    fn inner_mut(&mut self) -> Option<&mut dyn StateMachine> {
-        Some(&mut **self)
+    fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {
+        (**self).restore(image, version)
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        (**self).checkpoint()
+    fn versions(&self) -> RangeInclusive<u32> {
+        (**self).versions()
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        (**self).restore(image)
+    fn next_deadline_ms(&self) -> Option<u64> {
+        (**self).next_deadline_ms()
+    }
+
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        (**self).advance(context)
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        (**self).set_time_back(by_ms)
+    }
+
+    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+        (**self).end_batch(context)
+    }
+
+    fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
+        (**self).enter_new_cluster(context)
+    }
+
+    fn view(&self) -> io::Result<AnyView> {
+        (**self).view()
     }
 
     fn checkpoint_format(&self) -> Option<u32> {
         (**self).checkpoint_format()
-    }
-
-    fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
-        (**self).apply_shared(context, command, reply);
     }
 }
 
@@ -390,6 +318,9 @@ impl StateMachine for Box<dyn StateMachine> {
 /// fn wrap(_: impl StateMachine) {}
 /// fn misuse(durable: Durable) { wrap(durable) }
 /// ```
+//
+// The methods with defaults exist for the server's store, which implements this trait directly.
+// Like `Durable`, it is not a `StateMachine`, so no wrapper can drop them.
 #[diagnostic::on_unimplemented(
     message = "a replica cannot run `{Self}`",
     note = "implement `StateMachine`, or pass `Typed::new(machine)` or `Durable::new(machine)`"
@@ -402,7 +333,96 @@ pub trait AnyStateMachine: Send + 'static {
     fn methods_mut(&mut self) -> &mut dyn StateMachine;
 
     #[doc(hidden)]
-    fn as_durable(&mut self) -> Option<&mut Durable>;
+    fn as_durable(&mut self) -> Option<&mut Durable> {
+        None
+    }
+
+    /// Names commands, unless the builder was given a function for that.
+    #[doc(hidden)]
+    fn default_describer(&self) -> Option<Describer> {
+        None
+    }
+
+    /// Applies a command, and returns its cost, expressed as its duration on a typical host.
+    ///
+    /// A batch ends after 40 ms of work, and its remaining commands move to later batches. This
+    /// prevents many expensive commands from ending up in one entry that blocks every replica for
+    /// minutes. The result **must be the same on every replica**, so it has to count steps instead
+    /// of reading a clock.
+    #[doc(hidden)]
+    fn apply_metered(
+        &mut self,
+        context: &Context,
+        command: &[u8],
+        reply: &mut BytesMut,
+    ) -> Duration {
+        self.methods_mut().apply(context, command, reply);
+        Duration::ZERO
+    }
+
+    /// Called instead of `apply_metered` for a command of at least 256 KiB that fills at least
+    /// seven eighths of its log entry.
+    ///
+    /// The state can keep `command` rather than copy it. It shares the entry's receive buffer and
+    /// keeps all of it alive, but that buffer is at most twice the entry's size.
+    #[doc(hidden)]
+    fn apply_shared(
+        &mut self,
+        context: &Context,
+        command: Bytes,
+        reply: &mut BytesMut,
+    ) -> Duration {
+        self.apply_metered(context, &command, reply)
+    }
+
+    /// Runs a query and returns its cost, which may differ between replicas.
+    #[doc(hidden)]
+    fn query_metered(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> Duration {
+        self.methods().query(context, query, reply);
+        Duration::ZERO
+    }
+
+    /// Announces the commands or queries that are about to run, so that the cache misses for their
+    /// data can overlap. A panic is ignored.
+    #[doc(hidden)]
+    fn prefetch(&self, _requests: &[&[u8]]) {}
+
+    /// Returns a filter that turns on `resolve` for batches with at least one matching command.
+    /// Such a batch must wait until all earlier batches are applied. If the filter panics, the
+    /// command does not match. Called once, at startup.
+    #[doc(hidden)]
+    fn unresolved_commands(&self) -> Option<CommandFilter> {
+        None
+    }
+
+    /// Lets the leader replace commands before it proposes them, for example to replace a script
+    /// with its effects. Only the leader calls this method, so it does not have to be
+    /// deterministic, but **it must leave the state unchanged.**
+    ///
+    /// `commands` are the next batch's commands, in order. The state is the one just before that
+    /// batch, so `advance` has not yet been called for the time in `context`.
+    /// Return a replacement or `None` for each command; the list may be shorter than `commands`. In
+    /// total, the replacements may be up to `room` bytes (about 1 GiB) longer than the commands
+    /// that they replace. If the batch grows by more than the command size limit, it spans several
+    /// slots and is applied in the last one. In that case log readers see the original commands;
+    /// otherwise they see the replacements.
+    ///
+    /// If the batch commits, every replica applies exactly these commands to this same state, at
+    /// the time in `context`. Long replies or heavy work may end the batch early, in which case its
+    /// remaining commands are passed to this method again. A replacement is therefore always
+    /// applied to the state that it was computed for.
+    ///
+    /// `apply` must still handle the original commands. It receives them if the replacements exceed
+    /// `room`, or if they follow `enter_new_cluster` or `set_time_back` in the same batch.
+    #[doc(hidden)]
+    fn resolve(
+        &mut self,
+        _context: &Context,
+        _commands: &[&[u8]],
+        _room: usize,
+    ) -> Vec<Option<Bytes>> {
+        Vec::new()
+    }
 }
 
 impl<M: StateMachine> AnyStateMachine for M {
@@ -412,10 +432,6 @@ impl<M: StateMachine> AnyStateMachine for M {
 
     fn methods_mut(&mut self) -> &mut dyn StateMachine {
         self
-    }
-
-    fn as_durable(&mut self) -> Option<&mut Durable> {
-        None
     }
 }
 
@@ -443,7 +459,11 @@ impl StateMachine for Absent {
         unreachable!("no query runs while the state machine is restored")
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        None
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: u32) -> io::Result<()> {
+        unreachable!("only one restore runs at a time")
     }
 }

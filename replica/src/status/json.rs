@@ -61,6 +61,7 @@ mod tests {
             voters: vec![member],
             learners: Vec::new(),
             protocol: 2,
+            application_version: 4,
             addresses: vec![address],
         };
         check(
@@ -68,7 +69,7 @@ mod tests {
             concat!(
                 r#"{"id":3,"finalized":true,"#,
                 r#""voters":[{"node":1,"incarnation":"0000000000000010"}],"#,
-                r#""learners":[],"protocol":2,"#,
+                r#""learners":[],"protocol":2,"application_version":4,"#,
                 r#""addresses":[{"node":1,"peer":"a:1","client":"a:2"}]}"#
             ),
         );

@@ -12,7 +12,7 @@ pub use problem::Problem;
 use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, StageLatency};
 use parking_lot::Mutex;
-use quorate_consensus::{Address, Ballot, Configuration, NodeId, RoleName, Slot};
+use quorate_consensus::{Address, Ballot, Configuration, NodeId, RoleName, Slot, Versions};
 use quorate_pmem_log::{Durability, LogStatistics, StorageBackend};
 use quorate_transport::LinkStatus;
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,12 @@ pub struct Status {
     pub protocol: u16,
     /// Newest protocol version that this replica supports.
     pub supported_protocol: u16,
+    /// The active application version, or 0 until the replica has joined a cluster.
+    #[serde(default)]
+    pub application_version: u32,
+    /// The application versions that this replica supports.
+    #[serde(default)]
+    pub supported_versions: Versions,
     /// Current role.
     pub role: RoleName,
     /// The current leader, which may be this replica.
@@ -269,6 +275,9 @@ pub struct PeerStatus {
     pub priority: u8,
     /// Newest protocol version that the peer supports.
     pub supported_protocol: u16,
+    /// The application versions that the peer supports, or `None` if there has been no contact.
+    #[serde(default)]
+    pub supported_versions: Option<Versions>,
     /// Tag that the peer's application set: see [`crate::Handle::set_app_tag`].
     #[doc(hidden)]
     pub app_tag: u32,

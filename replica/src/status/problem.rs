@@ -1,5 +1,6 @@
 //! The health problems that a replica can report. See [`Problem`].
 
+use crate::state::version::UnsupportedVersion;
 use quorate_consensus::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,8 @@ pub enum Problem {
          its protocol version"
     )]
     ProtocolTooOld { active: u16, supported: u16 },
+    #[error("this replica has stopped executing commands: {0}")]
+    UnsupportedVersion(UnsupportedVersion),
 
     #[error(
         "this replica has stopped voting: {cause}. Fix the cause (usually a failing disk), then \

@@ -108,6 +108,11 @@ pub enum Command {
     /// Correct the clocks first. Every key keeps its remaining time to live. It is safe to run this
     /// command more than once.
     ResetTime(ClusterAddressArgs),
+    /// Finish an upgrade by activating the new release's commands and formats.
+    ///
+    /// Run this once all replicas are upgraded and you no longer want to roll back, because older
+    /// releases cannot run the cluster afterwards. It is safe to run this command more than once.
+    Activate(ActivateArgs),
     /// Inspect, verify or export a replica's log, or skip a slot in it.
     #[command(subcommand)]
     Log(LogCommand),
@@ -416,6 +421,18 @@ pub struct TransferArgs {
     /// Give up after N seconds. It is safe to run the command again.
     #[arg(long, value_name = "N", default_value_t = 30)]
     pub timeout: u64,
+    /// The cluster.
+    #[command(flatten)]
+    pub cluster: ClusterAddressArgs,
+}
+
+/// `quorate activate`
+#[derive(Debug, Args)]
+pub struct ActivateArgs {
+    /// The application version to activate, as `quorate status` shows it.
+    #[arg(id = "application_version", value_name = "VERSION",
+          value_parser = clap::value_parser!(u32).range(1..))]
+    pub version: u32,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,

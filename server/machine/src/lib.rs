@@ -5,11 +5,12 @@
 #![forbid(unsafe_code)]
 
 use quorate::{
-    Bytes, BytesMut, CheckpointView, CommandFilter, Context, Describer, NodeId, StateMachine,
+    AnyStateMachine, Bytes, BytesMut, CheckpointView, CommandFilter, Context, Describer, NodeId,
+    StateMachine,
 };
 use quorate_store::{DATABASES, Interpreter, Limits, Store};
-use std::cell::Cell;
 use std::io::{self, Read};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -30,20 +31,24 @@ pub trait Observer: Send {
     fn query(&self, query: &[u8], reply: &mut BytesMut) -> bool;
 }
 
-/// A [`Store`] as a [`StateMachine`].
-pub struct KvMachine {
+/// Lets a replica run a [`Store`].
+///
+/// This is not a [`StateMachine`], because it needs the hidden methods of [`AnyStateMachine`] for
+/// scripts and for its work budget, and replicas would diverge if a wrapper dropped them.
+pub struct KvMachine(Adapter);
+
+struct Adapter {
     store: Store,
     keyspace: Arc<Keyspace>,
     /// Receives the events for subscribers.
     observer: Option<Box<dyn Observer>>,
     /// Runs scripts while this replica is the leader.
     interpreter: Box<dyn Interpreter + Send>,
-    last_work: Cell<Duration>,
 }
 
 impl std::fmt::Debug for KvMachine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KvMachine").field("store", &self.store).finish_non_exhaustive()
+        f.debug_struct("KvMachine").field("store", self.store()).finish_non_exhaustive()
     }
 }
 
@@ -130,44 +135,44 @@ impl KvMachine {
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         let store = Store::new(limits);
-        Self {
-            store,
-            keyspace: Arc::default(),
-            observer: None,
-            interpreter: Box::new(()),
-            last_work: Cell::default(),
-        }
+        let interpreter = Box::new(());
+        Self(Adapter { store, keyspace: Arc::default(), observer: None, interpreter })
     }
 
     /// Sends events to the subscribers of this replica.
     #[must_use]
     pub fn with_observer(self, observer: impl Observer + 'static) -> Self {
-        Self { observer: Some(Box::new(observer)), ..self }
+        Self(Adapter { observer: Some(Box::new(observer)), ..self.0 })
     }
 
     /// Sets the interpreter that runs scripts while this replica is the leader. Without an
     /// interpreter, all scripts fail.
     #[must_use]
     pub fn with_interpreter(self, interpreter: impl Interpreter + Send + 'static) -> Self {
-        Self { interpreter: Box::new(interpreter), ..self }
+        Self(Adapter { interpreter: Box::new(interpreter), ..self.0 })
     }
 
     /// Returns a handle to the store's statistics, which stays up to date as commands are applied.
     #[must_use]
     pub fn keyspace(&self) -> Arc<Keyspace> {
-        Arc::clone(&self.keyspace)
+        Arc::clone(&self.0.keyspace)
     }
 
     /// Returns the underlying store.
     #[must_use]
     pub fn store(&self) -> &Store {
-        &self.store
+        &self.0.store
     }
+}
 
-    #[inline]
-    fn execute(&mut self, apply: impl FnOnce(&mut Store) -> Duration) {
-        let work = self.change(apply);
-        self.last_work.set(work);
+impl Adapter {
+    /// Runs a query, and returns its cost.
+    fn answer(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> Duration {
+        // Reads that mark a subscription change are answered by the observer, not by the store.
+        if self.observer.as_ref().is_some_and(|observer| observer.query(query, reply)) {
+            return Duration::ZERO;
+        }
+        self.store.query(context.time_ms, query, reply)
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
@@ -190,24 +195,24 @@ pub fn checkpoint_view(store: &Store) -> CheckpointView {
     CheckpointView::new(|out| view.write_to(out))
 }
 
-impl StateMachine for KvMachine {
+impl StateMachine for Adapter {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        self.execute(|store| store.apply(context.time_ms, command, reply));
+        self.change(|store| store.apply(context.time_ms, command, reply));
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        // Reads that mark a subscription change are answered by the observer, not by the store.
-        if self.observer.as_ref().is_some_and(|observer| observer.query(query, reply)) {
-            return;
-        }
-        self.last_work.set(self.store.query(context.time_ms, query, reply));
+        self.answer(context, query, reply);
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn versions(&self) -> RangeInclusive<u32> {
+        1..=quorate_store::VERSION
+    }
+
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         Some(checkpoint_view(&self.store))
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         // Drop the old store first, because keeping both would double the memory usage. This is
         // safe because no query runs until a restore has succeeded.
         let limits = self.store.limits();
@@ -227,8 +232,8 @@ impl StateMachine for KvMachine {
         self.store.next_deadline_ms()
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.change(|store| store.advance(time_ms));
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.change(|store| store.advance(context.time_ms));
         Ok(())
     }
 
@@ -240,9 +245,45 @@ impl StateMachine for KvMachine {
     fn checkpoint_format(&self) -> Option<u32> {
         Some(quorate_store::IMAGE_FORMAT)
     }
+}
 
-    fn describer(&self) -> Option<Describer> {
+impl AnyStateMachine for KvMachine {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.0
+    }
+
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.0
+    }
+
+    fn default_describer(&self) -> Option<Describer> {
         Some(|command| quorate_store::command_name(command).to_ascii_uppercase())
+    }
+
+    fn apply_metered(
+        &mut self,
+        context: &Context,
+        command: &[u8],
+        reply: &mut BytesMut,
+    ) -> Duration {
+        self.0.change(|store| store.apply(context.time_ms, command, reply))
+    }
+
+    fn apply_shared(
+        &mut self,
+        context: &Context,
+        command: Bytes,
+        reply: &mut BytesMut,
+    ) -> Duration {
+        self.0.change(|store| store.apply_shared(context.time_ms, &command, reply))
+    }
+
+    fn query_metered(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> Duration {
+        self.0.answer(context, query, reply)
+    }
+
+    fn prefetch(&self, requests: &[&[u8]]) {
+        self.0.store.prepare(requests);
     }
 
     fn unresolved_commands(&self) -> Option<CommandFilter> {
@@ -253,29 +294,11 @@ impl StateMachine for KvMachine {
         &mut self,
         context: &Context,
         commands: &[&[u8]],
-        space: usize,
-    ) -> Option<Vec<Option<Bytes>>> {
+        room: usize,
+    ) -> Vec<Option<Bytes>> {
+        let Adapter { store, interpreter, .. } = &mut self.0;
+        interpreter.begin_batch(context.version);
         // Resolving leaves the store unchanged, so there are no events to publish.
-        Some(self.store.resolve(context.time_ms, commands, space, &mut *self.interpreter))
-    }
-
-    fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
-        self.execute(|store| store.apply_shared(context.time_ms, &command, reply));
-    }
-
-    fn prepare(&self, commands: &[&[u8]]) {
-        self.store.prepare(commands);
-    }
-
-    fn prepare_queries(&self, queries: &[&[u8]]) {
-        self.prepare(queries);
-    }
-
-    fn last_work(&self) -> Duration {
-        self.last_work.take()
-    }
-
-    fn inner(&self) -> &dyn StateMachine {
-        self
+        store.resolve(context.time_ms, commands, room, &mut **interpreter)
     }
 }

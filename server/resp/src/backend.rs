@@ -6,12 +6,10 @@
 //! When a call fails, the `SubmitError`'s message is sent to the client as is. Every variant except
 //! `Unknown` guarantees that the command was not executed.
 
-use crate::commands::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;
 use crate::settings::SizeLimits;
 use bytes::Bytes;
 use quorate::front_end::Commands;
-use quorate::options::PROTOCOL_NEWEST;
 use quorate_machine::Memory;
 use std::future::Future;
 use std::sync::Arc;
@@ -79,10 +77,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
         true
     }
 
-    /// The cluster's protocol versions. The default suits an unreplicated backend, which supports
-    /// every command.
-    fn cluster_protocol(&self) -> ClusterProtocol {
-        ClusterProtocol { active: PROTOCOL_NEWEST, supported: Vec::new() }
+    /// The active application version, which never decreases. The default suits an unreplicated
+    /// backend, which supports every command.
+    fn application_version(&self) -> u32 {
+        quorate_store::VERSION
     }
 
     /// The subscriptions of this replica's clients.
@@ -155,6 +153,14 @@ pub trait Backend: Clone + Send + Sync + 'static {
         &self,
         _change: &str,
     ) -> impl Future<Output = Result<u64, AdminError>> + Send {
+        async { Err(AdminError::Unsupported) }
+    }
+
+    /// Activates an application version (`QUORATE ACTIVATE`).
+    ///
+    /// # Errors
+    /// If a member does not support the version, or the outcome is unknown.
+    fn activate(&self, _version: u32) -> impl Future<Output = Result<(), AdminError>> + Send {
         async { Err(AdminError::Unsupported) }
     }
 

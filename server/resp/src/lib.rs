@@ -40,7 +40,6 @@ pub mod users;
 pub mod wire;
 
 pub use backend::{AdminError, Backend, Freshness, Grace, SubmitError, Topology};
-pub use commands::cluster_protocol::ClusterProtocol;
 pub use commands::sentinel::announce_leader;
 pub use connection::Connection;
 pub use connection::event_loop::EventLoop;

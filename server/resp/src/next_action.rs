@@ -72,5 +72,6 @@ pub(crate) enum Deferred {
     /// The value of `CONFIG SET proto-max-bulk-len`.
     MaxBulkBytes(u64),
     Init(Grace),
+    Activate(u32),
     Health,
 }

@@ -85,15 +85,11 @@ impl StateMachine for Nothing {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
-
-    fn checkpoint(&self) -> Option<CheckpointView> {
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
         Some(CheckpointView::new(|_| Ok(())))
     }
 
-    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
+    fn restore(&mut self, _: &mut dyn io::Read, _: u32) -> io::Result<()> {
         Ok(())
     }
 }

@@ -7,14 +7,12 @@ use quorate::front_end::Commands;
 use quorate::members::{INIT_GRACE, ReconfigurationError};
 use quorate::status::{Availability, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
-use quorate_cli::admin::{CHANGE_TIME_MAX, code};
+use quorate_cli::admin::{ACTIVATION_TIMEOUT, CHANGE_TIME_MAX, code};
 use quorate_cli::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use quorate_cli::problem::ServerStatus;
 use quorate_resp::AdminError;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
-use quorate_resp::{
-    Backend, ClusterProtocol, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology,
-};
+use quorate_resp::{Backend, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -282,6 +280,7 @@ fn failure_code(reason: &Reason) -> &'static str {
         Reason::Members(
             ReconfigurationError::Invalid(_)
             | ReconfigurationError::ProtocolTooOld { .. }
+            | ReconfigurationError::UnsupportedVersion { .. }
             | ReconfigurationError::QuorumUnavailable { .. },
         )
         | Reason::NotMember(_)
@@ -357,22 +356,8 @@ impl Backend for ReplicaBackend {
         self.handle.leader().is_some()
     }
 
-    fn cluster_protocol(&self) -> ClusterProtocol {
-        let status = self.handle.status();
-        let peers = status.peers.iter().map(|peer| (peer.node, peer.supported_protocol));
-        let replicas = std::iter::once((status.node, status.supported_protocol)).chain(peers);
-
-        // A removed member can still be connected. Its version does not matter.
-        let is_member = |node: NodeId| {
-            let configuration = status.configuration.as_ref();
-            configuration.is_none_or(|known| known.members().any(|member| member.node == node))
-        };
-        let members = replicas.filter(|(node, _)| is_member(*node));
-        let mut supported: Vec<(u16, u16)> =
-            members.map(|(node, newest)| (node.0, newest)).collect();
-        supported.sort_unstable();
-
-        ClusterProtocol { active: status.protocol, supported }
+    fn application_version(&self) -> u32 {
+        self.handle.status().application_version
     }
 
     fn broker(&self) -> &Arc<Broker> {
@@ -457,10 +442,27 @@ impl Backend for ReplicaBackend {
         }
     }
 
+    async fn activate(&self, version: u32) -> Result<(), AdminError> {
+        match self.handle.with_timeout(ACTIVATION_TIMEOUT).activate(version).await {
+            Ok(()) => Ok(()),
+            Err(Failure::Rejected(reason)) => {
+                Err(AdminError::Replica { code: code::ERROR, reason })
+            }
+            Err(Failure::Unknown(reason)) => {
+                Err(AdminError::Replica { code: code::TRY_AGAIN, reason })
+            }
+        }
+    }
+
     async fn init(&self, grace: Grace) -> Result<String, AdminError> {
         let grace = if grace == Grace::Wait { INIT_GRACE } else { Duration::ZERO };
         match self.handle.init_with(grace, grace + INIT_PATIENCE).await {
             Ok(outcome) => {
+                // A new cluster has no earlier release to roll back to, so it should have all
+                // commands. If this fails, `quorate status` tells the operator to activate them.
+                if outcome.is_new && self.application_version() < quorate_store::VERSION {
+                    let _ = self.activate(quorate_store::VERSION).await;
+                }
                 let code = if outcome.is_new { code::CREATED } else { code::EXISTS };
                 Ok(format!("{code} {:016x}", outcome.cluster))
             }

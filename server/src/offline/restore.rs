@@ -108,7 +108,8 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
         let [digest, hash_key @ ..] = identity;
         let store = read_rdb(input, hash_key, configs, args).with_context(failed)?;
         let view = checkpoint_view(&store);
-        quorate::backup::import(view, digest, &members).with_context(failed)?;
+        quorate::backup::import(view, quorate_store::VERSION, digest, &members)
+            .with_context(failed)?;
         let keys = quantity(store.len(), "key", "keys");
         let seconds = started.elapsed().as_secs_f64();
         print(&format!("imported {keys} in {seconds:.1} s\n"));

@@ -34,7 +34,7 @@ mod tests;
 
 pub use atomic::scripts::{Aborted, Interpreter, Script, Workspace, is_unresolved};
 pub use atomic::transaction::TRANSACTION_OVERHEAD_BYTES;
-pub use commands::{Keys, OPERATIONS, Operation, Timeout, accepts, category};
+pub use commands::{Keys, OPERATIONS, Operation, Timeout, VERSION, accepts, category};
 pub use data::collection::{Collection, Kind};
 pub use data::database::{DATABASES, Database, Item};
 pub use events::{Event, Recorded, TooManyEvents};

@@ -126,7 +126,12 @@ pub(crate) fn bootstrap_record_seeds() -> Vec<Vec<u8>> {
         cluster: 5,
         configuration: Configuration::of_voters(1, (1..=count).map(member).collect()),
         recovered_from: (count == 9).then(Default::default),
-        origin: (count == 3).then_some(Origin { slot: Slot(9), digest: 5, protocol: 2 }),
+        origin: (count == 3).then_some(Origin {
+            slot: Slot(9),
+            digest: 5,
+            protocol: 2,
+            application_version: 1,
+        }),
     };
     [1, 3, 9].map(|count| of(count).encode().to_vec()).to_vec()
 }

@@ -369,6 +369,7 @@ fn row(input: &mut Input<'_>) -> Row {
         clock_ms: CLOCK_MS,
         incarnation: Incarnation(input.edge()),
         flags: RowFlags(input.edge()),
+        versions: (input.edge() as u32..=input.edge() as u32).into(),
     }
 }
 

@@ -120,7 +120,7 @@ fn messages() -> Vec<Message> {
         Message::ReadIndexReply { id: 5, slot: Some(slot), newest: Slot(20) },
         Message::Fresh {
             incarnation: Incarnation(99),
-            origin: Some(Origin { slot, digest: 5, protocol: 2 }),
+            origin: Some(Origin { slot, digest: 5, protocol: 2, application_version: 1 }),
         },
         Message::CopyRequest { slot },
         Message::VoteSeen { incarnation: Incarnation(99), ballot, slot },

@@ -10,6 +10,8 @@ pub mod machines;
 mod start;
 
 pub use driven::{Driven, Turns};
+#[doc(hidden)]
+pub use quorate_replica::CheckpointView;
 pub use start::{Start, init, members, peers_of, random};
 
 use std::net::SocketAddr;

@@ -5,6 +5,20 @@ use quorate_replica::{Context, StateMachine};
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 
+/// Implements `checkpoint` and `restore` for a state machine whose tests never trim the log.
+#[macro_export]
+macro_rules! no_checkpoints {
+    () => {
+        fn checkpoint(&self, _: u32) -> Option<$crate::CheckpointView> {
+            None
+        }
+
+        fn restore(&mut self, _: &mut dyn ::std::io::Read, _: u32) -> ::std::io::Result<()> {
+            Err(::std::io::ErrorKind::Unsupported.into())
+        }
+    };
+}
+
 /// Ignores every command and returns empty replies.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Nothing;
@@ -14,9 +28,7 @@ impl StateMachine for Nothing {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    crate::no_checkpoints!();
 }
 
 /// Records the applied commands. Clones share the record.
@@ -38,9 +50,7 @@ impl StateMachine for CommandLog {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    crate::no_checkpoints!();
 }
 
 /// Counts commands and replies with their number in decimal digits, without an allocation. Panics
@@ -59,7 +69,5 @@ impl StateMachine for Counter {
         write!(reply, "{}", self.0).unwrap();
     }
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
-    }
+    crate::no_checkpoints!();
 }

@@ -2,7 +2,9 @@
 
 use quorate_consensus::{Incarnation, NodeId};
 use quorate_pmem_log::{Log, LogOptions, MappedMedium, Medium};
-use quorate_replica::{Handle, Initialized, Node, NodeError, NodeOptions, Pending, StateMachine};
+use quorate_replica::{
+    AnyStateMachine, Handle, Initialized, Node, NodeError, NodeOptions, Pending,
+};
 use quorate_support::network::MemoryNetwork;
 use quorate_transport::Transport;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -83,7 +85,7 @@ impl Start {
     pub fn try_node(
         self,
         transport: Box<dyn Transport>,
-        machine: impl StateMachine + 'static,
+        machine: impl AnyStateMachine,
     ) -> Result<Node, NodeError> {
         let log = LogOptions {
             directory: PathBuf::new(),
@@ -104,17 +106,13 @@ impl Start {
 
     /// Opens the log and creates the replica, which must be eligible.
     #[must_use]
-    pub fn node(
-        self,
-        transport: impl Transport + 'static,
-        machine: impl StateMachine + 'static,
-    ) -> Node {
+    pub fn node(self, transport: impl Transport + 'static, machine: impl AnyStateMachine) -> Node {
         self.try_node(Box::new(transport), machine).unwrap()
     }
 
     /// The same, connected to `network`.
     #[must_use]
-    pub fn node_in(self, network: &MemoryNetwork, machine: impl StateMachine + 'static) -> Node {
+    pub fn node_in(self, network: &MemoryNetwork, machine: impl AnyStateMachine) -> Node {
         let node = self.options.internal.node;
         self.node(network.endpoint(node, &peers_of(node)), machine)
     }

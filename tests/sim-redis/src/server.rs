@@ -9,7 +9,7 @@ use quorate_resp::users::Users;
 use quorate_resp::{Connection, Session, Settings, Statistics};
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
-use quorate_sim::{Cluster, StateMachine};
+use quorate_sim::{AnyStateMachine, Cluster};
 use quorate_store::{Command, Limits};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(crate) struct Parts {
 }
 
 /// Creates a new process's state machine, and the parts that are connected to it.
-pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
+pub(crate) fn machine() -> (Box<dyn AnyStateMachine>, Parts) {
     let (publisher, dispatcher) = pubsub::new(Default::default());
     let broker = publisher.broker();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/users.acl");

@@ -9,26 +9,30 @@
 use crate::machine::Ledger;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate_replica::{CheckpointView, Context, StateMachine};
+use quorate_replica::{AnyStateMachine, CheckpointView, Context, Describer, StateMachine};
 use std::hash::{DefaultHasher, Hasher};
-use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 /// An application under test. All methods must be deterministic.
 pub trait Application: Send + Sync {
     /// Creates the state machine of a new replica.
-    fn machine(&self) -> Box<dyn StateMachine>;
+    fn machine(&self) -> Box<dyn AnyStateMachine>;
+
+    /// Names a command in a violation.
+    fn describer(&self) -> Describer {
+        show_bytes
+    }
 
     /// Applies a command to `machine`. Override it to add assertions: a panic fails the run.
     fn apply(
         &self,
-        machine: &mut dyn StateMachine,
+        machine: &mut dyn AnyStateMachine,
         context: &Context,
         command: &[u8],
         reply: &mut BytesMut,
     ) {
-        machine.apply(context, command, reply);
+        machine.apply_metered(context, command, reply);
     }
 }
 
@@ -52,9 +56,11 @@ pub(crate) struct Effect {
     state: u64,
 }
 
-/// The state machine of one replica.
+/// The state machine of one replica. It always runs its newest version, because the cluster's
+/// active version belongs to the simulator's own state machine.
 pub(crate) struct Instance {
-    machine: Box<dyn StateMachine>,
+    machine: Box<dyn AnyStateMachine>,
+    version: u32,
     application: Arc<dyn Application>,
     /// The serialized state after the last change; `None` if the state machine has no checkpoints.
     image: Option<Vec<u8>>,
@@ -62,13 +68,19 @@ pub(crate) struct Instance {
 
 impl Instance {
     pub(crate) fn new(application: Arc<dyn Application>) -> Self {
-        let mut instance = Self { machine: application.machine(), application, image: None };
+        let machine = application.machine();
+        let version = *machine.methods().versions().end();
+        let mut instance = Self { machine, version, application, image: None };
         instance.save_image();
         instance
     }
 
+    pub(crate) fn context(&self, context: &Context) -> Context {
+        Context { version: self.version, ..*context }
+    }
+
     fn save_image(&mut self) {
-        self.image = self.machine.checkpoint().map(serialize);
+        self.image = self.checkpoint().map(serialize);
     }
 
     /// Applies a command and compares its effect with the ledger. `at` is the command's slot and
@@ -81,7 +93,8 @@ impl Instance {
         reply: &mut BytesMut,
         ledger: &mut Ledger,
     ) {
-        let describe = self.machine.describer().unwrap_or(show_bytes);
+        let describe = self.application.describer();
+        let context = &self.context(context);
         let name = || format!("slot {}, command {}", at.0, describe(command));
         let start = reply.len();
         let applied = attempt(|| {
@@ -124,13 +137,14 @@ impl Instance {
         ledger: &Mutex<Ledger>,
     ) {
         let start = reply.len();
+        let context = &self.context(context);
         let mut expected = BytesMut::new();
         let answered = attempt(|| {
-            self.machine.query(context, query, reply);
+            self.machine.methods().query(context, query, reply);
             if let Some(image) = &self.image {
                 let mut copy = self.application.machine();
-                if copy.restore(&mut &image[..]).is_ok() {
-                    copy.query(context, query, &mut expected);
+                if copy.methods_mut().restore(&mut &image[..], self.version).is_ok() {
+                    copy.methods().query(context, query, &mut expected);
                 }
             }
         });
@@ -162,11 +176,11 @@ impl Instance {
         room: usize,
         ledger: &Mutex<Ledger>,
     ) -> Vec<Option<Bytes>> {
-        let resolved =
-            attempt(|| self.machine.resolve(context, commands, room).unwrap_or_default());
+        let context = &self.context(context);
+        let resolved = attempt(|| self.machine.resolve(context, commands, room));
         let problem = match resolved {
             Err(panic) => format!("panic: {panic}"),
-            Ok(_) if self.machine.checkpoint().map(serialize) != self.image => {
+            Ok(_) if self.checkpoint().map(serialize) != self.image => {
                 "it has changed the state".into()
             }
             Ok(replacements) => return replacements,
@@ -176,7 +190,7 @@ impl Instance {
     }
 
     pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
-        self.machine.next_deadline_ms()
+        self.machine.methods().next_deadline_ms()
     }
 
     /// Calls a method that may change the state without a command. `name` describes the call.
@@ -187,7 +201,7 @@ impl Instance {
         call: impl FnOnce(&mut dyn StateMachine) -> std::io::Result<()>,
     ) {
         let changed = attempt(|| {
-            call(&mut *self.machine).expect("the method succeeds");
+            call(self.machine.methods_mut()).expect("the method succeeds");
             self.save_image();
         });
         if let Err(panic) = changed {
@@ -196,17 +210,17 @@ impl Instance {
     }
 
     pub(crate) fn checkpoint(&self) -> Option<CheckpointView> {
-        self.machine.checkpoint()
+        self.machine.methods().checkpoint(self.version)
     }
 
     pub(crate) fn checkpoint_format(&self) -> Option<u32> {
-        self.machine.checkpoint_format()
+        self.machine.methods().checkpoint_format()
     }
 
     pub(crate) fn restore(&mut self, slot: u64, mut image: &[u8], ledger: &Mutex<Ledger>) {
         let saved = image;
         let restored = attempt(|| {
-            let restored = self.machine.restore(&mut image as &mut dyn Read);
+            let restored = self.machine.methods_mut().restore(&mut image, self.version);
             self.save_image();
             restored
         });

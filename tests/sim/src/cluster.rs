@@ -11,11 +11,11 @@ use crate::plan::{Fault, Item, Partition, Victim};
 use crate::shape::{MS, Shape};
 use crate::world::{World, WorldEvent};
 use quorate_pmem_log::{Profile, StorageBackend};
-use quorate_replica::{Handle, StateMachine};
+use quorate_replica::{AnyStateMachine, Handle};
 use std::time::Duration;
 
 /// Creates the state machine of a process at the replica with this index.
-pub type Machines = Box<dyn FnMut(usize) -> Box<dyn StateMachine>>;
+pub type Machines = Box<dyn FnMut(usize) -> Box<dyn AnyStateMachine>>;
 
 /// A temporary fault of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,6 +69,7 @@ impl Cluster {
         shape.slow_tasks_ppm = 0;
         shape.is_service = false;
         shape.is_unequal = false;
+        shape.has_upgrades = false;
         shape.reply_budget = None;
         shape.load.is_calm = true;
 

@@ -187,9 +187,7 @@ rows! {
     F111 Elsewhere("load tests in tests/system/hostile") "a process runs out of memory",
     F112 Elsewhere("`server/tests/process_operations.rs`") "a process runs out of file descriptors",
     F113 Simulated "one replica offline for the whole run",
-    F114 Elsewhere(
-        "format fixtures in tests/formats; `server/tests/process_upgrade.rs`"
-    ) "a rolling upgrade",
+    F114 Simulated "a rolling upgrade",
     F115 Simulated "a message arrives with a newer protocol version",
     F116 Elsewhere(
         "`replica/tests/cluster.rs`, `pmem-log/tests/media.rs`"

@@ -36,6 +36,8 @@ pub(crate) enum WorldEvent {
     Operate,
     /// The operator asks a replica to create the cluster.
     Init,
+    /// The operator continues a rolling upgrade.
+    Upgrade,
     /// Checks the leader some time after a removed member campaigned.
     CheckLeader(Ballot),
 }

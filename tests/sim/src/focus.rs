@@ -46,6 +46,8 @@ pub struct Focus {
     /// In-memory logs that are trimmed without checkpoints, past the point that isolated replicas
     /// have reached.
     volatile: bool,
+    /// Rolling upgrades, rollbacks and activations.
+    upgrades: bool,
 }
 
 /// When the partition begins: after the bootstrap.
@@ -53,7 +55,7 @@ pub(crate) const PARTITION_AT: u64 = 2_000 * MS;
 
 /// Subject names on the command line.
 type Subject = (&'static str, fn(&mut Focus) -> &mut bool);
-const SUBJECTS: [Subject; 15] = [
+const SUBJECTS: [Subject; 16] = [
     ("members", |focus| &mut focus.members),
     ("sessions", |focus| &mut focus.sessions),
     ("leases", |focus| &mut focus.leases),
@@ -69,6 +71,7 @@ const SUBJECTS: [Subject; 15] = [
     ("epochs", |focus| &mut focus.epochs),
     ("storage", |focus| &mut focus.storage),
     ("volatile", |focus| &mut focus.volatile),
+    ("upgrades", |focus| &mut focus.upgrades),
 ];
 
 impl std::str::FromStr for Focus {
@@ -99,6 +102,7 @@ impl std::fmt::Display for Focus {
 impl Focus {
     /// Changes `shape` so that the run exercises the subjects.
     pub(crate) fn apply(self, shape: &mut Shape) {
+        shape.has_upgrades |= self.upgrades;
         if self.leases && shape.lease == 0 {
             shape.lease = shape.election_min;
         }

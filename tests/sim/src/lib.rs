@@ -87,6 +87,7 @@ mod successor;
 mod tasks;
 mod trace;
 mod transport;
+mod upgrades;
 mod workers;
 mod world;
 
@@ -95,7 +96,7 @@ pub use cluster::{Cluster, Machines, Outage};
 pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
-pub use quorate_replica::StateMachine;
+pub use quorate_replica::AnyStateMachine;
 pub use run::{Outcome, Remedy, RunKind, run, run_application, run_as, run_disaster, run_recorded};
 pub use seeds::{InvalidSeeds, parse_seeds};
 pub use shrink::shrink;

@@ -1,13 +1,13 @@
 //! The simulator's own state machine. It holds registers, counters and lists, and every command
 //! carries a unique number. Each replica's results are compared with a single shared ledger.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate_linearizability::{KvInput, KvOutput};
-use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};
+use quorate_replica::{AnyStateMachine, AnyView, CheckpointView, Context, StateMachine};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use crate::application::{Effect, Instance};
@@ -163,6 +163,8 @@ pub(crate) struct Ledger {
     slots: BTreeMap<u64, (u64, Vec<u32>)>,
     /// By key: its versions in slot order.
     versions: BTreeMap<u8, Vec<Version>>,
+    /// By slot: the application version under which its commands ran.
+    application_versions: BTreeMap<u64, u32>,
     /// By slot and index: what the commands of the application did.
     pub(crate) effects: BTreeMap<(u64, usize), Effect>,
     /// Slot of each applied command.
@@ -191,6 +193,7 @@ impl Ledger {
         let mut new = Self {
             slots: self.slots.clone(),
             versions: self.versions.clone(),
+            application_versions: self.application_versions.clone(),
             effects: self.effects.clone(),
             applied: self.applied.clone(),
             time_ms: self.time_ms,
@@ -199,6 +202,7 @@ impl Ledger {
         };
         new.slots.retain(|slot, _| *slot <= kept);
         new.versions.values_mut().for_each(|versions| versions.retain(|(slot, _)| *slot <= kept));
+        new.application_versions.retain(|slot, _| *slot <= kept);
         new.effects.retain(|(slot, _), _| *slot <= kept);
         new.applied.retain(|_, slot| *slot <= kept);
         new
@@ -216,6 +220,19 @@ impl Ledger {
 
     pub(crate) fn fail(&mut self, what: String) {
         self.violation.get_or_insert(what);
+    }
+
+    /// Checks that every replica applies `slot` under `version`, and that no earlier slot has a
+    /// newer one (rule V4).
+    fn check_version(&mut self, slot: u64, version: u32) {
+        let first = *self.application_versions.entry(slot).or_insert(version);
+        let before = self.application_versions.range(..slot).next_back().map_or(1, |(_, it)| *it);
+        if version != first || version < before {
+            self.fail(format!(
+                "V4: slot {slot} runs under version {version} here and {first} elsewhere, after \
+                 version {before}"
+            ));
+        }
     }
 
     /// Slot and number of the commands that took effect in `slots`.
@@ -239,6 +256,8 @@ type State = BTreeMap<u8, Vec<u8>>;
 /// State machine of one process.
 pub(crate) struct SimMachine {
     epoch: u64,
+    /// The newest application version that this process supports.
+    release: u32,
     state: State,
     /// Bit set of the command numbers applied by this process.
     seen: Vec<u64>,
@@ -256,7 +275,19 @@ impl SimMachine {
         application: Option<Instance>,
     ) -> Self {
         let state = State::new();
-        Self { epoch, state, seen: Vec::new(), slot: 0, index: 0, ledger, application }
+        Self { epoch, release: 1, state, seen: Vec::new(), slot: 0, index: 0, ledger, application }
+    }
+
+    pub(crate) fn with_release(self, release: u32) -> Self {
+        Self { release, ..self }
+    }
+
+    /// Rule V5. A panic would only take this replica out of service, which the run may not notice.
+    fn check_supported(&self, version: u32) {
+        if !self.versions().contains(&version) {
+            let release = self.release;
+            self.ledger.lock().fail(format!("V5: release {release} runs version {version}"));
+        }
     }
 
     fn change(&mut self, time_ms: u64, command: &Command, reply: &mut BytesMut) {
@@ -374,6 +405,8 @@ impl StateMachine for SimMachine {
             self.ledger.lock().fail(format!("slot {} has an invalid command", context.slot));
             return;
         };
+        self.check_supported(context.version);
+        self.ledger.lock().check_version(context.slot.0, context.version);
         self.change(context.time_ms, &command, reply);
         self.record(context.slot.0, &command);
         self.ledger.lock().applied_at_ms.insert(command.number, context.time_ms);
@@ -386,29 +419,8 @@ impl StateMachine for SimMachine {
         }
     }
 
-    fn unresolved_commands(&self) -> Option<fn(&[u8]) -> bool> {
-        // A function pointer cannot capture the application's function, so we select all of the
-        // application's commands.
-        self.application.as_ref()?.unresolved()?;
-        Some(|command| split_application(command).is_some())
-    }
-
-    fn resolve(
-        &mut self,
-        context: &Context,
-        commands: &[&[u8]],
-        room: usize,
-    ) -> Option<Vec<Option<Bytes>>> {
-        let application = self.application.as_mut().filter(|it| it.unresolved().is_some())?;
-        let parts = || commands.iter().map(|command| split_application(command));
-        let own: Vec<&[u8]> = parts().flatten().map(|(_, command)| command).collect();
-        let mut replacements = application.resolve(context, &own, room, &self.ledger).into_iter();
-        Some(
-            parts().map(|parts| Some([parts?.0, &replacements.next()??].concat().into())).collect(),
-        )
-    }
-
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
+        self.check_supported(context.version);
         match (&self.application, query) {
             (Some(application), [APPLICATION_KEY, query @ ..]) => {
                 reply.put_u64_le(context.slot.0);
@@ -423,14 +435,16 @@ impl StateMachine for SimMachine {
         self.lock_deadline_ms().into_iter().chain(application).min()
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
         if let Some(application) = &mut self.application {
-            let name = format_args!("`advance` to {time_ms} ms");
-            application.change(name, &self.ledger, |machine| machine.advance(time_ms));
+            let name = format_args!("`advance` to {} ms", context.time_ms);
+            let context = application.context(context);
+            application.change(name, &self.ledger, |machine| machine.advance(&context));
         }
-        let has_expired = self.lock_deadline_ms().is_some_and(|deadline| deadline <= time_ms);
+        let has_expired =
+            self.lock_deadline_ms().is_some_and(|deadline| deadline <= context.time_ms);
         let mut ledger = self.ledger.lock();
-        ledger.time_ms = ledger.time_ms.max(time_ms);
+        ledger.time_ms = ledger.time_ms.max(context.time_ms);
         if has_expired {
             self.state.remove(&LOCK_KEY);
             ledger.locked.remove(&self.epoch);
@@ -452,16 +466,18 @@ impl StateMachine for SimMachine {
     fn end_batch(&mut self, context: &Context) -> io::Result<()> {
         if let Some(application) = &mut self.application {
             let name = format_args!("`end_batch` of slot {}", context.slot);
-            application.change(name, &self.ledger, |machine| machine.end_batch(context));
+            let context = application.context(context);
+            application.change(name, &self.ledger, |machine| machine.end_batch(&context));
         }
         Ok(())
     }
 
     /// Checks that the state includes all that `recover` or `restore` has promised to keep.
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
+    fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
         if let Some(application) = &mut self.application {
             let name = format_args!("`enter_new_cluster`");
-            application.change(name, &self.ledger, |machine| machine.enter_new_cluster(time_ms));
+            let context = application.context(context);
+            application.change(name, &self.ledger, |machine| machine.enter_new_cluster(&context));
         }
         let state = &self.state;
         let mut ledger = self.ledger.lock();
@@ -481,8 +497,8 @@ impl StateMachine for SimMachine {
         Ok(())
     }
 
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        let own = self.image();
+    fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
+        let own = [&version.to_le_bytes()[..], &self.image()].concat();
         let Some(application) = &self.application else {
             return Some(CheckpointView::new(move |out| out.write_all(&own)));
         };
@@ -498,7 +514,7 @@ impl StateMachine for SimMachine {
         self.application.as_ref().map_or(Some(0), Instance::checkpoint_format)
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {
         let mut bytes = Vec::new();
         image.read_to_end(&mut bytes)?;
         let mut own = &bytes[..];
@@ -509,6 +525,12 @@ impl StateMachine for SimMachine {
             (own, of_application) =
                 rest.split_at_checked(length).ok_or(io::ErrorKind::InvalidData)?;
         }
+        self.check_supported(version);
+        let written = own.try_get_u32_le()?;
+        if written != version {
+            let what = format!("V4: a checkpoint of version {written} is restored as {version}");
+            self.ledger.lock().fail(what);
+        }
         self.take_image(own).ok_or(io::ErrorKind::InvalidData)?;
         if let Some(application) = &mut self.application {
             application.restore(self.slot, of_application, &self.ledger);
@@ -516,12 +538,45 @@ impl StateMachine for SimMachine {
         Ok(())
     }
 
+    fn versions(&self) -> RangeInclusive<u32> {
+        1..=self.release
+    }
+
     fn view(&self) -> io::Result<AnyView> {
         Ok(Box::new(self.state.clone()))
     }
+}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+/// Lets the application under test resolve its commands (rule S13).
+pub(crate) struct Resolving(pub(crate) SimMachine);
+
+impl AnyStateMachine for Resolving {
+    fn methods(&self) -> &dyn StateMachine {
+        &self.0
+    }
+
+    fn methods_mut(&mut self) -> &mut dyn StateMachine {
+        &mut self.0
+    }
+
+    fn unresolved_commands(&self) -> Option<fn(&[u8]) -> bool> {
+        // A function pointer cannot capture the application's function, so we select all of the
+        // application's commands.
+        self.0.application.as_ref()?.unresolved()?;
+        Some(|command| split_application(command).is_some())
+    }
+
+    fn resolve(
+        &mut self,
+        context: &Context,
+        commands: &[&[u8]],
+        room: usize,
+    ) -> Vec<Option<Bytes>> {
+        let Some(application) = &mut self.0.application else { return Vec::new() };
+        let parts = || commands.iter().map(|command| split_application(command));
+        let own: Vec<&[u8]> = parts().flatten().map(|(_, command)| command).collect();
+        let mut replacements = application.resolve(context, &own, room, &self.0.ledger).into_iter();
+        parts().map(|parts| Some([parts?.0, &replacements.next()??].concat().into())).collect()
     }
 }
 
@@ -534,7 +589,8 @@ fn answer(state: &State, context: &Context, query: &[u8], reply: &mut BytesMut) 
 
 /// What a query for `key` would have answered at the slot of `view`.
 pub(crate) fn answer_from(view: &quorate_replica::View<State>, key: u8) -> Bytes {
-    let context = Context { slot: view.slot, time_ms: view.time_ms, reply_bytes_max: usize::MAX };
+    let context =
+        Context { slot: view.slot, time_ms: view.time_ms, version: 1, reply_bytes_max: usize::MAX };
     let mut reply = BytesMut::new();
     answer(&view.state, &context, &[key], &mut reply);
     reply.freeze()

@@ -242,6 +242,7 @@ impl World {
         Configuration {
             learners,
             protocol: current.protocol,
+            application_version: current.application_version,
             finalized,
             ..Configuration::of_voters(current.id + 1, voters)
         }

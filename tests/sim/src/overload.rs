@@ -106,6 +106,7 @@ pub(crate) fn draw(seed: u64, shape: &mut Shape) {
     shape.batch_bytes_max = 4 << 10;
     // The check of the throughput is computed from these sizes.
     shape.is_unequal = false;
+    shape.has_upgrades = false;
     shape.ring_bytes = 256 << 10;
     shape.window_slots_max = 1024;
     shape.window_bytes_max = 1 << 20;

@@ -5,7 +5,7 @@ use crate::application::Instance;
 use crate::checks;
 use crate::coverage::Row;
 use crate::front_end::FrontEnd;
-use crate::machine::SimMachine;
+use crate::machine::{Resolving, SimMachine};
 use crate::medium::Survival;
 use crate::process::{Process, options};
 use crate::random::Random;
@@ -18,7 +18,7 @@ use crate::world::{World, WorldEvent};
 use parking_lot::Mutex;
 use quorate_consensus::{Incarnation, Member, Slot};
 use quorate_pmem_log::{End, Identity, Recovered, StorageBackend, SyncSteps};
-use quorate_replica::{AnyStateMachine, Durable, Node};
+use quorate_replica::{AnyStateMachine, Durable, Node, NodeError};
 use std::sync::Arc;
 
 impl World {
@@ -156,7 +156,7 @@ impl World {
         epoch: u64,
     ) -> Box<dyn AnyStateMachine> {
         if !self.has_durable_machines() {
-            return Box::new(machine);
+            return Box::new(Resolving(machine));
         }
         Box::new(Durable::new(OnDisk::new(machine, &self.replicas[node], epoch)))
     }
@@ -181,11 +181,12 @@ impl World {
 
         let epoch = self.next_epoch();
         let application = self.clients.application.clone().map(Instance::new);
+        let release = self.draw_release(node);
         let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
         let ledger = former.map_or(&self.ledger, |former| &former.ledger);
-        let machine = SimMachine::new(epoch, Arc::clone(ledger), application);
+        let machine = SimMachine::new(epoch, Arc::clone(ledger), application).with_release(release);
         let machine: Box<dyn AnyStateMachine> = match &mut self.machines {
-            Some(machines) => Box::new(machines(node)),
+            Some(machines) => machines(node),
             None => self.with_storage(node, machine, epoch),
         };
         let mut options =
@@ -205,6 +206,10 @@ impl World {
                 again.control().set_full(medium.control().is_full());
                 self.replicas[node].medium = again;
                 return self.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
+            }
+            Err(NodeError::UnsupportedVersion(error)) => {
+                self.with_net(|net| net.stop(node));
+                return self.on_release_refused(node, error);
             }
             Err(error) if self.replicas[node].may_refuse => {
                 self.with_net(|net| net.stop(node));

@@ -312,6 +312,7 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
 /// Heals a majority, which must accept writes while the other replicas remain broken. Then brings
 /// the others back if they have lost data.
 fn end_faults(world: &mut World) {
+    world.end_rollout();
     let random = &mut Random::split(world.hash, 6);
     let Some(core) = world.draw_core(random) else { return disaster::settle(world, random) };
     world.exchange_contacts(&core);
@@ -341,6 +342,9 @@ fn end_faults(world: &mut World) {
     }
     if world.violation.is_none() && rebuilds {
         world.corrupt_and_rebuild(random);
+    }
+    if world.violation.is_none() && world.has_upgrades() {
+        world.upgrade_to_final_release();
     }
 }
 

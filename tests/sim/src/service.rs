@@ -16,6 +16,7 @@ use quorate_replica::{
 };
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -87,7 +88,7 @@ impl OnDisk {
     }
 
     fn image(&self) -> Vec<u8> {
-        self.machine.checkpoint().map(crate::serialize).unwrap_or_default()
+        self.machine.checkpoint(1).map(crate::serialize).unwrap_or_default()
     }
 }
 
@@ -111,7 +112,7 @@ impl DurableStateMachine for OnDisk {
         let Some(Stored { position, image, .. }) = self.storage.lock().clone() else {
             return Ok(None);
         };
-        self.machine.restore(&mut &image[..])?;
+        self.machine.restore(&mut &image[..], 1)?;
         Ok(Some(position))
     }
 
@@ -166,12 +167,16 @@ impl DurableStateMachine for OnDisk {
         self.access()
     }
 
+    fn versions(&self) -> RangeInclusive<u32> {
+        self.machine.versions()
+    }
+
     fn next_deadline_ms(&self) -> Option<u64> {
         self.machine.next_deadline_ms()
     }
 
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.machine.advance(time_ms)
+    fn advance(&mut self, context: &Context) -> io::Result<()> {
+        self.machine.advance(context)
     }
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
@@ -199,12 +204,8 @@ impl DurableStateMachine for OnDisk {
         self.machine.end_batch(context)
     }
 
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.machine.enter_new_cluster(time_ms)
-    }
-
-    fn inner(&self) -> &dyn DurableStateMachine {
-        self
+    fn enter_new_cluster(&mut self, context: &Context) -> io::Result<()> {
+        self.machine.enter_new_cluster(context)
     }
 }
 

@@ -30,6 +30,8 @@ pub(crate) struct Shape {
     /// Whether the settings of the replicas differ, and the limit on commands changes: see
     /// `limits.rs`.
     pub(crate) is_unequal: bool,
+    /// Whether the replicas run different releases of the state machine.
+    pub(crate) has_upgrades: bool,
     /// Whether the latency of the network permits timers of a few milliseconds.
     pub(crate) has_fast_network: bool,
     /// A reply budget that is so small that commands are constantly skipped and deferred (rule S7).
@@ -185,6 +187,9 @@ const SERVICE_STREAM: u64 = 131_463;
 
 /// Random stream for replicas whose settings differ, chosen like [`MEMBERS_STREAM`].
 const UNEQUAL_STREAM: u64 = 458_043;
+
+/// Random stream for rolling upgrades.
+const UPGRADES_STREAM: u64 = 8_114;
 
 /// Random stream for the budget of replies.
 const BUDGET_STREAM: u64 = 7_007;
@@ -384,6 +389,7 @@ impl Shape {
             with_store: Random::split(seed, STORE_STREAM).chance(100_000),
             is_service: Random::split(seed, SERVICE_STREAM).chance(200_000),
             is_unequal: Random::split(seed, UNEQUAL_STREAM).chance(200_000),
+            has_upgrades: Random::split(seed, UPGRADES_STREAM).chance(150_000),
             has_fast_network: !slow,
             reply_budget: None,
             passive: 0,

@@ -8,7 +8,7 @@ use crate::application::{Application, Requests};
 use crate::random::Random;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_machine::KvMachine;
-use quorate_replica::{Context, StateMachine};
+use quorate_replica::{AnyStateMachine, Context, Describer};
 use quorate_store::{
     Aborted, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs, PackedItems,
     Script, Setting, Workspace,
@@ -54,13 +54,17 @@ const READS: [&str; 21] = [
 pub(crate) struct KeyValueStore;
 
 impl Application for KeyValueStore {
-    fn machine(&self) -> Box<dyn StateMachine> {
+    fn machine(&self) -> Box<dyn AnyStateMachine> {
         Box::new(KvMachine::new(LIMITS).with_interpreter(Commands))
+    }
+
+    fn describer(&self) -> Describer {
+        |command| quorate_store::command_name(command).to_ascii_uppercase()
     }
 
     fn apply(
         &self,
-        machine: &mut dyn StateMachine,
+        machine: &mut dyn AnyStateMachine,
         context: &Context,
         command: &[u8],
         reply: &mut BytesMut,
@@ -68,14 +72,14 @@ impl Application for KeyValueStore {
         let mut versions = BytesMut::new();
         let mut query = BytesMut::new();
         with_versions(|command| command.encode(&mut query));
-        machine.query(context, &query, &mut versions);
+        machine.query_metered(context, &query, &mut versions);
 
         // A replica shares only large commands. These are all small, so use each path for half.
         let start = reply.len();
         if command.len().is_multiple_of(2) {
             machine.apply_shared(context, Bytes::copy_from_slice(command), reply);
         } else {
-            machine.apply(context, command, reply);
+            machine.apply_metered(context, command, reply);
         }
 
         // Rule S13.

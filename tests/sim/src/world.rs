@@ -21,6 +21,7 @@ use crate::shape::{MS, Shape};
 use crate::successor::Former;
 use crate::tasks::SlowTask;
 use crate::transport::SharedNet;
+use crate::upgrades::Upgrades;
 use parking_lot::Mutex;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, Buggify, RoleName, Slot};
@@ -117,6 +118,7 @@ pub(crate) struct World {
     /// The operator that changes the members.
     pub(crate) operator: Operator,
     pub(crate) init_requests: crate::init::InitRequests,
+    pub(crate) upgrades: Upgrades,
     queue: BinaryHeap<Reverse<Scheduled>>,
     order: u64,
     epochs: u64,
@@ -171,6 +173,7 @@ impl World {
             buggify: Buggify::new(Random::split(seed, 7).word(), shape.buggify),
             operator: Operator::new(Random::split(seed, 11)),
             init_requests: crate::init::InitRequests::new(Random::split(seed, 47)),
+            upgrades: Upgrades::new(Random::split(seed, 48), shape.nodes),
             queue: BinaryHeap::new(),
             order: 0,
             epochs: 0,
@@ -194,6 +197,9 @@ impl World {
         }
         if world.shape.members.is_some() {
             world.schedule(200 * MS, WorldEvent::Operate);
+        }
+        if world.has_upgrades() {
+            world.schedule(200 * MS, WorldEvent::Upgrade);
         }
         for client in 0..world.clients.all.len() {
             let at = world.client_random.below(100 * MS);
@@ -261,6 +267,7 @@ impl World {
             WorldEvent::CheckReturn(index) => self.check_return(index),
             WorldEvent::Remote { index, is_tick } => self.step_remote(index, is_tick),
             WorldEvent::Init => self.init(),
+            WorldEvent::Upgrade => self.continue_rollout(),
             WorldEvent::Backup => self.continue_backup(),
             WorldEvent::Operate => self.operate(),
             WorldEvent::CheckLeader(ballot) => self.check_leader(ballot),

@@ -1,6 +1,6 @@
 //! Runs fixed seeds and regression seeds, and checks that runs are reproducible.
 
-use quorate_replica::StateMachine;
+use quorate_replica::AnyStateMachine;
 use quorate_rig::machines::Counter;
 use quorate_sim::{
     Application, Coverage, CoveredBy, Remedy, Requests, Row, RunKind, run, run_application, run_as,
@@ -42,7 +42,7 @@ fn long_same_seed_gives_the_same_trace_with_shards() {
 struct Counting;
 
 impl Application for Counting {
-    fn machine(&self) -> Box<dyn StateMachine> {
+    fn machine(&self) -> Box<dyn AnyStateMachine> {
         Box::new(Counter::default())
     }
 }

@@ -131,9 +131,13 @@ impl Cursor {
     fn origin(&mut self) -> Result<Option<Origin>, DecodeError> {
         let slot = self.slot()?;
         let digest = self.u64()?;
-        match u16::try_from(self.u64()?) {
-            Ok(0) if slot == Slot::ZERO && digest == 0 => Ok(None),
-            Ok(protocol) if slot > Slot::ZERO => Ok(Some(Origin { slot, digest, protocol })),
+        let protocol = u16::try_from(self.u32()?);
+        let application_version = self.u32()?;
+        match protocol {
+            Ok(0) if slot == Slot::ZERO && digest == 0 && application_version == 0 => Ok(None),
+            Ok(protocol) if slot > Slot::ZERO => {
+                Ok(Some(Origin { slot, digest, protocol, application_version }))
+            }
             _ => Err(DecodeError::Malformed(
                 "the description of the backup that it was restored from is invalid",
             )),
@@ -209,6 +213,9 @@ impl Cursor {
                 is_catching_up: self.flag()?,
                 reason: self.rest(),
             },
+            kind::ACTIVATE => {
+                Message::Activate { configuration: self.u64()?, version: self.u32()? }
+            }
             kind::DIGEST => Message::Digest {
                 slot: self.slot()?,
                 digest: self.u64()?,

@@ -4,7 +4,7 @@ use super::{
     ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, VERSION, kind,
 };
 use bytes::{BufMut, BytesMut};
-use quorate_consensus::{Ballot, Entry, MemberChange, Message, Origin, Run};
+use quorate_consensus::{Ballot, Entry, MemberChange, Message, Run};
 
 /// The message is too long for the receiver to decode. This is a bug in the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::Promise { runs, .. } => 44 + RUN_BYTES * runs.len(),
         Message::Fetch { .. } | Message::Behind { .. } => 24,
         Message::Values { .. } => 12,
-        Message::CatchUpRequest { .. } => 12,
+        Message::CatchUpRequest { .. } | Message::Activate { .. } => 12,
         Message::CatchUpReply { .. } => 28,
         Message::Forward { groups } => groups.len(),
         Message::ReadIndex { .. } | Message::CopyRequest { .. } | Message::Init { .. } => 8,
@@ -110,6 +110,7 @@ fn kind_of(message: &Message) -> u8 {
         Message::Digest { .. } => kind::DIGEST,
         Message::MembersRequest { .. } => kind::MEMBERS_REQUEST,
         Message::MembersRefusal { .. } => kind::MEMBERS_REFUSAL,
+        Message::Activate { .. } => kind::ACTIVATE,
     }
 }
 
@@ -187,11 +188,11 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
         }
         Message::Fresh { incarnation, origin } => {
             // Slot 0 stands for an empty directory.
-            let words = |origin: Origin| [origin.slot.0, origin.digest, origin.protocol.into()];
             into.put_u64_le(incarnation.0);
-            for word in origin.map_or([0; 3], words) {
-                into.put_u64_le(word);
-            }
+            into.put_u64_le(origin.map_or(0, |origin| origin.slot.0));
+            into.put_u64_le(origin.map_or(0, |origin| origin.digest));
+            into.put_u32_le(origin.map_or(0, |origin| origin.protocol.into()));
+            into.put_u32_le(origin.map_or(0, |origin| origin.application_version));
         }
         Message::Init { cluster } => into.put_u64_le(*cluster),
         Message::BootstrapRecord { document } => into.put_slice(document),
@@ -216,6 +217,10 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             into.put_u64_le(*configuration);
             into.put_u8(u8::from(*is_catching_up));
             into.put_slice(reason);
+        }
+        Message::Activate { configuration, version } => {
+            into.put_u64_le(*configuration);
+            into.put_u32_le(*version);
         }
         Message::Goodbye { to, reason } => {
             into.put_u16_le(to.0);

@@ -108,7 +108,8 @@ fn messages() -> impl Strategy<Value = Message> {
                 origin: origin.map(|(slot, digest, protocol)| Origin {
                     slot: Slot(slot),
                     digest,
-                    protocol
+                    protocol,
+                    application_version: word as u32,
                 }),
             }
         ),
@@ -141,6 +142,8 @@ fn messages() -> impl Strategy<Value = Message> {
         any::<(u64, bool, String)>().prop_map(|(configuration, is_catching_up, reason)| {
             Message::MembersRefusal { configuration, is_catching_up, reason: reason.into() }
         }),
+        any::<(u64, u32)>()
+            .prop_map(|(configuration, version)| Message::Activate { configuration, version }),
         (any::<u64>(), ballots(), slots()).prop_map(|(word, ballot, slot)| {
             Message::VoteSeen { incarnation: Incarnation(word), ballot, slot }
         }),

@@ -13,13 +13,13 @@ impl StateMachine for Counter {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn inner(&self) -> &dyn StateMachine {
-        self
+    /// Lets the replica trim its log.
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        Some(CheckpointView::new(|_| Ok(())))
     }
 
-    /// Lets the replica trim its log.
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        Some(CheckpointView::new(|_| Ok(())))
+    fn restore(&mut self, _: &mut dyn std::io::Read, _: u32) -> std::io::Result<()> {
+        Ok(())
     }
 }
 

@@ -11,12 +11,13 @@ use crate::options::{UnstableOptions, nanos};
 use crate::state::capabilities::Capabilities;
 use crate::state::guard::Fault;
 use crate::state::replicated_state::{Position, ReplicatedState, is_supported};
-use crate::state::state_machine::{Absent, AnyStateMachine, CommandFilter};
+use crate::state::state_machine::{Absent, AnyStateMachine};
+use crate::state::version::UnsupportedVersion;
 use crate::status::Problem;
 use quorate_consensus::batch::take_item;
 use quorate_consensus::buggify::{Buggify, Point};
 use quorate_consensus::session::SessionTable;
-use quorate_consensus::{Entry, Nanos, Paxos, Slot, Value};
+use quorate_consensus::{Entry, Nanos, Paxos, Slot, Value, Versions};
 use quorate_pmem_log::LogError;
 use std::collections::VecDeque;
 use std::mem;
@@ -94,7 +95,7 @@ impl Application {
         buggify: &Buggify,
     ) -> Self {
         let is_durable = machine.as_durable().is_some();
-        let mut state = ReplicatedState::new(machine);
+        let mut state = ReplicatedState::new(machine, capabilities.versions);
         state.budget = buggify.reply_budget.unwrap_or(state.budget);
         Self {
             summary: Summary::of(&state),
@@ -146,9 +147,9 @@ impl Application {
         &self.summary
     }
 
-    /// Recognizes commands that remote clients may not send.
-    pub(crate) fn privileged(&self) -> Option<CommandFilter> {
-        self.capabilities.privileged
+    /// The application versions that this binary supports.
+    pub(crate) fn versions(&self) -> Versions {
+        self.capabilities.versions
     }
 
     pub(crate) fn checkpoint_format(&self) -> Option<u32> {
@@ -406,6 +407,12 @@ impl Application {
 
     #[cold]
     fn explain(&self, fault: Fault, work: &Work, core: &Paxos, slot: Option<Slot>) -> Problem {
+        if let Fault::Error(error) = &fault
+            && let Some(unsupported) = UnsupportedVersion::within(error)
+        {
+            return Problem::UnsupportedVersion(unsupported);
+        }
+
         let is_durable = matches!(&self.state, State::Idle(machine) if machine.is_durable);
         let subject = self.subject(core, slot);
         let storage_failed = |fault: Fault| Problem::StorageFailed { cause: fault.to_string() };

@@ -134,7 +134,7 @@ impl Task {
                     if state.is_compared {
                         // A panic here only loses this comparison, just as it would only lose a
                         // checkpoint.
-                        *compared = guard(|| state.machine.methods().checkpoint()).ok().flatten();
+                        *compared = guard(|| state.checkpoint()).ok().flatten();
                     }
                 }
                 Work::Resolve(slot) => *value = state.resolve(*slot, value),
@@ -154,9 +154,7 @@ impl Task {
                     }
                 }
                 // These two cannot change the state, which therefore survives a panic.
-                Work::Freeze(Frozen::View(view)) => {
-                    *view = guard(|| state.machine.methods().checkpoint())
-                }
+                Work::Freeze(Frozen::View(view)) => *view = guard(|| state.checkpoint()),
                 Work::Freeze(Frozen::Snapshot(snapshot)) => {
                     if let Some(durable) = state.machine.as_durable() {
                         *snapshot = guard_io(|| durable.machine().snapshot());

@@ -43,13 +43,13 @@ impl Running<'_> {
     pub(crate) fn admit_requests(&mut self) {
         loop {
             let failure = self.parts.failure();
-            let Parts { inbox, clients, env, log, application, monitor, .. } = self.parts;
+            let Parts { inbox, clients, env, log, monitor, .. } = self.parts;
             let conditions = Conditions {
                 failure,
                 is_outage: monitor.availability() == Availability::Unavailable,
                 log_shortage: log.shortage(),
                 leads: self.core.own_ballot(),
-                privileged: application.privileged(),
+                privileged: env.options.internal.privileged,
             };
             let quota = &env.shared.quota;
             if inbox.has_writes() {
@@ -113,6 +113,7 @@ impl Running<'_> {
                 self.parts.clients.limit =
                     Some(LimitRequest::new(bytes, barrier, reply, terms.deadline()));
             }
+            Operation::Activate { version, reply } => self.begin_activation(version, reply, terms),
             Operation::Change { change, reply } => {
                 let outcome = self.change_members(change).inspect_err(|error| {
                     tracing::warn!(%error, "membership change rejected");

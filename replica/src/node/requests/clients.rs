@@ -2,6 +2,7 @@
 
 use crate::client::deadlines::{Deadlines, TimedReply};
 use crate::client::outcome::{Failure, Reason};
+use crate::node::requests::activation::ActivationRequest;
 use crate::node::requests::command_limit::LimitRequest;
 use crate::node::requests::lifecycle::Lifecycle;
 use crate::node::requests::log_reads::LogReads;
@@ -21,6 +22,8 @@ pub(crate) struct Clients {
     pub(crate) disk_test: DiskTest,
     /// The change to the command size limit that a caller is waiting for.
     pub(crate) limit: Option<LimitRequest>,
+    /// The activation of an application version that a caller is waiting for.
+    pub(crate) activation: Option<ActivationRequest>,
     /// Reply to the leadership transfer in progress.
     pub(crate) transfer: Option<TimedReply<NodeId>>,
     pub(crate) deadlines: Deadlines,
@@ -36,6 +39,7 @@ impl Clients {
             members: None,
             disk_test: DiskTest::default(),
             limit: None,
+            activation: None,
             transfer: None,
             deadlines: Deadlines::default(),
             lifecycle: Lifecycle::default(),
@@ -49,6 +53,7 @@ impl Clients {
             && self.log_reads.is_empty()
             && self.members.is_none()
             && self.limit.is_none()
+            && self.activation.is_none()
             && self.deadlines.is_empty()
             && self.lifecycle.is_idle()
     }

@@ -60,6 +60,15 @@ impl Lifecycle {
         self.decided.drain(..).for_each(|(reply, outcome)| drop(reply.send(outcome)));
     }
 
+    /// Sends `outcome` once the status reflects it.
+    pub(super) fn reply_after_status(
+        &mut self,
+        reply: ReplySender<()>,
+        outcome: Result<(), Failure>,
+    ) {
+        self.decided.push((reply, outcome));
+    }
+
     /// Gives up the replica's own membership change. Returns whether one was in progress.
     pub(super) fn cancel_own_change(&mut self) -> bool {
         self.own_change.take().is_some()
@@ -110,7 +119,7 @@ impl Running<'_> {
                 self.parts.clients.lifecycle.waiters.push(waiter);
             } else if outcome.is_ok() || !can_improve {
                 let outcome = outcome.map_err(Failure::Rejected);
-                self.parts.clients.lifecycle.decided.push((waiter.reply, outcome));
+                self.parts.clients.lifecycle.reply_after_status(waiter.reply, outcome);
             } else {
                 let _ = waiter.reply.send(outcome.map_err(Failure::Rejected));
             }
@@ -124,6 +133,9 @@ impl Running<'_> {
 
     /// Why this replica will not serve until an operator intervenes.
     fn permanent_failure(&self) -> Option<Reason> {
+        if let Some(Problem::UnsupportedVersion(unsupported)) = self.parts.application.failure() {
+            return Some(Reason::UnsupportedVersion(*unsupported));
+        }
         match self.parts.failure() {
             Some(Reason::Diverged) if self.parts.divergence.agreement == Agreement::Rebuilding => {
                 None

@@ -36,6 +36,7 @@
 //! S15). Deadlines cost eight bytes per group of commands. They also mean that the ordering
 //! guarantee between different sessions relies on the clocks of a majority of the replicas.
 
+mod activation;
 mod admission;
 pub(super) mod availability;
 pub(super) mod batcher;

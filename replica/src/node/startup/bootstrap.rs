@@ -32,6 +32,8 @@ const INIT_REQUESTS_MAX: usize = 64;
 pub(crate) struct Bootstrap {
     node: NodeId,
     members: Vec<NodeId>,
+    /// The application version of a cluster that this replica creates without a backup.
+    first_version: u32,
     /// Connected members that have no record, each with the backup in its directory.
     fresh: BTreeMap<NodeId, (Incarnation, Option<Origin>)>,
     /// Peers that have connected to this replica although its options do not list them.
@@ -57,8 +59,14 @@ struct InitRequest {
 
 impl Bootstrap {
     /// `members` includes this replica. `origin` is the backup in its directory, if any.
-    pub(crate) fn new(own: Member, origin: Option<Origin>, members: Vec<NodeId>) -> Self {
+    pub(crate) fn new(
+        own: Member,
+        origin: Option<Origin>,
+        first_version: u32,
+        members: Vec<NodeId>,
+    ) -> Self {
         Self {
+            first_version,
             node: own.node,
             members,
             fresh: BTreeMap::from([(own.node, (own.incarnation, origin))]),
@@ -142,12 +150,11 @@ impl Bootstrap {
         let cluster = voters.iter().fold(0x51ab_3ad5_5c8e_27d1_u64, |hash, member| {
             (hash ^ member.incarnation.0).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
         });
-        Some(BootstrapRecord {
-            cluster: cluster | 1,
-            configuration: Configuration::of_voters(1, voters),
-            recovered_from: None,
-            origin: self.fresh.values().find_map(|disk| disk.1),
-        })
+        let origin = self.fresh.values().find_map(|disk| disk.1);
+        let mut configuration = Configuration::of_voters(1, voters);
+        configuration.application_version =
+            origin.map_or(self.first_version, |origin| origin.application_version);
+        Some(BootstrapRecord { cluster: cluster | 1, configuration, recovered_from: None, origin })
     }
 
     /// Returns the record to write when an init request asks for `cluster`. The ID proves that the
@@ -250,7 +257,7 @@ mod tests {
 
     /// Replica `node` of three, after all have announced themselves.
     fn complete(node: u16) -> Bootstrap {
-        let mut bootstrap = Bootstrap::new(member(node), None, (1..=3).map(NodeId).collect());
+        let mut bootstrap = Bootstrap::new(member(node), None, 1, (1..=3).map(NodeId).collect());
         for other in [1, 2, 3, 9] {
             bootstrap.on_fresh(NOW, member(other), None);
         }
@@ -275,8 +282,14 @@ mod tests {
     // Rule N8.
     #[test]
     fn a_backup_in_any_directory_is_the_origin_unless_another_one_differs() {
-        let backup =
-            |digest| Some(Origin { slot: quorate_consensus::Slot(7), digest, protocol: 2 });
+        let backup = |digest| {
+            Some(Origin {
+                slot: quorate_consensus::Slot(7),
+                digest,
+                protocol: 2,
+                application_version: 1,
+            })
+        };
         let mut first = complete(1);
         first.on_fresh(NOW, member(2), backup(1));
         first.on_fresh(NOW, member(3), backup(2));

@@ -1,6 +1,7 @@
 //! The errors that prevent a replica from starting.
 
 use crate::options::OptionError;
+use crate::state::version::UnsupportedVersion;
 use quorate_consensus::Slot;
 use quorate_pmem_log::LogError;
 use quorate_transport::RegionError;
@@ -12,7 +13,7 @@ pub enum NodeError {
     /// The options are invalid or inconsistent.
     #[error(transparent)]
     Options(#[from] OptionError),
-    /// The state machine panicked at startup, or is an incomplete wrapper.
+    /// The state machine panicked at startup, or declares an invalid range of versions.
     #[error("cannot start the state machine: {0}")]
     StateMachine(std::io::Error),
     /// The transport could not allocate memory.
@@ -42,6 +43,9 @@ pub enum NodeError {
         /// The newest protocol version that this replica supports.
         supported: u16,
     },
+    /// The data directory needs an application version that this binary does not support.
+    #[error(transparent)]
+    UnsupportedVersion(#[from] UnsupportedVersion),
     /// The directory was restored from a backup, but its checkpoint is corrupt or missing.
     #[error(
         "cannot read the backup that was restored into the data directory; move the directory \

@@ -34,6 +34,7 @@ use crate::state::digests::Sample;
 use crate::state::guard::guard_io;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::state::state_machine::AnyStateMachine;
+use crate::state::version::UnsupportedVersion;
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
@@ -70,13 +71,14 @@ impl Parts {
 
         let links = Links::open(transport, LinkOptions::of(&options))?;
         let waker = links.transport.waker();
-        let capabilities = Capabilities::of(machine.as_mut()).map_err(NodeError::StateMachine)?;
+        let capabilities =
+            Capabilities::of(&*machine, &options.internal).map_err(NodeError::StateMachine)?;
         let supported = capabilities.has_checkpoints;
         let checkpoints =
             open_checkpoints(&options, &log, &recovered, &links, machine.as_mut(), supported)?;
 
         let metrics = Metrics::new();
-        let status = report::initial_status(&options, &log, &metrics);
+        let status = report::initial_status(&options, capabilities.versions, &log, &metrics);
         let shared = Shared::new(waker, links.transport.buffer_pool(), status, &options);
 
         let session = options.internal.seed | 1;
@@ -108,6 +110,7 @@ impl Parts {
 
     /// Starts the core if the log contains a bootstrap record. Otherwise starts the bootstrap.
     pub(crate) fn start(&mut self) -> Result<Phase, NodeError> {
+        self.check_stored_version()?;
         let identity = &self.log.recovered().identity;
         if let Some(document) = &identity.bootstrap_record {
             let record = BootstrapRecord::decode(document).ok_or(NodeError::BootstrapRecord)?;
@@ -119,17 +122,32 @@ impl Parts {
             slot: head.id.slot,
             digest: head.id.digest,
             protocol: head.configurations.latest().protocol,
+            application_version: head.application_version(),
         });
         if origin.is_none() && self.checkpoints.log_from() > Slot::ZERO {
             return Err(NodeError::Backup);
         }
         tracing::info!("{}", Problem::NoCluster { missing: Vec::new() });
         let own = Member { node: *node, incarnation: identity.incarnation };
-        Ok(Phase::Bootstrapping(Bootstrap::new(own, origin, contacts.clone())))
+        let version = self.application.versions().oldest;
+        Ok(Phase::Bootstrapping(Bootstrap::new(own, origin, version, contacts.clone())))
+    }
+
+    /// Checks that this binary can run the state that the replica resumes from (rule V5).
+    fn check_stored_version(&self) -> Result<(), UnsupportedVersion> {
+        let position = self.checkpoints.storage().and_then(Storage::position_at_start);
+        let heads = [position.map(|it| &it.preamble.head), self.checkpoints.head_at_start()];
+        match heads.into_iter().flatten().max_by_key(|head| head.id.slot) {
+            Some(head) => {
+                UnsupportedVersion::check(head.application_version(), self.application.versions())
+            }
+            None => Ok(()),
+        }
     }
 
     fn start_core(&mut self, record: BootstrapRecord) -> Result<Phase, NodeError> {
-        let settings = self.env.options.settings(self.log.recovered().identity.incarnation);
+        let mut settings = self.env.options.settings(self.log.recovered().identity.incarnation);
+        settings.versions = self.application.versions();
 
         let (restored, members_from) = self.restored(&record)?;
         // Rule N7: the log may still lack what other survivors had acknowledged.
@@ -144,7 +162,14 @@ impl Parts {
         if active > supported {
             return Err(NodeError::Protocol { active, supported });
         }
+        // Rule V5. A version that is too old is no reason to refuse yet, because a new member may
+        // get a newer snapshot instead of the log.
+        let needed = restored.configurations.latest().application_version;
+        if needed > settings.versions.newest {
+            return Err(UnsupportedVersion { needed, supported: settings.versions }.into());
+        }
         self.check_stored_position(&record)?;
+        self.application.change(|state| state.version = record.configuration.application_version);
 
         tracing::info!(
             cluster = format_args!("{:016x}", record.cluster),
@@ -467,9 +492,15 @@ impl Node {
             }
             Err(error) => {
                 tracing::error!(%error, "this replica cannot join the cluster");
-                if matches!(error, NodeError::ForeignState { .. }) {
-                    let cause = error.to_string();
-                    parts.application.fail(Problem::StorageFailed { cause });
+                match error {
+                    NodeError::ForeignState { .. } => {
+                        let cause = error.to_string();
+                        parts.application.fail(Problem::StorageFailed { cause });
+                    }
+                    NodeError::UnsupportedVersion(unsupported) => {
+                        parts.application.fail(Problem::UnsupportedVersion(unsupported));
+                    }
+                    _ => {}
                 }
                 parts.log.fail(&error.to_string());
             }

@@ -13,7 +13,7 @@ use crate::status::{
 };
 use quorate_consensus::Address;
 use quorate_consensus::{
-    Ballot, Configuration, Nanos, NodeId, Paxos, RoleName, Row, RowFlags, Slot,
+    Ballot, Configuration, Nanos, NodeId, Paxos, RoleName, Row, RowFlags, Slot, Versions,
 };
 use quorate_pmem_log::Log;
 use std::collections::{BTreeMap, VecDeque};
@@ -114,7 +114,12 @@ impl Metrics {
 }
 
 /// The status before the first iteration.
-pub(crate) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics) -> Status {
+pub(crate) fn initial_status(
+    options: &NodeOptions,
+    supported_versions: Versions,
+    log: &Log,
+    metrics: &Metrics,
+) -> Status {
     Status {
         node: options.internal.node,
         process: std::process::id(),
@@ -122,6 +127,8 @@ pub(crate) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         recovered_from: None,
         protocol: 0,
         supported_protocol: options.protocol,
+        application_version: 0,
+        supported_versions,
         role: RoleName::Follower,
         leader: None,
         ballot: Ballot::ZERO,
@@ -201,8 +208,13 @@ impl Node {
     /// those too.
     #[must_use]
     pub fn status(&self) -> Status {
-        let mut status =
-            initial_status(&self.parts.env.options, self.parts.log.get(), &self.parts.metrics);
+        let versions = self.parts.application.versions();
+        let mut status = initial_status(
+            &self.parts.env.options,
+            versions,
+            self.parts.log.get(),
+            &self.parts.metrics,
+        );
         status.clock_skew_ms = self.parts.time.clock_skew_ms(self.parts.env.clock);
         status.time_skew_ms = self.parts.time.skew_ms();
         status.log_blocked = self.parts.log.is_full() || self.parts.log.has_failed();
@@ -234,6 +246,7 @@ impl Node {
             status.app_tag =
                 self.parts.env.shared.app_tag.load(std::sync::atomic::Ordering::Relaxed);
             status.protocol = core.protocol();
+            status.application_version = core.application_version();
             status.votes = core.votes();
             let latest = core.configurations().latest();
             status.addresses = self.addresses(latest);
@@ -303,6 +316,7 @@ impl Node {
             vote: (row.accepted_ballot, row.accepted_slot),
             priority: row.flags.priority(),
             supported_protocol: row.flags.protocol(),
+            supported_versions: contact.map(|(row, _)| row.versions),
             app_tag: row.flags.app_tag(),
             votes,
             log_failed: row.flags.has(RowFlags::LOG_FAILED),

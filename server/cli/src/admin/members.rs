@@ -12,7 +12,7 @@ use crate::config::{Config, MemberConfig};
 use crate::local::selection;
 use anyhow::{Result, bail};
 use quorate::NodeId;
-use quorate::members::{Address, Configuration, Member, MemberChange};
+use quorate::members::{Address, Configuration, Member, MemberChange, ReconfigurationError};
 use quorate::status::{PeerStatus, Status};
 use std::path::Path;
 use std::process::ExitCode;
@@ -191,6 +191,15 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
              version {}: upgrade that replica first",
             peer.supported_protocol,
             leader.protocol
+        );
+    }
+    let active = leader.application_version;
+    if let Some(supported) = peer.supported_versions
+        && !supported.contains(active)
+    {
+        bail!(
+            "{}",
+            ReconfigurationError::UnsupportedVersion { node: peer.node, supported, active }
         );
     }
     Ok(match peer.lag {

@@ -2,6 +2,7 @@
 //!
 //! Control characters in replies are escaped as they are read, so the commands can print any of it.
 
+pub mod activate;
 pub mod checkpoint;
 pub mod credentials;
 pub mod init;
@@ -36,7 +37,7 @@ use std::time::{Duration, Instant};
 /// replica does not delay the report on the others.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Timeout for a reply that the command needs in order to succeed. It allows for a busy host, and
-/// for the 3 s that a replica may spend on `QUORATE INIT`.
+/// for the time that a replica may spend on `QUORATE INIT`.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a poll waits for the remaining replicas after the first one has replied.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -45,6 +46,8 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a replica works on one `QUORATE MEMBERS` request. The limit stops a change from
 /// continuing long after the operator has interrupted the command.
 pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(4);
+/// How long a replica tries to activate a version before it replies.
+pub const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a single-line reply.
 const LINE_BYTES_MAX: u64 = 4096;
 /// Maximum size of a status reply, which is normally a few kilobytes.
@@ -382,6 +385,17 @@ pub fn transfer(address: &str, to: Option<u16>) -> Result<(), AdminError> {
 pub fn change_member(address: &str, change: &MemberChange) -> Result<ChangeReply, AdminError> {
     let words = ["QUORATE", "MEMBERS", &members::request::format(change)];
     ChangeReply::parse(&read_line(&mut request(address, &words, CHANGE_TIME_MAX + TIMEOUT)?)?)
+}
+
+/// Asks the replica at `address` to activate an application version, which it tries for at most
+/// [`ACTIVATION_TIMEOUT`].
+///
+/// # Errors
+/// [`AdminError::Declined`] if the version was not activated. After any other error, it may have
+/// been.
+pub fn activate(address: &str, version: u32) -> Result<(), AdminError> {
+    let words = ["QUORATE", "ACTIVATE", &version.to_string()];
+    request_ok(address, &words, ACTIVATION_TIMEOUT + TIMEOUT)
 }
 
 /// Starts a checkpoint at the replica at `address`.

@@ -246,7 +246,7 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
         let who = if are_up { "replicas" } else { "voters" };
         let _ = writeln!(out, "All {who} are up. The cluster serves reads and writes.");
         out.push_str(durability(polls));
-        out.push_str(&protocol(polls));
+        out.push_str(&upgrade(polls).unwrap_or_else(|| protocol(polls)));
     }
     for problem in &problems {
         let _ = writeln!(out, "! {problem}");
@@ -345,6 +345,25 @@ fn transports(status: &Status) -> String {
         links.flat_map(|it| [(it.data_up, it.transport), (it.control_up, it.control_transport)]);
     let names: BTreeSet<_> = channels.filter_map(|(is_up, name)| is_up.then_some(name)).collect();
     if names.is_empty() { "-".into() } else { Vec::from_iter(names).join("+") }
+}
+
+/// The active application version and the next step of an upgrade, if one is in progress.
+fn upgrade(polls: &[Poll]) -> Option<String> {
+    let replicas = || polls.iter().filter_map(Poll::reachable);
+    let active = replicas().map(|status| status.application_version).max()?;
+    let newest = replicas().map(|status| status.supported_versions.newest).max()?;
+    if active == 0 || newest <= active {
+        return None;
+    }
+
+    let old = replicas().filter(|status| status.supported_versions.newest < newest);
+    let old: Vec<String> = old.map(|status| format!("replica {}", status.node)).collect();
+    let first =
+        if old.is_empty() { String::new() } else { format!("upgrade {} and ", old.join(", ")) };
+    Some(format!(
+        "Application version {active}. To switch to version {newest}, {first}run `quorate activate \
+         {newest}`.\n"
+    ))
 }
 
 /// The active protocol version, and the replicas that are holding back a newer one.

@@ -92,7 +92,7 @@ fn has_answered(polls: &[Poll], node: NodeId) -> bool {
 }
 
 /// Client address and ID of the leader.
-fn leader(polls: &[Poll]) -> Option<(String, u16)> {
+pub(super) fn leader(polls: &[Poll]) -> Option<(String, u16)> {
     let (address, status) = admin::leader(polls)?;
     Some((address.to_owned(), status.node.0))
 }

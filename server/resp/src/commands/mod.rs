@@ -9,7 +9,7 @@
 
 pub(crate) mod arguments;
 mod client;
-pub(crate) mod cluster_protocol;
+pub(crate) mod cluster_versions;
 pub(crate) mod config;
 pub(crate) mod info;
 pub(crate) mod local;
@@ -367,6 +367,7 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("shardnumsub", -2),
         ],
         "quorate" => &[
+            ("activate", 3),
             ("backup", -2),
             ("checkpoint", 2),
             ("health", 2),

@@ -1,7 +1,7 @@
 //! The `QUORATE` command, which provides cluster status and administration on the client port.
 //!
 //! Most administrative subcommands only start their work, and the caller polls the status for the
-//! outcome. `MEMBERS`, `INIT` and `HEALTH` reply with the outcome itself. They return a
+//! outcome. `MEMBERS`, `INIT`, `ACTIVATE` and `HEALTH` reply with the outcome itself. They return a
 //! `NextAction`, and `complete` awaits the result after the batch has run.
 
 use crate::AdminError;
@@ -55,6 +55,10 @@ pub(crate) fn run<B: Backend>(
             }
             _ => writer.error("ERR invalid argument. Usage: QUORATE INIT [NOWAIT]"),
         },
+        word if is(word, "activate") => match parse_integer(args.at(2)).map(u32::try_from) {
+            Some(Ok(version)) => return Some(NextAction::Operate(Deferred::Activate(version))),
+            _ => writer.error("ERR invalid version. Usage: QUORATE ACTIVATE version"),
+        },
         // Only `STATUS` is left.
         _ => writer.bulk(backend.status_json().as_bytes()),
     }
@@ -82,6 +86,10 @@ pub(crate) async fn complete<B: Backend>(
         }
         Deferred::Init(grace) => match backend.init(grace).await {
             Ok(outcome) => return Writer::new(out, protocol).simple(&outcome),
+            Err(error) => error,
+        },
+        Deferred::Activate(version) => match backend.activate(version).await {
+            Ok(()) => return Writer::new(out, protocol).ok(),
             Err(error) => error,
         },
         Deferred::MaxBulkBytes(bytes) => match backend.set_max_bulk_bytes(bytes).await {

@@ -7,6 +7,7 @@
 
 use super::NO_SCRIPT;
 use crate::audit;
+use crate::commands::cluster_versions::check_active;
 use crate::commands::info::REDIS_VERSION;
 use crate::commands::{Handler, published, resolve};
 use crate::pubsub::Broker;
@@ -40,6 +41,8 @@ pub struct Runner {
     worker_arguments: &'static [&'static str],
     /// Started when the first script runs, and restarted after a script exceeds a hard limit.
     worker: Option<Worker>,
+    /// The application version under which the current batch runs.
+    version: u32,
     /// Functions that return a script's CPU time and its elapsed time.
     clocks: [fn(&Meter) -> Duration; 2],
 }
@@ -61,6 +64,7 @@ impl Runner {
             broker,
             worker_arguments,
             worker: None,
+            version: 1,
             clocks: [Meter::spent, Meter::elapsed],
         }
     }
@@ -111,6 +115,7 @@ impl Runner {
             workspace,
             user: &user,
             is_read_only,
+            version: self.version,
             broker: &self.broker,
             audited: BTreeSet::new(),
         };
@@ -154,7 +159,8 @@ impl Runner {
 }
 
 impl Interpreter for Runner {
-    fn begin_batch(&mut self) {
+    fn begin_batch(&mut self, version: u32) {
+        self.version = version;
         self.worker.take_if(Worker::has_ended);
     }
 
@@ -183,26 +189,13 @@ impl Interpreter for Runner {
     }
 }
 
-// `Caller` doesn't know the active protocol version. If a command needed a newer version, an
-// upgraded leader could put it into a script's effects, and older replicas would diverge. Fail the
-// build as soon as such a command is added.
-const _: () = {
-    let mut index = 0;
-    while index < quorate_store::OPERATIONS.len() {
-        let version = quorate_store::OPERATIONS[index].introduced_in;
-        assert!(
-            version == quorate::options::PROTOCOL_FIRST,
-            "check the version in `Caller::parse`"
-        );
-        index += 1;
-    }
-};
-
 /// Executes `redis.call` for one script.
 struct Caller<'a, 'b> {
     workspace: &'a mut Workspace<'b>,
     user: &'a User,
     is_read_only: bool,
+    /// The active application version.
+    version: u32,
     broker: &'a Broker,
     /// The names of the commands to log. A set, so that a loop cannot flood the log.
     audited: BTreeSet<String>,
@@ -244,6 +237,8 @@ impl Caller<'_, '_> {
         match (spec.handler, spec.name) {
             (Handler::Store(parser), _) if spec.categories & (ADMIN | SCRIPTING) == 0 => {
                 let command = parser.parse(args, "", "", buffer)?;
+                // An older replica could not apply a newer command among the script's effects.
+                check_active(spec.name, command.introduced_in(), self.version)?;
                 if self.is_read_only && command.is_write() {
                     return Err("ERR Write commands are not allowed from read-only scripts.".into());
                 }

@@ -15,6 +15,7 @@ use crate::audit;
 use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
 use crate::clients::Client;
+use crate::commands::cluster_versions::check_active;
 use crate::commands::transaction::{Queued, Transaction};
 use crate::commands::{Control, Handler, Local, Parser, Spec, arguments, published, resolve};
 use crate::next_action::{Blocking, NextAction};
@@ -29,7 +30,6 @@ use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
 use login::Login;
 use quorate::front_end::Commands;
-use quorate::options::PROTOCOL_FIRST;
 use quorate_store::OwnedArgs;
 use quorate_store::{
     Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES, category,
@@ -110,9 +110,9 @@ pub struct Session {
     pub(crate) muted: bool,
     /// How fresh reads must be (`READONLY`, `QUORATE READ`).
     pub(crate) freshness: Freshness,
-    /// The last active cluster protocol version that we saw. The version never decreases, so we
+    /// The last active application version that we saw. The version never decreases, so we
     /// only ask the backend again when a command needs a newer one.
-    pub(crate) cluster_protocol: u16,
+    pub(crate) active_version: u32,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
     transaction: Option<Transaction>,
@@ -149,7 +149,7 @@ impl Session {
             reply_mode: ReplyMode::On,
             muted: false,
             freshness: Freshness::Linearizable,
-            cluster_protocol: PROTOCOL_FIRST,
+            active_version: 1,
             subscriber: None,
             transaction: None,
             watches: PackedItems::default(),
@@ -419,22 +419,19 @@ impl Session {
         self.answer(batch, |writer| writer.error(text))
     }
 
-    /// Rejects a command that is newer than the cluster's active protocol version. This applies to
-    /// reads as well, because a pipeline that contains a write sends its reads through the log.
-    pub(crate) fn check_protocol<B: Backend>(
+    /// Rejects a command that is newer than the cluster's active application version. This applies
+    /// to reads as well, because a pipeline that contains a write sends its reads through the log.
+    pub(crate) fn check_version<B: Backend>(
         &mut self,
         name: &str,
         command: &Command<'_>,
         backend: &B,
     ) -> Result<(), ErrorText> {
         let introduced_in = command.introduced_in();
-        if introduced_in <= self.cluster_protocol {
-            return Ok(());
+        if introduced_in > self.active_version {
+            self.active_version = backend.application_version();
         }
-
-        let cluster = backend.cluster_protocol();
-        self.cluster_protocol = cluster.active;
-        cluster.check(name, introduced_in)
+        check_active(name, introduced_in, self.active_version)
     }
 
     /// Adds a store command to the batch. For a transaction, the caller also passes its queue.
@@ -446,7 +443,7 @@ impl Session {
         batch: &mut Batch,
         backend: &B,
     ) -> Flow {
-        if let Err(text) = self.check_protocol(name, command, backend) {
+        if let Err(text) = self.check_version(name, command, backend) {
             return self.answer(batch, |writer| writer.error(&text));
         }
 
@@ -573,7 +570,7 @@ impl Session {
         }
 
         let command = Command::Versions { keys: Items::Args(keys) };
-        if let Err(text) = self.check_protocol("watch", &command, backend) {
+        if let Err(text) = self.check_version("watch", &command, backend) {
             return self.answer(batch, |w| w.error(&text));
         }
 
@@ -675,7 +672,7 @@ impl Session {
             Handler::Store(parser) => {
                 match parser.parse(args, self.user_name(), &self.peer, &mut buffer) {
                     Ok(command) => {
-                        self.check_protocol(spec.name, &command, backend)?;
+                        self.check_version(spec.name, &command, backend)?;
                         if let Some(transaction) = &mut self.transaction {
                             transaction.push(&command);
                         }

@@ -163,24 +163,20 @@ async fn backend_error_is_the_reply_to_every_command_of_the_batch() {
     Client::connect(&backend).check("EXISTS k n", ":0\r\n").await;
 }
 
-/// Every command is newer than protocol version 0, so existing commands can stand in for future
+/// Every command is newer than version 0, so existing commands can stand in for future
 /// ones.
 #[tokio::test]
 async fn command_newer_than_the_cluster_is_rejected_until_its_version_is_active() {
     let backend = Single::new(1);
-    let set_protocol = |active| {
-        let cluster = ClusterProtocol { active, supported: vec![(1, 1), (2, active)] };
-        *backend.0.cluster_protocol.lock() = cluster;
-    };
-    set_protocol(0);
+    *backend.0.application_version.lock() = 0;
     let mut session = Session::new(1, None, Arc::default(), Arc::default());
-    session.cluster_protocol = 0;
+    session.active_version = 0;
     let mut c = Client::connect_as(&backend, session, 1 << 20);
 
     let rejected = |command: &str| {
         format!(
-            "-ERR {command} requires protocol version 1, but the cluster is still on version 0. \
-             Upgrade replica 2\r\n"
+            "-ERR {command} requires application version 1, but the cluster is still on version \
+             0. Upgrade all replicas, then run `quorate activate 1`\r\n"
         )
     };
     c.check("SET k v", &rejected("SET")).await;
@@ -190,8 +186,11 @@ async fn command_newer_than_the_cluster_is_rejected_until_its_version_is_active(
     c.expect(&format!("+OK\r\n{}", rejected("SET"))).await;
     c.expect("-EXECABORT Transaction discarded because of previous errors.\r\n").await;
     assert_eq!(backend.take_calls(), (0, 0), "nothing reached the log");
+    // This connection lets `EVAL` through, but the script's own commands are checked on the leader.
+    let script = "EVAL \"return redis.call('set', 'k', 'v')\" 0";
+    Client::connect(&backend).check(script, &rejected("SET")).await;
 
-    set_protocol(1);
+    *backend.0.application_version.lock() = 1;
     c.check("SET k v", "+OK\r\n").await;
     c.check("GET k", "$1\r\nv\r\n").await;
 }

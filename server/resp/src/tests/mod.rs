@@ -67,7 +67,7 @@ struct Inner {
     replies_max: AtomicUsize,
     /// The error of the next calls.
     failure: Mutex<Option<SubmitError>>,
-    cluster_protocol: Mutex<ClusterProtocol>,
+    application_version: Mutex<u32>,
     max_command_bytes: AtomicUsize,
 }
 
@@ -94,7 +94,7 @@ impl Single {
             write_delay_ms: AtomicU64::new(0),
             replies_max: AtomicUsize::new(usize::MAX),
             failure: Mutex::new(None),
-            cluster_protocol: Mutex::new(ClusterProtocol { active: 1, supported: Vec::new() }),
+            application_version: Mutex::new(1),
             max_command_bytes: AtomicUsize::new(SizeLimits::default().max_command_bytes),
         }))
     }
@@ -175,6 +175,10 @@ impl Backend for Single {
         }
         self.run(count, &commands, |store, now, command, out| {
             let mut runner = self.0.runner.lock();
+            quorate_store::Interpreter::begin_batch(
+                &mut *runner,
+                *self.0.application_version.lock(),
+            );
             let effects = store.resolve(now, &[command], 8 << 20, &mut *runner).pop().flatten();
             let command = effects.as_deref().unwrap_or(command);
             self.0.publisher.observe(store, |store| store.apply(now, command, out));
@@ -208,8 +212,8 @@ impl Backend for Single {
         Err(AdminError::Unsupported)
     }
 
-    fn cluster_protocol(&self) -> ClusterProtocol {
-        self.0.cluster_protocol.lock().clone()
+    fn application_version(&self) -> u32 {
+        *self.0.application_version.lock()
     }
 
     fn broker(&self) -> &Arc<Broker> {

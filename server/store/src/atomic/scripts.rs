@@ -104,8 +104,9 @@ pub type Aborted = Cow<'static, str>;
 
 /// Runs scripts at the leader. It need not be deterministic.
 pub trait Interpreter {
-    /// Called before the first script of a batch.
-    fn begin_batch(&mut self) {}
+    /// Called before the first script of a batch. The scripts may only call commands up to the
+    /// active application version.
+    fn begin_batch(&mut self, _version: u32) {}
 
     /// Runs a script and appends one reply, which may be an error. The implementation must stop the
     /// script once [`Workspace::time_left`] has passed, and report the time it took to
@@ -330,7 +331,6 @@ impl Store {
         let events = std::mem::take(&mut self.events);
         let savepoint = self.savepoint();
         self.advance(now_ms);
-        interpreter.begin_batch();
 
         let mut space_left = space;
         let mut work = Duration::ZERO;

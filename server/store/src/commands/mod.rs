@@ -41,8 +41,11 @@ use crate::number::parse_integer;
 use crate::store::Store;
 use bytes::BytesMut;
 use category::Categories;
-use quorate_consensus::PROTOCOL_NEWEST;
 use quorate_consensus::prng::Prng;
+
+/// The newest application version that this release supports. `formats/command.rs` explains when
+/// to raise it.
+pub const VERSION: u32 = 1;
 
 /// Up to this many arguments need no allocation.
 const FEW_ARGUMENTS: usize = 8;
@@ -54,7 +57,7 @@ static BY_CODE: [Option<&Operation>; 256] = {
     let mut rows = OPERATIONS;
     while let [row, rest @ ..] = rows {
         assert!(row.code >= FIRST_ROW && by_code[row.code as usize].is_none(), "the code is taken");
-        assert!(row.introduced_in <= PROTOCOL_NEWEST, "raise PROTOCOL_NEWEST");
+        assert!(row.introduced_in <= VERSION, "raise VERSION");
         by_code[row.code as usize] = Some(row);
         rows = rest;
     }
@@ -68,8 +71,8 @@ pub struct Operation {
     pub name: &'static str,
     /// The code that identifies the command in the log.
     pub code: u8,
-    /// The protocol version that must be active before the command may enter the log.
-    pub introduced_in: u16,
+    /// The application version that must be active before the command may enter the log.
+    pub introduced_in: u32,
     /// The number of arguments, including the name. A negative value `-N` means at least `N`.
     pub arity: i32,
     /// Its ACL categories, as in Redis.
@@ -269,7 +272,7 @@ pub fn accepts(arity: i32, arguments: usize) -> bool {
 /// A row that is neither a read nor a write of keys.
 const fn other(
     name: &'static str,
-    (code, introduced_in): (u8, u16),
+    (code, introduced_in): (u8, u32),
     arity: i32,
     categories: Categories,
     run: Run,
@@ -291,7 +294,7 @@ const fn other(
 /// A row for a command that only reads keys.
 const fn read(
     name: &'static str,
-    id: (u8, u16),
+    id: (u8, u32),
     arity: i32,
     of: Categories,
     run: Read,
@@ -303,7 +306,7 @@ const fn read(
 /// anything: `EXPIRE` and `XREADGROUP` use this kind of row too.
 const fn remove(
     name: &'static str,
-    id: (u8, u16),
+    id: (u8, u32),
     arity: i32,
     of: Categories,
     run: Write,
@@ -314,7 +317,7 @@ const fn remove(
 /// A row for a write that a full store rejects.
 const fn add(
     name: &'static str,
-    id: (u8, u16),
+    id: (u8, u32),
     arity: i32,
     of: Categories,
     run: Write,

@@ -1,6 +1,6 @@
 //! The table of all Redis commands that the store implements.
 //!
-//! Each row has the command's name, then **its code in the log and the protocol version that
+//! Each row has the command's name, then **its code in the log and the application version that
 //! introduced it**, followed by its arity, ACL categories and function. The order of the rows
 //! doesn't matter. Never change or reuse a code. See `formats/command.rs` for how versions work.
 

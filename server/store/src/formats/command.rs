@@ -14,20 +14,13 @@
 //!
 //! During a rolling upgrade, replicas with two different versions apply the same log. If one of
 //! them executes a command that another rejects as malformed, their states diverge. Each code
-//! therefore records the protocol version that introduced it, and three rules keep the replicas
-//! consistent:
+//! therefore records the application version that introduced it, and the front end rejects any
+//! command that is newer than the active version. A new command thus always appears in the log
+//! after the activation, which no older replica applies (rules V4 and V5).
 //!
-//! 1. The front end rejects any command that is newer than the active protocol version. A new
-//!    command therefore always appears in the log after the configuration entry that activated its
-//!    version.
-//! 2. The leader activates a version once every member supports it (rule V2).
-//! 3. If a configuration activates a version that a replica doesn't support, the replica stops
-//!    applying the log at that point (rule V3).
-//!
-//! To add a command, give it a new code and a protocol version that has not been released yet, and
-//! raise `PROTOCOL_NEWEST` in `quorate-consensus` to that version. Do the same when you make an
-//! existing command accept or do more than before. `fixtures/commands.txt` pins all codes and
-//! encodings.
+//! To add a command, give it a new code and a version that has not been released yet, and raise
+//! [`VERSION`](crate::VERSION) to that. Do the same when you make an existing command accept or do
+//! more than before. `fixtures/commands.txt` pins all codes and encodings.
 
 use super::frame::{
     put_bytes, put_framed_at_least, put_varint, take_byte, take_bytes, take_varint,
@@ -39,7 +32,6 @@ use crate::data::database::DATABASES;
 use crate::limits::budget::TIME_LIMIT_RANGE_MS;
 use crate::limits::disks::DiskLimit;
 use bytes::{BufMut, BytesMut};
-use quorate_consensus::PROTOCOL_FIRST;
 
 /// The codes that have no row in the command table. Never renumber or reuse them.
 pub(crate) mod code {
@@ -184,17 +176,17 @@ impl<'a> Command<'a> {
         matches!(self, Self::Call { operation, .. } if operation.adds_data)
     }
 
-    /// The protocol version that must be active before the command may enter the log. For a
+    /// The application version that must be active before the command may enter the log. For a
     /// transaction, this ignores the commands inside it, which have their own versions.
     #[inline]
-    pub fn introduced_in(&self) -> u16 {
+    pub fn introduced_in(&self) -> u32 {
         use Command::*;
         match self {
             Call { operation, .. } => operation.introduced_in,
-            Select { .. } | Transaction { .. } | Versions { .. } | LastIds { .. } => PROTOCOL_FIRST,
-            Eval(_) | Effects { .. } | ScriptLoad { .. } => PROTOCOL_FIRST,
-            Initialize { .. } | Configure(_) => PROTOCOL_FIRST,
-            Subscribed { .. } | DiskLimit(_) => PROTOCOL_FIRST,
+            Select { .. } | Transaction { .. } | Versions { .. } | LastIds { .. } => 1,
+            Eval(_) | Effects { .. } | ScriptLoad { .. } => 1,
+            Initialize { .. } | Configure(_) => 1,
+            Subscribed { .. } | DiskLimit(_) => 1,
         }
     }
 

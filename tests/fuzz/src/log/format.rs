@@ -97,7 +97,7 @@ pub(super) fn superblocks(image: &Image) -> Vec<&[u8]> {
             let record_bytes = record_bytes.min(COPY_BYTES - BOOTSTRAP_RECORD_OFFSET);
             let used = copy.get(..BOOTSTRAP_RECORD_OFFSET + record_bytes)?;
             let is_valid = used.starts_with(b"QUORLOG\0")
-                && u32_at(used, 8) == 4
+                && u32_at(used, 8) == 5
                 && u64_at(used, 152) == superblock_checksum(used);
             is_valid.then_some(used)
         })

@@ -95,6 +95,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::VoteSeen { .. } => "VoteSeen",
         Message::MembersRequest { .. } => "MembersRequest",
         Message::MembersRefusal { .. } => "MembersRefusal",
+        Message::Activate { .. } => "Activate",
         Message::Digest { .. } => "Digest",
         Message::Forward { .. } => "Forward",
         Message::ReadIndex { .. } => "ReadIndex",
@@ -160,6 +161,7 @@ pub fn message(message: &Message) -> String {
         | Message::VoteSeen { .. }
         | Message::MembersRequest { .. }
         | Message::MembersRefusal { .. }
+        | Message::Activate { .. }
         | Message::Digest { .. }
         | Message::Fresh { .. }
         | Message::Init { .. }

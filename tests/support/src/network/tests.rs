@@ -217,6 +217,7 @@ fn uniform_row(number: u64) -> Row {
         clock_ms: !number,
         incarnation: quorate_consensus::Incarnation(number),
         flags: quorate_consensus::RowFlags(number),
+        versions: (number as u32..=number as u32).into(),
     }
 }
 

@@ -14,6 +14,7 @@ use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
 use crate::state::guard::{Fault, discard};
 use crate::state::state_machine::AnyStateMachine;
+use crate::state::version::UnsupportedVersion;
 use crate::status::{CheckpointTaken, Problem};
 use quorate_consensus::{Message, Nanos, NodeId};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
@@ -261,15 +262,20 @@ impl Running<'_> {
         machine: Box<dyn AnyStateMachine>,
         result: io::Result<Option<Preamble>>,
     ) {
-        if self.parts.checkpoints.storage().is_some()
-            && let Err(error) = result
-        {
-            // No method is called after an error.
-            discard(machine);
-            self.parts.checkpoints.end_restore(None);
-            return self
-                .parts
-                .fail_application(Problem::StorageFailed { cause: error.to_string() });
+        if let Err(error) = &result {
+            let problem = match UnsupportedVersion::within(error) {
+                Some(unsupported) => Some(Problem::UnsupportedVersion(unsupported)),
+                None if self.parts.checkpoints.storage().is_some() => {
+                    Some(Problem::StorageFailed { cause: error.to_string() })
+                }
+                None => None,
+            };
+            if let Some(problem) = problem {
+                // No method is called after an error.
+                discard(machine);
+                self.parts.checkpoints.end_restore(None);
+                return self.parts.fail_application(problem);
+            }
         }
 
         self.parts.application.change(|state| state.machine = machine);

@@ -1,0 +1,214 @@
+//! Rolls out new releases of the simulator's state machine while faults are active (rules V4 and
+//! V5).
+//!
+//! Release *n* supports the application versions 1 to *n*. The operator upgrades replicas, rolls
+//! some of them back, and tries to activate a version whether or not every member has it. Now and
+//! then it also starts a release that is too old for the active version. The ledger checks that all
+//! replicas apply each slot under the same version, and only under one that they support.
+
+use crate::budget::index_of;
+use crate::coverage::Row;
+use crate::medium::Survival;
+use crate::random::Random;
+use crate::run::{await_condition, converge_once};
+use crate::shape::MS;
+use crate::world::{World, WorldEvent};
+use quorate_pmem_log::StorageBackend;
+use quorate_replica::{Failure, Pending, UnsupportedVersion};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+/// The last release. The faults end before the operator gets to it.
+const FINAL_RELEASE: u32 = 4;
+/// The mean time between two steps of a rollout.
+const STEP_MEAN: u64 = 100 * MS;
+/// How often a restarted replica gets the previous release, per million.
+const ROLLBACK_PPM: u64 = 200_000;
+/// How often it gets the first release, whichever version is active, per million.
+const MISTAKE_PPM: u64 = 50_000;
+
+#[derive(Debug)]
+pub(crate) struct Upgrades {
+    random: Random,
+    /// The release that is being rolled out.
+    target: u32,
+    /// By replica, the release of its latest process.
+    running: Vec<u32>,
+    /// By replica, the newest release that it has ever run.
+    tried: Vec<u32>,
+    request: Option<(u32, Pending<()>)>,
+    /// The newest version whose activation was acknowledged.
+    acknowledged: u32,
+    /// The newest version whose activation was acknowledged or has an unknown outcome.
+    possible: u32,
+}
+
+impl Upgrades {
+    pub(crate) fn new(random: Random, replicas: usize) -> Self {
+        let (running, tried) = (vec![1; replicas], vec![1; replicas]);
+        Self { random, target: 2, running, tried, request: None, acknowledged: 1, possible: 1 }
+    }
+
+    /// The newest version that may be active, now or without another request.
+    fn version_max(&self) -> u32 {
+        self.request.as_ref().map_or(1, |(version, _)| *version).max(self.possible)
+    }
+
+    fn poll_request(&mut self) {
+        let Some((version, pending)) = &mut self.request else { return };
+        match Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Pending => return,
+            Poll::Ready(Err(Failure::Rejected(_))) => {}
+            Poll::Ready(Err(Failure::Unknown(_))) => self.possible = self.possible.max(*version),
+            Poll::Ready(Ok(())) => {
+                self.possible = self.possible.max(*version);
+                self.acknowledged = *version;
+            }
+        }
+        self.request = None;
+    }
+}
+
+impl World {
+    /// Whether this run has upgrades. They need restarts, which an in-memory log does not survive.
+    pub(crate) fn has_upgrades(&self) -> bool {
+        self.shape.has_upgrades
+            && self.shape.profile.kind != StorageBackend::Memory
+            && !self.shape.focus.partitions
+    }
+
+    /// Chooses the release for the next process of `node`.
+    pub(crate) fn draw_release(&mut self, node: usize) -> u32 {
+        if !self.has_upgrades() {
+            return 1;
+        }
+        let Upgrades { random, target, running, tried, .. } = &mut self.upgrades;
+        let release = if *target == FINAL_RELEASE {
+            FINAL_RELEASE
+        } else if random.chance(MISTAKE_PPM) {
+            1
+        } else if random.chance(ROLLBACK_PPM) {
+            *target - 1
+        } else {
+            *target
+        };
+        running[node] = release;
+        tried[node] = tried[node].max(release);
+        release
+    }
+
+    /// Checks that `node` had a reason not to start, and tries another release later.
+    pub(crate) fn on_release_refused(&mut self, node: usize, error: UnsupportedVersion) {
+        self.log(|| format!("replica {} refuses to start: {error}", node + 1));
+        if error.needed > self.upgrades.version_max() {
+            return self.fail(format!("V5: replica {} cannot roll back: {error}", node + 1));
+        }
+        self.schedule(self.now + 50 * MS, WorldEvent::Restart(node));
+    }
+
+    /// Restarts a replica that lacks the target release, or asks one to activate that release.
+    pub(crate) fn continue_rollout(&mut self) {
+        if self.upgrades.target == FINAL_RELEASE {
+            return;
+        }
+        let wait = self.upgrades.random.exponential(STEP_MEAN);
+        self.schedule(self.now + 1 + wait, WorldEvent::Upgrade);
+        self.check_versions();
+
+        let upgrades = &mut self.upgrades;
+        if upgrades.acknowledged == upgrades.target && upgrades.target + 1 < FINAL_RELEASE {
+            upgrades.target += 1;
+        }
+        let target = upgrades.target;
+        let is_old = |node: &usize| {
+            self.replicas[*node].process.is_some() && upgrades.running[*node] < target
+        };
+        match (0..self.shape.nodes).find(is_old) {
+            Some(node) if upgrades.random.chance(700_000) => self.replace_release(node),
+            _ => {
+                let node = upgrades.random.below(self.shape.nodes as u64) as usize;
+                self.request_activation(node, target);
+            }
+        }
+    }
+
+    fn replace_release(&mut self, node: usize) {
+        self.log(|| format!("replica {} is restarted with another release", node + 1));
+        self.coverage.inject(Row::F114);
+        self.crash(node, Survival::Everything);
+        self.restart(node);
+    }
+
+    fn request_activation(&mut self, node: usize, version: u32) {
+        let Some(process) = &self.replicas[node].process else { return };
+        if self.upgrades.request.is_none() {
+            self.upgrades.request = Some((version, process.handle.activate(version)));
+            self.log(|| format!("replica {} is asked to activate version {version}", node + 1));
+            self.wake(node);
+        }
+    }
+
+    /// Compares the chosen configurations with what the operator has done and been told.
+    fn check_versions(&mut self) {
+        self.upgrades.poll_request();
+        let Some((_, newest)) = self.checks.members.newest() else { return };
+        let active = newest.application_version;
+        if active > self.upgrades.version_max() {
+            return self.fail(format!("V4: version {active} is active although that was rejected"));
+        }
+        if active < self.upgrades.acknowledged {
+            return self.fail(format!("V4: version {active} is active after a newer one"));
+        }
+
+        let activation = self.checks.members.all().find(|it| it.application_version == active);
+        let mut members = activation.into_iter().flat_map(|it| it.members());
+        let old = members.find(|member| self.upgrades.tried[index_of(member.node)] < active);
+        drop(members);
+        if let Some(old) = old {
+            self.fail(format!("V4: version {active} was activated without replica {}", old.node));
+        } else if active > 1 {
+            self.coverage.observe(Row::F114);
+        }
+    }
+
+    /// Ends the operator's mistakes along with the other faults. The replicas that remain on an
+    /// older release can run every version that may be active.
+    pub(crate) fn end_rollout(&mut self) {
+        if !self.has_upgrades() {
+            return;
+        }
+        self.check_versions();
+        self.upgrades.target = FINAL_RELEASE;
+        self.replace_releases_below(self.upgrades.version_max());
+    }
+
+    fn replace_releases_below(&mut self, release: u32) {
+        for node in 0..self.shape.nodes {
+            if self.replicas[node].process.is_some() && self.upgrades.running[node] < release {
+                self.replace_release(node);
+            }
+        }
+    }
+
+    /// Checks that a healed cluster can complete an upgrade.
+    pub(crate) fn upgrade_to_final_release(&mut self) {
+        self.heal_all_members(&[]);
+        // A restart may cost a replica the addresses that it needs to find the others.
+        let all = self.core.clone();
+        all.iter().for_each(|node| self.replicas[*node].contacts = Some(all.clone()));
+        self.replace_releases_below(FINAL_RELEASE);
+
+        await_condition(self, |world| {
+            world.check_versions();
+            if world.upgrades.acknowledged == FINAL_RELEASE {
+                return None;
+            }
+            let (_, newest) = world.checks.members.newest()?;
+            let members: Vec<usize> = newest.members().map(|it| index_of(it.node)).collect();
+            let node = world.upgrades.random.pick(&members);
+            world.request_activation(node, FINAL_RELEASE);
+            Some(format!("V4: version {FINAL_RELEASE} is not activated"))
+        });
+        converge_once(self);
+    }
+}
