@@ -18,12 +18,18 @@
 // Threads. Any thread may call any function, but only one thread at a time may use a given
 // quorate_options or poll a given queue. Callbacks run on the library's threads, and also on your
 // thread during quorate_start(). They must return normally, without an exception or a longjmp.
-// Inside a callback you cannot start a request, poll, or start or stop a replica. Those calls fail
-// there, because they could deadlock.
+// Inside a callback you cannot start a request, poll, set a queue's timeout, or start or stop a
+// replica. Those calls fail there, because they could deadlock.
 //
 // Your process. The library installs no signal handlers and never raises SIGPIPE. Its threads have
-// 8 MiB stacks, block all asynchronous signals, and use the main thread's CPU affinity. After
-// fork(), the child must not use the library.
+// 8 MiB stacks, block all asynchronous signals except SIGPROF, and inherit the CPU affinity of the
+// thread that calls quorate_start(). A relative path is resolved when you pass it, so you may call
+// chdir() later.
+//
+// After fork(), the child must not use the library. quorate_stop() releases the replica's port,
+// connections and directory even while a child is running. If the process is killed instead, the
+// child keeps them until it exits or calls exec(), so a long-lived child should close the
+// descriptors that it has inherited.
 
 #ifndef QUORATE_H
 #define QUORATE_H

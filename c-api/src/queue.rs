@@ -10,6 +10,7 @@ use crate::replica::Replica;
 use parking_lot::{Condvar, Mutex};
 use quorate::status::Subscription;
 use quorate::{Bytes, Handle, Pending};
+use quorate_ffi::thread::CpuMask;
 use rustix::event::{EventfdFlags, eventfd};
 use std::collections::VecDeque;
 use std::ffi::{CString, c_char, c_int, c_void};
@@ -95,6 +96,8 @@ pub struct Queue {
     pub(crate) events: Arc<tokio::sync::Mutex<Subscription>>,
     /// Each backup needs its own thread, so we only allow one at a time.
     pub(crate) backups: Arc<Semaphore>,
+    /// The replica's CPUs, for the backup thread.
+    pub(crate) cpus: CpuMask,
 }
 
 struct Requests {
@@ -318,7 +321,8 @@ pub extern "C" fn quorate_queue_new(
 ) -> Code {
     entry(|| {
         let queue = output(queue, "queue")?;
-        let handle = required(replica, "replica")?.running.handle();
+        let replica = required(replica, "replica")?;
+        let handle = replica.running.handle();
         let signal = Arc::default();
         *queue = Some(Box::new(Queue {
             requests: Mutex::new(Requests {
@@ -336,6 +340,7 @@ pub extern "C" fn quorate_queue_new(
             signal,
             events: Arc::new(handle.subscribe().into()),
             backups: Arc::new(Semaphore::new(1)),
+            cpus: replica.cpus,
             default_handle: handle,
         }));
         Ok(())
@@ -348,6 +353,8 @@ pub extern "C" fn quorate_queue_new(
 pub extern "C" fn quorate_queue_set_timeout(queue: Option<&Queue>, timeout_ms: u32) -> Code {
     entry(|| {
         let Queue { requests, default_handle, signal, .. } = required(queue, "queue")?;
+        // This polls the outstanding commands, which would fail them inside a callback.
+        reject_in_callback()?;
         let mut requests = requests.lock();
         // A command with a shorter timeout must not wait behind these.
         while let Some((user_data, pending)) = requests.commands.pop_front() {

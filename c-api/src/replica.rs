@@ -5,6 +5,7 @@ use crate::error::{Code, Error, entry, free, reject_in_callback};
 use crate::machine::{self, Machine};
 use crate::options::Options;
 use quorate::Handle;
+use quorate_ffi::thread::CpuMask;
 use std::ffi::{CString, c_char};
 use std::fs::File;
 use std::mem::MaybeUninit;
@@ -13,6 +14,7 @@ use std::sync::mpsc;
 /// A running replica.
 pub struct Replica {
     pub(crate) running: quorate::Replica,
+    pub(crate) cpus: CpuMask,
     /// Dropped after the replica has stopped.
     _last_callback: LastCallback,
 }
@@ -43,7 +45,7 @@ pub unsafe extern "C" fn quorate_start(
         let _last_callback = LastCallback(released);
         // SAFETY: the caller passes a table as the header describes it, or NULL.
         let running = unsafe { machine::start(builder, machine, in_use) }?;
-        *replica = Some(Box::new(Replica { running, _last_callback }));
+        *replica = Some(Box::new(Replica { running, cpus: CpuMask::current(), _last_callback }));
         Ok(())
     })
 }

@@ -10,6 +10,7 @@ use quorate::{Consistency, Failure, Handle, NodeId, Reason};
 use std::ffi::{c_char, c_void};
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::Arc;
 
 #[inline]
@@ -242,17 +243,19 @@ pub unsafe extern "C" fn quorate_backup(
     submit(queue, user_data, |handle| {
         // SAFETY: the caller passes a string or NULL.
         let path = unsafe { string(path, "path") }?.to_owned();
-        let permit =
-            Arc::clone(&required(queue, "queue")?.backups).try_acquire_owned().map_err(|_| {
-                Error::new(
-                    Code::QUORATE_BUSY,
-                    "this queue is already writing a backup: wait for it to complete, then retry",
-                )
-            })?;
+        // The working directory may have changed by the time the thread runs.
+        let absolute = std::path::absolute(&path).map_err(|error| Error::file(&path, error))?;
+        let queue = required(queue, "queue")?;
+        let permit = Arc::clone(&queue.backups).try_acquire_owned().map_err(|_| {
+            Error::new(
+                Code::QUORATE_BUSY,
+                "this queue is already writing a backup: wait for it to complete, then retry",
+            )
+        })?;
         let (sender, outcome) = tokio::sync::oneshot::channel();
         let handle = handle.clone();
-        quorate_ffi::thread::spawn("quorate-backup", move || {
-            let outcome = write_backup(&handle, &path).map_err(|error| match error {
+        let run = move || {
+            let outcome = write_backup(&handle, &absolute).map_err(|error| match error {
                 // The outcome is never unknown. The file is unchanged even if the replica finishes
                 // its checkpoint.
                 BackupError::Replica(Failure::Rejected(why) | Failure::Unknown(why)) => {
@@ -266,8 +269,9 @@ pub unsafe extern "C" fn quorate_backup(
             });
             drop(permit);
             let _ = sender.send(outcome);
-        })
-        .map_err(|error| {
+        };
+        let spawn = || quorate_ffi::thread::spawn("quorate-backup", run);
+        queue.cpus.for_new_threads(spawn).map_err(|error| {
             let advice = "Check the limits on threads and memory for this process";
             std::io::Error::other(format!("cannot start the backup thread: {error}. {advice}"))
         })?;
@@ -282,10 +286,9 @@ pub unsafe extern "C" fn quorate_backup(
     })
 }
 
-fn write_backup(handle: &Handle, path: &str) -> std::result::Result<u64, BackupError> {
-    let path = std::path::absolute(path)?;
+fn write_backup(handle: &Handle, path: &Path) -> std::result::Result<u64, BackupError> {
     // The rename would replace a device or a pipe instead of writing to it.
-    if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
+    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
         let why = "it exists, but is not a regular file; choose another path";
         return Err(std::io::Error::other(why).into());
     }
@@ -293,7 +296,7 @@ fn write_backup(handle: &Handle, path: &str) -> std::result::Result<u64, BackupE
     let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
     let outcome = handle.backup(&file).and_then(|taken| {
         file.sync_all()?;
-        fs::rename(&partial, &path)?;
+        fs::rename(&partial, path)?;
         File::open(path.with_file_name("."))?.sync_all()?;
         Ok(taken.slot.0)
     });

@@ -29,6 +29,7 @@ static int apply(void *state, const quorate_context *context, const void *comman
     case 't': node->deadline_ms = context->time_ms + 20; break;
     case 'r':
         INVALID(quorate_propose(node->queue, "", 0, 0));
+        INVALID(quorate_queue_set_timeout(node->queue, 0));
         INVALID(quorate_stop(node->replica));
         break;
     default: node->sum++;

@@ -1,21 +1,22 @@
 //! The one place where Quorate starts threads and child processes.
 //!
-//! A new thread normally inherits its signal mask and CPU affinity from whichever thread happened
-//! to start it. That is wrong inside someone else's process, so every Quorate thread gets:
+//! These threads run inside someone else's process, so each of them gets:
 //!
 //! * **An 8 MiB stack,** the glibc default. These threads call the application, which may be C.
 //! * **All asynchronous signals blocked,** so that the application's handlers, `sigwait` and
 //!   `signalfd` work as if Quorate were not there. A write to a closed pipe fails with `EPIPE`
 //!   instead of killing the process (signal(7)).
-//! * **The main thread's CPU affinity,** which is what `taskset` sets, minus any [`DedicatedCore`].
+//! * **The [`CpuMask`] of the thread that started the replica,** minus any [`DedicatedCore`]. DPDK
+//!   and SPDK processes pin their main thread, and keep a library away from it by starting the
+//!   library from another thread.
 //!
 //! Creating a thread takes up to 200 µs, as long as dozens of commits. A replica's thread therefore
 //! leaves that to a [`Launcher`].
 
 use parking_lot::Mutex;
-use rustix::process::{Pid, getpid};
+use rustix::process::Pid;
 use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel, sync_channel};
@@ -39,6 +40,8 @@ static CORES: Mutex<Cores> = Mutex::new(Cores { dedicated: Vec::new(), sharers: 
 
 thread_local! {
     static SHARER: Sharer = Sharer::register();
+    /// Set while this thread is inside [`CpuMask::for_new_threads`].
+    static MASK_FOR_NEW_THREADS: Cell<Option<CpuMask>> = const { Cell::new(None) };
     /// The queue of the [`Launcher`] that creates this thread's background threads.
     static LAUNCHER: RefCell<Option<Sender<Launch>>> = const { RefCell::new(None) };
 }
@@ -156,7 +159,8 @@ pub fn spawn_scoped<'scope, T: Send + 'scope>(
 pub fn spawn_child(command: &mut Command) -> io::Result<Child> {
     // These two stay blocked: a failed write may have left one pending, which would kill us.
     let _mask = SignalMask::block(|signal| [libc::SIGPIPE, libc::SIGXFSZ].contains(&signal));
-    command.spawn().inspect(|child| CORES.lock().place(&[Pid::from_child(child)]))
+    let cpus = CpuMask::current();
+    command.spawn().inspect(|child| CORES.lock().place(Pid::from_child(child), cpus))
 }
 
 fn with_builder<T>(name: String, spawn: impl FnOnce(Builder) -> T) -> T {
@@ -166,8 +170,9 @@ fn with_builder<T>(name: String, spawn: impl FnOnce(Builder) -> T) -> T {
 }
 
 fn on_shared_cores<T>(run: impl FnOnce() -> T) -> impl FnOnce() -> T {
-    || {
-        avoid_dedicated_cores();
+    let cpus = CpuMask::current();
+    move || {
+        cpus.for_new_threads(avoid_dedicated_cores);
         run()
     }
 }
@@ -178,22 +183,68 @@ pub fn avoid_dedicated_cores() {
     SHARER.with(|_| ());
 }
 
+/// The CPUs that a replica's threads may use.
+///
+/// A new thread inherits the mask of the thread that creates it. That is not enough for a method
+/// such as a backup, which the application may call on any of its threads, including a pinned one.
+/// The owner of such a method saves the mask at startup, and uses [`CpuMask::for_new_threads`].
+#[derive(Clone, Copy, Debug)]
+pub struct CpuMask(CpuSet);
+
+impl CpuMask {
+    /// Returns the mask that a thread would get if the current thread started it now.
+    #[must_use]
+    pub fn current() -> Self {
+        if let Some(mask) = MASK_FOR_NEW_THREADS.get() {
+            return mask;
+        }
+        // The call only fails on a host with more than 1,024 CPUs. The kernel rejects an empty
+        // mask, so new threads then keep the one that they have inherited.
+        let own = Self(sched_getaffinity(None).unwrap_or_default());
+        if own.0.count() != 1 {
+            return own;
+        }
+
+        // A dedicated core is not passed on, not even by a thread that inherited it.
+        let cores = CORES.lock();
+        let claim = cores.dedicated.iter().find(|(core, _)| own.0.is_set(*core));
+        claim.map_or(own, |(_, before_claim)| *before_claim)
+    }
+
+    /// Calls `run`, and gives this mask to the threads that it starts through this module. The
+    /// current thread stays where it is.
+    pub fn for_new_threads<T>(self, run: impl FnOnce() -> T) -> T {
+        struct Restore(Option<CpuMask>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                MASK_FOR_NEW_THREADS.set(self.0);
+            }
+        }
+
+        let _restore = Restore(MASK_FOR_NEW_THREADS.replace(Some(self)));
+        run()
+    }
+}
+
 struct Cores {
-    /// The cores that are reserved for one thread each.
-    dedicated: Vec<usize>,
-    /// The threads that share the other cores.
-    sharers: Vec<Pid>,
+    /// The cores that are reserved for one thread each, and the mask which that thread had before.
+    dedicated: Vec<(usize, CpuMask)>,
+    /// The threads that share the other cores, and their masks including any dedicated cores.
+    sharers: Vec<(Pid, CpuMask)>,
 }
 
 impl Cores {
-    /// Moves threads or processes to the cores that are not dedicated, if there are any.
-    fn place(&self, tasks: &[Pid]) {
-        let Ok(all) = sched_getaffinity(Some(getpid())) else { return };
+    /// Moves a thread or process to the cores in `all` that are not dedicated, if there are any.
+    fn place(&self, task: Pid, CpuMask(all): CpuMask) {
         let mut shared = all;
-        self.dedicated.iter().for_each(|core| shared.unset(*core));
-        for task in tasks {
-            // If this fails, the previous affinity remains, which only costs latency.
-            let _ = sched_setaffinity(Some(*task), if shared.count() > 0 { &shared } else { &all });
+        self.dedicated.iter().for_each(|(core, _)| shared.unset(*core));
+        // If this fails, the previous affinity remains, which only costs latency.
+        let _ = sched_setaffinity(Some(task), if shared.count() > 0 { &shared } else { &all });
+    }
+
+    fn place_sharers(&self) {
+        for (thread, mask) in &self.sharers {
+            self.place(*thread, *mask);
         }
     }
 }
@@ -204,16 +255,17 @@ struct Sharer(Pid);
 
 impl Sharer {
     fn register() -> Self {
+        let (thread, mask) = (gettid(), CpuMask::current());
         let mut cores = CORES.lock();
-        cores.sharers.push(gettid());
-        cores.place(&[gettid()]);
-        Self(gettid())
+        cores.sharers.push((thread, mask));
+        cores.place(thread, mask);
+        Self(thread)
     }
 }
 
 impl Drop for Sharer {
     fn drop(&mut self) {
-        CORES.lock().sharers.retain(|thread| *thread != self.0);
+        CORES.lock().sharers.retain(|(thread, _)| *thread != self.0);
     }
 }
 
@@ -274,8 +326,9 @@ impl DedicatedCore {
             let text = format!("`dedicated_core` is {core}, but {why}. Choose another core");
             io::Error::new(io::ErrorKind::InvalidInput, text)
         };
+        let before_claim = CpuMask::current();
         let mut cores = CORES.lock();
-        if cores.dedicated.contains(&core) {
+        if cores.dedicated.iter().any(|(claimed, _)| *claimed == core) {
             return Err(unusable("another replica in this process already uses that core"));
         }
         let mut only = CpuSet::new();
@@ -284,9 +337,9 @@ impl DedicatedCore {
         }
         sched_setaffinity(None, &only)
             .map_err(|_| unusable("this process cannot run on that core"))?;
-        cores.dedicated.push(core);
-        cores.sharers.retain(|thread| *thread != gettid());
-        cores.place(&cores.sharers);
+        cores.dedicated.push((core, before_claim));
+        cores.sharers.retain(|(thread, _)| *thread != gettid());
+        cores.place_sharers();
         Ok(Self(core))
     }
 }
@@ -294,8 +347,8 @@ impl DedicatedCore {
 impl Drop for DedicatedCore {
     fn drop(&mut self) {
         let mut cores = CORES.lock();
-        cores.dedicated.retain(|core| *core != self.0);
-        cores.place(&cores.sharers);
+        cores.dedicated.retain(|(core, _)| *core != self.0);
+        cores.place_sharers();
     }
 }
 

@@ -9,7 +9,7 @@ use crate::medium::{FileMedium, Medium, open_read_only};
 use crate::reader::EntrySource;
 use crate::recovery::{self, Contents};
 use quorate_consensus::{Entry, Slot};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A log that is open read-only. Unless it [is live](LogReader::is_live), it holds the directory's
@@ -97,6 +97,12 @@ impl LogReader {
     #[must_use]
     pub fn kind(&self) -> StorageBackend {
         self.contents.kind
+    }
+
+    /// The log's directory, as an absolute path.
+    #[must_use]
+    pub fn directory(&self) -> PathBuf {
+        self.medium.path("").components().collect()
     }
 
     /// Reads entries, like [`crate::Log::read`].

@@ -9,6 +9,7 @@ use quorate::hosting::{Listener, Router, Template};
 use quorate::options::NodeOptions;
 use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
 use quorate_consensus::Incarnation;
+use quorate_ffi::thread::CpuMask;
 use quorate_pmem_log::{Log, LogOptions};
 use quorate_replica::Node;
 use quorate_transport::Transport;
@@ -60,6 +61,8 @@ pub struct Host {
     runner: HostRunner,
     syncs: SyncPool,
     handles: Handles,
+    /// The CPUs for all shards, whichever thread opens them.
+    cpus: CpuMask,
     /// The mutex is only there to make the host `Sync`. We don't hold it while opening a log.
     builder: Mutex<Template>,
 }
@@ -126,6 +129,7 @@ impl Host {
             runner: HostRunner::start(multiplexer, options.unstable.spin)?,
             syncs,
             handles,
+            cpus: CpuMask::current(),
             builder: Mutex::new(builder),
         })
     }
@@ -207,6 +211,10 @@ impl ShardBuilder<'_> {
     /// Returns a [`StartError`] if the replica cannot start, or if the shard is already open on
     /// this host.
     pub fn open(self, machine: impl AnyStateMachine) -> Result<Handle, StartError> {
+        self.host.cpus.for_new_threads(|| self.start(Box::new(machine)))
+    }
+
+    fn start(self, machine: Box<dyn AnyStateMachine>) -> Result<Handle, StartError> {
         let Self { host, id, members } = self;
         if !host.is_running() {
             let message =
@@ -241,7 +249,7 @@ impl ShardBuilder<'_> {
         let wake = Arc::new(move || waker.wake());
         let incarnation = Incarnation(quorate::random());
         let (log, recovered) = Log::open_with(&log, incarnation, wake, &host.syncs)?;
-        let node = Node::new(options, Box::new(transport), log, recovered, Box::new(machine))?;
+        let node = Node::new(options, Box::new(transport), log, recovered, machine)?;
 
         // The lock is held until the shard runs, so that a concurrent `close` stops it if and only
         // if it removes the handle.

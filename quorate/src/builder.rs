@@ -5,6 +5,7 @@ use crate::status::Status;
 use crate::{AnyStateMachine, CommandFilter, Describer, Handle, NodeId, Pending, StartError};
 use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
+use quorate_ffi::thread::CpuMask;
 use quorate_pmem_log::{Log, LogOptions};
 use quorate_replica::{LeaderEligibility, Node, RestoredBackup, Runner};
 use quorate_transport::Transport;
@@ -109,6 +110,7 @@ pub struct Replica {
     #[cfg(feature = "client")]
     listener: Option<crate::remote::Listener>,
     runner: Runner,
+    cpus: CpuMask,
 }
 
 impl Replica {
@@ -194,13 +196,14 @@ impl Replica {
     /// replica stops even if you drop the future.
     pub fn shutdown(self) -> impl Future<Output = ()> + Send {
         let (ended, pending) = Pending::channel();
+        let cpus = self.cpus;
         let stop = move || {
             self.stop();
             drop(ended);
         };
         // If the thread cannot be spawned, the closure is dropped here, which also stops the
         // replica.
-        drop(quorate_ffi::thread::spawn("quorate-stop", stop));
+        drop(cpus.for_new_threads(|| quorate_ffi::thread::spawn("quorate-stop", stop)));
         async move { drop(pending.await) }
     }
 }
@@ -238,10 +241,11 @@ impl Builder {
     }
 
     /// Sets the directory that holds the log. This is required unless you use
-    /// [`StorageBackend::Memory`].
+    /// [`StorageBackend::Memory`]. A relative path is resolved now, so the process may change its
+    /// working directory later.
     #[must_use]
     pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.directory = Some(directory.into());
+        self.directory = Some(absolute(directory.into()));
         self
     }
 
@@ -369,7 +373,8 @@ impl Builder {
     #[cfg(feature = "shm")]
     #[must_use]
     pub fn shared_memory(mut self, file: impl Into<PathBuf>) -> Self {
-        self.network = Network::Rdma(Device::SharedMemory(file.into()), Default::default());
+        self.network =
+            Network::Rdma(Device::SharedMemory(absolute(file.into())), Default::default());
         self
     }
 
@@ -445,7 +450,7 @@ impl Builder {
         self
     }
 
-    /// Starts the replica on its own thread.
+    /// Starts the replica on its own threads, which inherit the calling thread's CPU affinity.
     ///
     /// A replica with an empty directory doesn't belong to a cluster yet, and never creates one
     /// automatically. It waits until a member of an existing cluster contacts it, or until you
@@ -489,6 +494,7 @@ impl Builder {
             #[cfg(feature = "client")]
             listener,
             runner: Runner::start_with(node, spin, front_end)?,
+            cpus: CpuMask::current(),
         })
     }
 
@@ -756,6 +762,12 @@ impl Builder {
              feature",
         ))
     }
+}
+
+/// Resolves `path` against the working directory. If that fails, so will opening the path, which
+/// reports the error.
+fn absolute(path: PathBuf) -> PathBuf {
+    std::path::absolute(&path).unwrap_or(path)
 }
 
 #[cfg(feature = "tcp")]

@@ -48,6 +48,13 @@ pub fn prepare(connection: &impl AsFd) {
     let _ = socket.set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT));
 }
 
+/// Ends a connection, or makes a listener release its port. Call this before you close a socket.
+/// Closing alone has no effect while a forked child has a copy of the descriptor (see close(2)).
+pub fn shut_down(socket: &impl AsFd) {
+    // This only fails if the connection has already ended.
+    let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {

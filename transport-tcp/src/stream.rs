@@ -1,8 +1,11 @@
 //! A connection's byte stream, which is the connector's stream with optional TLS on top.
 
 use crate::ByteStream;
+use crate::connections::shut_down;
 #[cfg(feature = "tls")]
 use crate::encrypted::Encrypted;
+use mio::net::{TcpStream, UnixStream};
+use std::any::Any;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 
 /// A non-blocking stream.
@@ -31,6 +34,19 @@ impl Stream {
             Self::Plain(_) => None,
             #[cfg(feature = "tls")]
             Self::Encrypted(stream) => stream.certificate_names_any(hosts),
+        }
+    }
+}
+
+/// If a forked child kept the connection open, the peer would reject this replica's next run as a
+/// duplicate.
+impl Drop for Stream {
+    fn drop(&mut self) {
+        let stream: &dyn Any = self.inner();
+        if let Some(socket) = stream.downcast_ref::<TcpStream>() {
+            shut_down(socket);
+        } else if let Some(socket) = stream.downcast_ref::<UnixStream>() {
+            shut_down(socket);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The [`Tcp`] connector, and the [`TcpTransport`] that uses it.
 
 use crate::channel::PEER_TIMEOUT;
+use crate::connections::shut_down;
 use crate::connector::send_without_signal;
 use crate::resolver::Resolver;
 use crate::{
@@ -87,6 +88,12 @@ impl Tcp {
             _ => BindError::Listen { address, source },
         })?;
         Ok(Self { address: listener.local_addr()?, listener, resolver: Resolver::default() })
+    }
+}
+
+impl Drop for Tcp {
+    fn drop(&mut self) {
+        shut_down(&self.listener);
     }
 }
 

@@ -69,6 +69,7 @@ pub fn library(path: &Path) -> io::Result<Library> {
              instead",
         ));
     }
+    let path = &std::path::absolute(path)?;
     let (opened, _) = match TABLE.get() {
         Some(table) => table,
         None => {

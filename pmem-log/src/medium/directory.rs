@@ -15,6 +15,7 @@ const PRIVATE_FILE: u32 = 0o600;
 
 #[derive(Debug)]
 pub(super) struct Directory {
+    /// Absolute, because the process may change its working directory.
     path: PathBuf,
     /// Holds the lock, and syncs directory entries. We lock the directory itself, because a lock
     /// file would need disk space, and would modify a directory that we may then refuse.
@@ -32,6 +33,10 @@ impl Drop for Directory {
     }
 }
 
+fn absolute(path: &Path) -> Result<PathBuf, OpenError> {
+    std::path::absolute(path).map_err(|source| io_error("resolve", path, source))
+}
+
 impl Directory {
     /// Opens and locks the directory, and creates it if it is missing.
     pub(super) fn open(path: &Path, kind: StorageBackend) -> Result<Self, OpenError> {
@@ -46,7 +51,7 @@ impl Directory {
         }
         lock(&handle, FlockOperation::NonBlockingLockExclusive, path)?;
         let syncs = kind != StorageBackend::Emulated;
-        Ok(Self { path: path.to_owned(), handle, syncs })
+        Ok(Self { path: absolute(path)?, handle, syncs })
     }
 
     /// Opens the directory for reading. Fails if a log is open in it.
@@ -59,7 +64,7 @@ impl Directory {
     /// Opens the directory for reading, even if a log is open in it.
     pub(super) fn open_unlocked(path: &Path) -> Result<Self, OpenError> {
         let handle = File::open(path).map_err(|source| io_error("open", path, source))?;
-        Ok(Self { path: path.to_owned(), handle, syncs: true })
+        Ok(Self { path: absolute(path)?, handle, syncs: true })
     }
 
     pub(super) fn handle(&self) -> &File {

@@ -20,6 +20,7 @@
 //! only its own.
 
 use super::request::ClientOptions;
+use super::socket::Socket;
 use super::wire::{
     ClientMessage, ReplicaMessage, VERSION, take_client_message, take_replica_message,
 };
@@ -174,7 +175,7 @@ impl Greeting {
         socket.set_nodelay(true)?;
         let peer = socket.peer_addr()?;
         let destination = (address, Destination::Socket(peer));
-        let (stream, welcome) = Self::open(Box::new(socket), destination, options).await?;
+        let (stream, welcome) = Self::open(Box::new(Socket(socket)), destination, options).await?;
         Ok((stream, welcome, peer.ip()))
     }
 

@@ -2,6 +2,7 @@
 
 use super::call::Call;
 use super::handshake::{Accepted, Destination, Greeting, Guard};
+use super::socket::Socket;
 #[cfg(feature = "rdma")]
 use super::stream_tasks::StreamTasks;
 #[cfg(feature = "rdma")]
@@ -182,7 +183,7 @@ impl Listener {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = {
             let _inside = runtime.enter();
-            TcpListener::from_std(listener)?
+            Socket(TcpListener::from_std(listener)?)
         };
 
         let port = Port::new(Box::new(router), guard, streams.as_ref().map(StreamPort::offer));
@@ -321,16 +322,16 @@ impl Drop for Answer {
 /// Accepts connections. A connection counts towards `CLIENTS_MAX` only after its handshake, so
 /// unauthenticated connections cannot fill up the port.
 async fn accept(
-    listener: TcpListener,
+    listener: Socket<TcpListener>,
     mut streams: Option<StreamPort>,
     port: Arc<Port>,
     pending_logins: &PendingLogins,
 ) {
     loop {
         let (accepted, spawner) = match &mut streams {
-            None => (accept_socket(&listener).await, Spawner::default()),
+            None => (accept_socket(&listener.0).await, Spawner::default()),
             Some(streams) => tokio::select! {
-                accepted = accept_socket(&listener) => (accepted, Spawner::default()),
+                accepted = accept_socket(&listener.0) => (accepted, Spawner::default()),
                 accepted = streams.accept() => (accepted, Spawner::of(Some(streams))),
             },
         };
@@ -349,7 +350,7 @@ async fn accept_socket(listener: &TcpListener) -> io::Result<Accepted> {
         if !takes_reserved_descriptor(&socket) {
             connections::prepare(&socket);
             let local = Destination::Socket(socket.local_addr()?);
-            return Ok(Accepted { stream: Box::new(socket), peer, local });
+            return Ok(Accepted { stream: Box::new(Socket(socket)), peer, local });
         }
     }
 }

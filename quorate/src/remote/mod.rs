@@ -40,6 +40,7 @@ mod listener;
 mod port;
 mod request;
 mod session;
+mod socket;
 mod state;
 #[cfg(feature = "rdma")]
 mod stream_tasks;

@@ -507,7 +507,8 @@ impl Recovery {
             ballot_min: self.ballot_min,
         };
         let Self { first, configuration, values, promised, newest_id, latest, .. } = self;
-        let Survivor { directory, log: reader, certain, origin, first_version, .. } = first;
+        let Survivor { log: reader, certain, origin, first_version, .. } = first;
+        let directory = reader.directory();
         let identity = reader.recovered().identity.clone();
         let last_slot = reader.recovered().last_slot;
         let own_promise = Record::Promise(reader.recovered().promised);

@@ -54,7 +54,7 @@ impl Skip {
         }
         let recovered = log.recovered();
         Ok(Self {
-            directory: directory.to_owned(),
+            directory: log.directory(),
             medium: log.kind(),
             node: recovered.identity.node,
             commit_slot: recovered.commit_slot,

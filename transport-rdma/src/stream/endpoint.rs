@@ -4,6 +4,7 @@ use super::buffers::Buffers;
 use super::supervisor::{Command, Mailbox, Supervisor};
 use super::{Stream, StreamOptions, probe};
 use parking_lot::Mutex;
+use quorate_ffi::thread::{CpuMask, spawn_background};
 use quorate_ffi::verbs::{
     ConnectOptions, Device, InitQueuePair, Library, NewQueuePair, VerbsError,
 };
@@ -55,6 +56,8 @@ impl Default for EndpointOptions {
 pub struct Endpoint {
     resources: Arc<Resources>,
     mailbox: Arc<Mailbox>,
+    /// The CPUs for connection attempts, which an application's pinned thread may start.
+    cpus: CpuMask,
 }
 
 impl Endpoint {
@@ -71,7 +74,7 @@ impl Endpoint {
             registered_bytes: AtomicUsize::new(0),
         });
         let mailbox = Supervisor::start(Arc::clone(&resources))?;
-        Ok(Self { resources, mailbox })
+        Ok(Self { resources, mailbox, cpus: CpuMask::current() })
     }
 
     /// Listens on `address`. Port 0 picks a free port. This call can block in the kernel. If the
@@ -105,7 +108,7 @@ impl Endpoint {
         let result = Arc::clone(&inbox);
 
         let dial = move || result.push(endpoint.dial(from, to, &private_data, deadline));
-        if let Err(error) = quorate_ffi::thread::spawn_background("quorate-verbs", dial) {
+        if let Err(error) = self.cpus.for_new_threads(|| spawn_background("quorate-verbs", dial)) {
             inbox.push(Err(error));
         }
         Connecting(inbox)

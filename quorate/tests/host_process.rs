@@ -1,0 +1,151 @@
+//! Tests the library inside a process that pins its threads, forks, or changes its directory.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use parking_lot::Mutex;
+use quorate::options::StorageBackend;
+use quorate::repair::Skip;
+use quorate::{Builder, BytesMut, CheckpointView, Client, Context, Replica, StateMachine};
+use quorate_rig::machines::Counter;
+use quorate_rig::{TIMEOUT, init, loopback_addresses};
+use quorate_shards::Host;
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use std::env::set_current_dir;
+use std::fs;
+use std::io::{self, Read};
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::mpsc::{Sender, channel};
+
+/// The tests share the process's working directory and descriptors, so they run one at a time.
+static PROCESS: Mutex<()> = Mutex::new(());
+
+fn alone(directory: impl AsRef<Path>) -> Builder {
+    let builder = Replica::builder(1).members(["127.0.0.1:0"]).directory(directory.as_ref());
+    builder.storage_backend(StorageBackend::Emulated).segment_bytes(64 << 10)
+}
+
+/// Reports the CPUs of the threads that apply commands and restore checkpoints.
+struct CpuProbe(Sender<CpuSet>);
+
+impl StateMachine for CpuProbe {
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
+        self.0.send(sched_getaffinity(None).unwrap()).unwrap();
+    }
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        Some(CheckpointView::new(|_| Ok(())))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: u32) -> io::Result<()> {
+        self.0.send(sched_getaffinity(None).unwrap()).unwrap();
+        Ok(())
+    }
+}
+
+/// Pins the current thread to the `index`th CPU of the process, or to the last one.
+fn pin_to(index: usize) -> CpuSet {
+    let allowed = sched_getaffinity(Some(getpid())).unwrap();
+    let cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
+    let mut only = CpuSet::new();
+    only.set(cpus.take(index + 1).last().unwrap());
+    sched_setaffinity(None, &only).unwrap();
+    only
+}
+
+#[test]
+fn shards_inherit_host_cpus() {
+    let _process = PROCESS.lock();
+    let home = tempfile::tempdir().unwrap();
+    let (report, reports) = channel();
+    let run = move || {
+        // The second run restores a checkpoint, on a thread that `open` starts.
+        let mut expected = CpuSet::new();
+        for _ in 0..2 {
+            expected = pin_to(0);
+            let host = Host::start(alone(home.path())).unwrap();
+            pin_to(1);
+            let shard = host.open(0, CpuProbe(report.clone())).unwrap();
+            init(&shard);
+            shard.propose(b"").wait().unwrap();
+            shard.checkpoint().wait().unwrap();
+        }
+        expected
+    };
+    let expected = std::thread::spawn(run).join().unwrap();
+    assert_eq!(reports.try_iter().collect::<Vec<_>>(), [expected; 3]);
+}
+
+/// Duplicates every socket of this process, as fork(2) does.
+fn inherit_sockets() -> Vec<OwnedFd> {
+    let process = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
+    let entries: Vec<_> = fs::read_dir("/proc/self/fd").unwrap().map(Result::unwrap).collect();
+    let mut sockets = Vec::new();
+    for entry in entries {
+        let target = fs::read_link(entry.path()).unwrap_or_default();
+        if target.to_string_lossy().starts_with("socket:") {
+            let number = entry.file_name().to_string_lossy().parse().unwrap();
+            sockets.extend(pidfd_getfd(&process, number, PidfdGetfdFlags::empty()));
+        }
+    }
+    assert!(!sockets.is_empty(), "pidfd_getfd(2) is not permitted");
+    sockets
+}
+
+#[test]
+#[ignore = "needs pidfd_getfd"]
+fn restart_despite_forked_child() {
+    let _process = PROCESS.lock();
+    let addresses = loopback_addresses(6);
+    let (members, client_ports) = addresses.split_at(3);
+    let start = |node: u16| {
+        let builder = Replica::builder(node).members(members);
+        let builder = builder.clients(&client_ports[usize::from(node) - 1]);
+        builder.storage_backend(StorageBackend::Memory).start(Counter::default()).unwrap()
+    };
+    let [first, _second, third] = [1, 2, 3].map(start);
+    init(&first.handle());
+    third.ready().wait().unwrap();
+    let mut connection = TcpStream::connect(&client_ports[2]).unwrap();
+    // The port accepts connections in order, so this proves that it has accepted the one above.
+    Client::connect([&client_ports[2]]).unwrap().propose(b"+").wait().unwrap();
+
+    let _child = inherit_sockets();
+    third.stop();
+    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
+    connection.read_to_end(&mut Vec::new()).unwrap();
+    start(3).handle().with_timeout(TIMEOUT).ready().wait().unwrap();
+}
+
+#[test]
+fn relative_directories_survive_chdir() {
+    let _process = PROCESS.lock();
+    let [home, elsewhere] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    set_current_dir(&home).unwrap();
+    let replica = alone("replica").start(Counter::default()).unwrap();
+    let host = Host::start(alone("host")).unwrap();
+
+    set_current_dir(&elsewhere).unwrap();
+    for handle in [replica.handle(), host.open(0, Counter::default()).unwrap()] {
+        init(&handle);
+        // Enough for several new segments.
+        for _ in 0..10 {
+            handle.propose(&[0; 30 << 10]).wait().unwrap();
+        }
+    }
+
+    let last = replica.handle().applied_slot().0;
+    replica.stop();
+    set_current_dir(&home).unwrap();
+    let plan = |slot| Skip::plan(Path::new("replica"), quorate::Slot(slot)).ok();
+    let skip = (1..=last).rev().find_map(plan).unwrap();
+    set_current_dir(&elsewhere).unwrap();
+    skip.carry_out().unwrap();
+
+    assert_eq!(fs::read_dir(&elsewhere).unwrap().count(), 0);
+    set_current_dir("/").unwrap();
+}
