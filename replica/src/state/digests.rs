@@ -109,7 +109,10 @@ impl Digests {
     ) {
         let peer = self.peers.entry(from).or_default();
         peer.newest.get_or_insert(newest);
-        peer.confirmed.get_or_insert(confirmed);
+        // A lower slot means that the peer has withdrawn the confirmation that is still waiting.
+        if peer.confirmed.is_none_or(|waiting| confirmed.slot < waiting.slot) {
+            peer.confirmed = Some(confirmed);
+        }
         self.compare(now);
     }
 
@@ -167,15 +170,23 @@ impl Digests {
 
     /// The current samples, or `None` before the first slot.
     pub(crate) fn message(&self) -> Option<Message> {
+        let confirmed = self.advertised_confirmation();
         Some(Message::Digest {
             slot: self.last,
             digest: *self.history.back()?,
-            confirmed_slot: self.confirmed.slot,
-            confirmed_digest: self.confirmed.digest,
+            confirmed_slot: confirmed.slot,
+            confirmed_digest: confirmed.digest,
             state_slot: self.states.own().slot,
             state_format: self.states.own().format,
             state_digest: self.states.own().digest,
         })
+    }
+
+    /// A diverged replica confirms nothing (rule D2). The majority that once agreed with it may no
+    /// longer exist, for example because a disk was replaced. Its old confirmation would then take
+    /// the current majority out of service with every message.
+    fn advertised_confirmation(&self) -> Sample {
+        if self.diverged_at().is_some() { Sample::default() } else { self.confirmed }
     }
 
     /// Finds the highest slot at which a majority of the voters had the same digest as this
@@ -204,7 +215,7 @@ impl Digests {
     }
 
     fn current_slots(&self) -> [Slot; 3] {
-        [self.last, self.confirmed.slot, self.states.own().slot]
+        [self.last, self.advertised_confirmation().slot, self.states.own().slot]
     }
 
     /// Whether the peers have received the current samples, and no request is pending.
@@ -291,6 +302,34 @@ mod tests {
         let all = resume(all, 21..=30, 0, |node, slot| slot + u64::from(node > 1));
         let diverged: Vec<_> = all.iter().map(|digests| digests.diverged_at().is_some()).collect();
         assert_eq!(diverged, [true, false, false]);
+    }
+
+    /// Replicas 1 and 2 outvote replica 3. Then replica 2 gets a new disk, and agrees with 3 from
+    /// then on (rule D2).
+    #[test]
+    fn diverged_replica_confirms_nothing() {
+        let mut all = run(3, 0, |node, slot| slot + u64::from(node == 3));
+        all[1] = Digests::default();
+        let digest = |node, slot| slot + u64::from(node > 1);
+        let mut all = resume(all, 21..=25, 0, digest);
+        assert!(all[0].diverged_at().is_some());
+
+        let Some(Message::Digest { confirmed_slot, .. }) = all[0].message() else { panic!() };
+        assert_eq!(confirmed_slot, Slot::ZERO);
+        all = resume(all, 26..=30, 0, digest);
+        assert!(all[1..].iter().all(|digests| digests.diverged_at().is_none()));
+    }
+
+    // Rule D2.
+    #[test]
+    fn lagging_replica_drops_withdrawn_confirmation() {
+        let mut digests = Digests::default();
+        let theirs = Sample { slot: Slot(1), digest: 1 };
+        digests.on_samples(NodeId(2), theirs, theirs, Nanos(0));
+        digests.on_samples(NodeId(2), theirs, Sample::default(), Nanos(0));
+
+        digests.push(Sample { slot: Slot(1), digest: 2 }, Nanos(0));
+        assert_eq!(digests.diverged_at(), None);
     }
 
     // Rule D2.
