@@ -51,15 +51,20 @@
 // effect and never will, so it is safe to retry.
 typedef enum {
     QUORATE_OK = 0,
-    // The request may have taken effect, or may still do so. Query the state before you retry.
+    // The request may have taken effect, or may still do so. A query alone cannot tell you which,
+    // because a command may commit just after it. To find out, wait until the command's timeout
+    // has passed, complete any other command, and only then query the state. If the first command
+    // has not taken effect by then, it never will.
     QUORATE_OUTCOME_UNKNOWN = 1,
-    // An argument or an option is invalid, or the call is not allowed inside a callback.
+    // An argument or an option is invalid, the call is not allowed inside a callback, or a
+    // repair does not apply to this replica.
     QUORATE_INVALID = 2,
     // A file, socket, device or backup could not be used.
     QUORATE_IO = 3,
-    // Too many requests are outstanding. Poll for completions, then retry.
+    // The queue is full, the replica is overloaded, or a conflicting admin request is still
+    // running. Poll for completions, then retry.
     QUORATE_BUSY = 4,
-    // The request exceeds the option `command_bytes_max`.
+    // The request exceeds the cluster's size limit. See quorate_set_command_bytes_max().
     QUORATE_TOO_LARGE = 5,
     // The replica could not serve the request in time, for example because there is no quorum.
     QUORATE_UNAVAILABLE = 6,
@@ -70,8 +75,8 @@ typedef enum {
     QUORATE_NOT_LEADER = 8,
     // Your `query` callback failed. The replica is unaffected.
     QUORATE_QUERY_FAILED = 9,
-    // This replica's log or state machine has failed. Use another replica, and check
-    // quorate_status() for the cause.
+    // This replica's log or state machine has failed, or its state has diverged. Use another
+    // replica, and check quorate_status() for the cause.
     QUORATE_REPLICA_FAILED = 10,
     // The replica was stopped.
     QUORATE_STOPPED = 11,
@@ -141,7 +146,9 @@ typedef struct {
     // The command's position in the log. Several commands can share a slot. For a query, this is
     // the last applied slot.
     uint64_t slot;
-    // Milliseconds since the Unix epoch. A command sees the same value on every replica.
+    // Milliseconds since the Unix epoch. A command sees the same value on every replica, and it
+    // only decreases through quorate_reset_time(). A query sees this replica's own estimate, so
+    // use that only for display.
     uint64_t time_ms;
     // The active application version, which is the same on every replica at this slot.
     uint32_t version;
@@ -157,9 +164,11 @@ typedef struct {
 // instead of accessing it directly.
 //
 // A callback returns 0, an errno value, or the result of quorate_fail(). If `query`, `save`,
-// `freeze` or `snapshot` fails, only that request or checkpoint fails. Any other failure takes the
-// replica out of service until it restarts. If `apply` gets an invalid command, write an error
-// reply and return 0, because failing would stop every replica.
+// `freeze` or `snapshot` fails, only that request or checkpoint fails, so these must not change
+// the state. If `restore` fails, the replica tries an older checkpoint if it has one. Any other
+// failure makes quorate_start() fail, or takes the replica out of service until it restarts. If
+// `apply` gets an invalid command, write an error reply and return 0, because failing would stop
+// every replica.
 //
 // Every release must treat a command exactly alike, including the text of an error reply. If a
 // release adds or changes a command, or changes what `save` or `commit` writes, raise
@@ -175,8 +184,9 @@ typedef struct {
     // oldest one.
     uint32_t oldest_version;
     uint32_t newest_version;
-    // Applies a committed command, exactly once, and writes the reply. `command` is neither
-    // aligned nor NUL-terminated.
+    // Applies a committed command and writes the reply. Each command takes effect in the state
+    // exactly once, but a restart applies the commands since the last checkpoint or commit again,
+    // so avoid other side effects. `command` is neither aligned nor NUL-terminated.
     int (*apply)(void *state,
                  const quorate_context *context,
                  const void *command,
@@ -202,6 +212,15 @@ typedef struct {
     // Required with `freeze`: frees the copy, whether or not it was saved. It runs concurrently
     // with the other callbacks.
     void (*release)(void *frozen);
+    // In memory, optional: a nonzero number lets the replicas compare their entire states whenever
+    // the leader takes a checkpoint, and after quorate_checkpoint(). Without it, a divergence is
+    // only detected once it affects a reply.
+    //
+    // You promise that `save` writes equal bytes for equal states on every replica with the same
+    // number, even after `restore`. Beware of padding, pointers and the order of hash tables,
+    // because a replica whose bytes differ from the majority's stops serving. Change the number
+    // whenever you change the encoding.
+    uint32_t checkpoint_format;
     // On disk: a directory for temporary snapshots, which no other replica uses. It must be on
     // your database's file system, and outside both the database and the log's `directory`.
     const char *scratch_directory;
@@ -212,28 +231,31 @@ typedef struct {
     // On disk: writes the last committed position, or nothing if the database is new.
     int (*position)(void *state, quorate_writer *out);
     // On disk: creates `directory` with a copy of the last commit, including its position.
-    // Commands are blocked while it runs, so prefer hard links. The library deletes the directory
-    // later.
+    // Commands are blocked while it runs, so prefer hard links, but only to files that your
+    // database never modifies. The files must not change until the library deletes the directory.
     int (*snapshot)(void *state, const char *directory);
     // On disk: discards uncommitted changes, and replaces the database with the snapshot in
     // `directory`, atomically and durably. The files are already synced, and you may move them.
     // The library then deletes whatever is left at that path.
     int (*install)(void *state, const char *directory);
-    // On disk, optional: makes all earlier commits durable. It is called before the log is
-    // trimmed, and runs concurrently with every other callback except `install`.
+    // On disk, optional: makes all earlier commits durable, including those of an earlier
+    // process. It is called at startup and before the log is trimmed, and runs concurrently with
+    // every other callback except `install`.
     int (*sync)(void *state);
     // Optional: returns the next time at which the state changes without a command, such as a
-    // lease's expiry, in milliseconds since the Unix epoch. Return 0 if there is none.
+    // lease's expiry, in milliseconds since the Unix epoch. Return 0 if there is none. A deadline
+    // in the past is due again every 4 ms, until `advance` clears it.
     uint64_t (*next_deadline_ms)(void *state);
     // Required with `next_deadline_ms`: tells you that replicated time has advanced. It is called
-    // at each deadline, and before each batch of commands with a new timestamp.
+    // at each deadline, and before each batch of commands with a new timestamp. Time also passes
+    // during an outage, when your clients cannot renew their leases.
     int (*advance)(void *state, const quorate_context *context);
     // Optional: called when quorate_reset_time() has set the time back. Subtract `by_ms` from any
     // deadlines that you store.
     int (*set_time_back)(void *state, uint64_t by_ms);
-    // Optional: called when the state is carried over into a new cluster that was restored from a
-    // backup. If you hand out unique numbers, skip any that the old cluster may have used after
-    // the backup.
+    // Optional: called when the state is carried over into a new cluster, after
+    // quorate_restore() or quorate_recover(). The old cluster may have executed commands that this
+    // state lacks, so if you hand out unique numbers, skip any that it may have used.
     int (*enter_new_cluster)(void *state, const quorate_context *context);
 } quorate_machine;
 
@@ -267,34 +289,80 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 
 // Sets an option. Write durations like "200ms" or "5s", and sizes like "64MiB".
 //
-// name                  default  meaning
-// directory                      The log's directory. Required unless the backend is "memory".
-// storage_backend       file     "file" and "dax" (persistent memory) survive a power failure,
-//                                "emulated" a process crash, and "memory" neither.
-// transport             tcp      "tcp", "rdma", or "shm:FILE" for processes on one machine.
-// secret                         At least 16 random bytes, the same on all replicas. Required
-//                                beyond loopback. It authenticates, but does not encrypt.
-// trusted_network       false    "true" allows listening beyond loopback without a secret.
-// listen                         The address to bind, if it differs from the member's address.
-// rdma_device                    For example "mlx5_0". By default the member's address selects it.
-// rdma_port                      The device port, starting at 1. By default, any active port.
-// rdma_traffic_class             The DSCP and the two ECN bits. By default, the host's setting.
-// request_timeout       5s       See quorate_queue_set_timeout().
-// heartbeat_interval    25ms     At most a third of the election timeout.
-// election_timeout      200ms    An election starts after one to two times this much silence.
-// lease                 0s       Lets the leader serve reads locally. At most election_timeout.
-// priority              100      From 0 to 255. The replica with the highest priority leads.
-// readmit                        "true" lets a replica that lost its log regain its vote
-//                                automatically. That is the default only for the "memory" backend.
-// command_bytes_max     8.25MiB  A new cluster's command size limit. Must be below 32MiB.
-// checkpoint_log_bytes  256MiB   How much the log may grow between checkpoints.
-// segment_bytes         64MiB    The size of each log file.
-// dedicated_core                 A CPU number. The replica's thread polls there and never sleeps.
+// name                        default meaning
+// directory                           The log's directory. Required, except with "memory".
+// storage_backend             file    "file" and "dax" (persistent memory) survive a power
+//                                     failure, "emulated" a process crash, and "memory" neither.
+// segment_bytes               64MiB   The size of each log file.
+//
+// listen                              The address to bind, if it is not the member's address.
+// secret                              At least 16 random bytes, the same on all replicas. It
+//                                     authenticates, but does not encrypt. Listening beyond
+//                                     loopback needs a secret, TLS or trusted_network.
+// tls_certificate                     A PEM file with a certificate for the member's address,
+//                                     which allows serverAuth and clientAuth. All replicas must
+//                                     use TLS if one does. It does not cover the log entries that
+//                                     are sent over RDMA or shared memory.
+// tls_key                             A PEM file with the certificate's private key.
+// tls_ca                              A PEM file with the CAs of the replicas' certificates. The
+//                                     three files are read when you set these options, so restart
+//                                     the replica after you renew them.
+// trusted_network             false   "true" lets anyone who can connect act as a member.
+//
+// transport                   tcp     "tcp", "rdma" or "shm:FILE". RDMA falls back to TCP if it is
+//                                     not available, which the status reports. Shared memory is
+//                                     for processes of one user on one host, and lets that user's
+//                                     processes access this one's memory.
+// rdma_device                         For example "mlx5_0". By default, the address selects it.
+// rdma_port                           The device port, from 1. By default, any active port.
+// rdma_address                        The local IP address for RDMA, if it is not the one that the
+//                                     replica listens on.
+// rdma_traffic_class                  The DSCP and two ECN bits. By default, the host's setting.
+// rdma_stall_timeout          1s      How long the NIC may leave a request unanswered before the
+//                                     connection is reset. At least 50ms.
+// rdma_buffer_pool_bytes      0       Pinned memory from which the leader sends commands of 256KiB
+//                                     or more without copying them again.
+// ring_bytes                  16MiB   The receive buffer for each peer. A multiple of 64.
+//
+// request_timeout             5s      See quorate_queue_set_timeout().
+// execution_grace             0s      How long one command or query may run without that time
+//                                     counting toward the timeouts of requests.
+// heartbeat_interval          25ms    At most a third of election_timeout.
+// election_timeout            200ms   An election starts after one to two times this much silence.
+// campaign_delay_max          0s      The longest random delay before an election, when the
+//                                     leader's connection has broken.
+// lease                       0s      Lets the leader serve linearizable queries without asking a
+//                                     quorum. This relies on clocks, and is unsafe if a virtual
+//                                     machine is suspended. From three heartbeats to
+//                                     election_timeout. Before you lower it, stop the whole
+//                                     cluster for the old duration.
+// clock_drift_ppm             1000    The largest drift of any clock. Only leases depend on it.
+// priority                    100     From 0 to 255. A leader hands over to a replica that has
+//                                     caught up and has a higher priority.
+// readmit                             "true" lets a replica that lost its log regain its vote
+//                                     automatically. That is the default only with "memory".
+// protocol                    newest  The newest protocol version to use. Lower it to stay
+//                                     compatible with older releases of this library.
+// command_bytes_max           8.25MiB A new cluster's command size limit, below 32MiB. See
+//                                     quorate_set_command_bytes_max().
+// window_slots_max            8192    How many slots may be proposed but not yet committed.
+// dedicated_core                      A CPU number. The replica's thread polls there and never
+//                                     sleeps. Threads that your callbacks create inherit it.
+//
+// checkpoint_log_bytes        256MiB  How much the log may grow between checkpoints. It grows
+//                                     further if the state is larger than this.
+// checkpoint_replay_time      5s      Roughly how long a restart may spend replaying the log.
+// checkpoint_bytes_per_second 64MiB   The bandwidth for checkpoints, or 0 for no limit.
+// checkpoints_kept            2       The log is kept back to the oldest of these.
 //
 // Any release may change or remove these expert options:
 //
-// unstable.log_tail_bytes  64MiB  Additional log to keep for replicas that lag.
-// unstable.spin            100us  How long the replica's thread polls before it sleeps.
+// unstable.spin               100us   How long the replica's thread polls before it sleeps.
+// unstable.passive            false   Lets the NIC vote. Needs "memory", and RDMA or "shm".
+// unstable.batch_bytes_max    128KiB  The size at which a batch of commands is full.
+// unstable.window_bytes_max   64MiB   How many bytes may be proposed but not yet committed.
+// unstable.cache_bytes_max    64MiB   Applied commands to keep in memory for replicas that lag.
+// unstable.log_tail_bytes     64MiB   Additional log to keep on disk for replicas that lag.
 quorate_code quorate_options_set(quorate_options *options, const char *name, const char *value);
 
 // Frees the options. A running replica does not need them.
@@ -304,7 +372,8 @@ void quorate_options_free(quorate_options *options);
 quorate_code quorate_queue_new(const quorate_replica *replica, quorate_queue **queue);
 
 // Sets the timeout for future requests on this queue. Pass 0 to restore the default, which is the
-// `request_timeout` option unless a function's documentation says that it waits longer.
+// `request_timeout` option unless a function's documentation says that it waits longer. Under
+// overload, a request that has been queued for half of its timeout fails with QUORATE_BUSY.
 quorate_code quorate_queue_set_timeout(const quorate_queue *queue, uint32_t timeout_ms);
 
 // Stores a file descriptor in `fd` for use with epoll, poll or select. It is readable whenever
@@ -323,6 +392,30 @@ quorate_code quorate_poll(const quorate_queue *queue,
 
 // Frees the queue and closes its descriptor. Its outstanding requests may still take effect.
 void quorate_queue_free(quorate_queue *queue);
+
+// Removes the commands in `slot` from the log in `directory`, and blocks until that is durable.
+// This is a last resort if `apply` fails on a command at every start. The status names the slot.
+//
+// Stop all replicas first, and skip the slot on every replica that has it, or their states will
+// diverge. Any other commands in that slot are removed too.
+quorate_code quorate_skip_slot(const char *directory, uint64_t slot);
+
+// Recovers from the permanent loss of a quorum, and blocks until the result is durable. Stop all
+// surviving replicas first. `directories` is a NULL-terminated array with their log directories,
+// or copies of them. The first one must be a voter's, and becomes a new cluster with that replica
+// as its only member. The others only contribute entries. Afterwards, start that replica, start
+// the others with empty directories and states, and add them with quorate_add_member().
+//
+// If acknowledged commands may be lost and `accept_loss` is 0, this changes nothing and fails with
+// QUORATE_INVALID. If it fails midway, call it again with the same directories. Never start a
+// majority of the old replicas afterwards, because they would form a second cluster.
+quorate_code quorate_recover(const char *const *directories, int accept_loss);
+
+// Writes the last commit of an on-disk state machine to the file `path`, like quorate_backup(),
+// and blocks until that is durable. No replica may be using the state. This rescues a database
+// whose log was lost, but lacks any commands that were acknowledged after that commit. The
+// callbacks run on your thread.
+quorate_code quorate_backup_storage(const quorate_machine *machine, const char *path);
 
 // Starts a replica on its own threads, and copies `options` and `machine`. It returns without
 // waiting for the cluster (see quorate_init() and quorate_ready()). If it fails, no more callbacks
@@ -347,7 +440,8 @@ quorate_code quorate_restore(const quorate_options *options, const char *path);
 quorate_code quorate_leader(const quorate_replica *replica, uint16_t *id);
 
 // Stores one line of JSON in `text`: role, members, progress, each link's transport, and
-// "unhealthy_reason", which is empty if all is well. Free it with quorate_string_free().
+// "unhealthy_reason", which is empty if all is well. It may be up to 50 ms old. Free it with
+// quorate_string_free().
 quorate_code quorate_status(const quorate_replica *replica, char **text);
 
 // Stores the metrics in `text`, in Prometheus's text format. Free it with quorate_string_free().
@@ -356,20 +450,22 @@ quorate_code quorate_metrics(const quorate_replica *replica, char **text);
 // Frees a string from quorate_status() or quorate_metrics(). Its length must be unchanged.
 void quorate_string_free(char *text);
 
-// Creates a cluster from the members listed in the options. All of them must be running, and this
-// waits up to 30 s for them. `value` is 1 if the cluster was created, and 0 if it already existed.
+// Creates a cluster from the members listed in the options. All of them must be running with
+// empty or restored directories. By default, this waits up to 30 s for them. `value` is 1 if the
+// cluster was created, and 0 if it already existed.
 //
 // Call this once, on any one replica, when an operator asks for it. Never call it on every start,
 // because replicas that have lost their disks could then create a second cluster.
 quorate_code quorate_init(const quorate_queue *queue, uint64_t user_data);
 
 // Completes when this replica has caught up and serves requests. By default it waits as long as
-// that takes, and fails only if the replica has failed, was stopped or was removed.
+// that takes, and fails only if the replica has failed or diverged, or was stopped or removed.
 quorate_code quorate_ready(const quorate_queue *queue, uint64_t user_data);
 
 // Proposes a command on any replica. The request completes with the reply from `apply` once a
-// majority has logged the command. Commands from one thread are applied in the order in which they
-// were proposed. The library retries across leader changes, and never applies a command twice.
+// majority has logged the command and this replica has applied it. The commands that one thread
+// passes to this function take effect in that order, although any may fail. The library
+// retries across leader changes, and never applies a command twice.
 quorate_code quorate_propose(const quorate_queue *queue,
                              const void *command,
                              size_t size,
@@ -390,12 +486,21 @@ quorate_code quorate_query_stale(const quorate_queue *queue,
 // Completes when this replica has applied every command that completed before this call.
 quorate_code quorate_barrier(const quorate_queue *queue, uint64_t user_data);
 
-// Completes when this replica is the leader, and never times out. `value` is a fencing token,
-// which is larger for every later leader of this cluster.
+// Completes when this replica is the leader, and has applied every command from earlier leaders
+// that will take effect before its own. By default there is no timeout. `value` is a fencing
+// token, which is larger for every later leader of this cluster.
+//
+// A replica may only find out later that it has lost leadership, for example after its process was
+// paused. So guard every effect: use quorate_propose_as_leader(), or pass the token to the
+// external system.
 quorate_code quorate_await_leadership(const quorate_queue *queue, uint64_t user_data);
 
 // Like quorate_propose(), but the command either takes effect before any command from a later
-// leader or not at all. `token` comes from quorate_await_leadership().
+// leader or not at all. `token` comes from quorate_await_leadership(). These commands are not
+// ordered relative to those from quorate_propose(), even on one thread.
+//
+// When the leadership ends, the request fails with QUORATE_OUTCOME_UNKNOWN if the command was
+// already in flight, and otherwise with QUORATE_NOT_LEADER.
 quorate_code quorate_propose_as_leader(const quorate_queue *queue,
                                        uint64_t token,
                                        const void *command,
@@ -408,16 +513,27 @@ quorate_code quorate_transfer_leadership(const quorate_queue *queue,
                                          uint16_t id,
                                          uint64_t user_data);
 
-// Adds replica `id` as a voter. It must be running at `address` with an empty directory. By
-// default, this waits for as long as the new replica is catching up. If the request fails, the
-// replica may be left as a learner, so either call this again or remove it.
+// Adds replica `id` as a voter. It must be running at `address` with an empty directory, or be a
+// learner. By default, this waits for as long as the new replica is connected and catching up. If
+// anything else blocks the change, it fails with QUORATE_OUTCOME_UNKNOWN after twice the request
+// timeout. After any failure, the replica may be left as a learner, so either call this again or
+// remove it. A replica runs one membership change at a time, and fails others with QUORATE_BUSY.
 quorate_code quorate_add_member(const quorate_queue *queue,
                                 uint16_t id,
                                 const char *address,
                                 uint64_t user_data);
 
+// Like quorate_add_member(), but adds a learner, which applies commands and serves requests
+// without voting. This completes as soon as it is a member, however far behind it is. A voter
+// stays a voter. To promote a learner, call quorate_add_member().
+quorate_code quorate_add_learner(const quorate_queue *queue,
+                                 uint16_t id,
+                                 const char *address,
+                                 uint64_t user_data);
+
 // Like quorate_add_member(), but also removes `old_id` in the same step. Pass the same ID twice to
-// re-add a replica that has lost its disk, so that it can vote again.
+// re-add a replica that has lost its disk, so that it can vote again. That fails if it has not
+// lost its disk.
 quorate_code quorate_replace_member(const quorate_queue *queue,
                                     uint16_t old_id,
                                     uint16_t id,
@@ -430,7 +546,8 @@ quorate_code quorate_remove_member(const quorate_queue *queue, uint16_t id, uint
 // Checks whether this replica can be stopped without losing the quorum. It succeeds once a quorum
 // of the other voters has shown that it can commit a write, and otherwise fails with
 // QUORATE_QUORUM_AT_RISK at the timeout. Call it before each step of a rolling restart. It doesn't
-// lock anything, so stop only one replica at a time. It always fails with one or two voters.
+// lock anything, so stop only one replica at a time. It always fails for a voter in a cluster with
+// one or two voters, and always succeeds for a learner.
 quorate_code quorate_safe_to_stop(const quorate_queue *queue, uint64_t user_data);
 
 // Makes `version` the active application version on all replicas. This cannot be undone:
@@ -444,8 +561,26 @@ quorate_code quorate_safe_to_stop(const quorate_queue *queue, uint64_t user_data
 quorate_code quorate_activate(const quorate_queue *queue, uint32_t version, uint64_t user_data);
 
 // Sets replicated time back to the replicas' clocks. Call this on the leader, only if the status
-// reports that time is ahead, and only after correcting the clocks.
+// reports that time is ahead, and only after correcting the clocks. It completes when the leader
+// has accepted the request. A leader change can lose it, so check the status, and retry if needed.
 quorate_code quorate_reset_time(const quorate_queue *queue, uint64_t user_data);
+
+// Sets the size limit for commands and queries in the whole cluster, up to 32 MiB minus 1 KiB. A
+// length prefix of up to four bytes counts toward it. This completes when the limit is in force on
+// this replica, and the others follow as they apply the log.
+quorate_code quorate_set_command_bytes_max(const quorate_queue *queue,
+                                           size_t bytes,
+                                           uint64_t user_data);
+
+// Takes a checkpoint of an in-memory state now, and completes when it is durable. If you have set
+// `checkpoint_format`, the replicas then compare their states, and the status reports any
+// difference. By default there is no timeout. `value` is the checkpoint's slot.
+quorate_code quorate_checkpoint(const quorate_queue *queue, uint64_t user_data);
+
+// Replaces this replica's state with a peer's, if the status reports that it has diverged.
+// Otherwise it fails with QUORATE_INVALID. This completes when the rebuild has started. The
+// rebuild has finished when the status no longer reports a problem.
+quorate_code quorate_rebuild(const quorate_queue *queue, uint64_t user_data);
 
 // Writes a backup that includes every command that completed before this call. Commands keep
 // running in the meantime. The file `path` is replaced atomically and durably, with mode 0600. By

@@ -62,6 +62,9 @@ class InMemory : public StateMachine {
 public:
     virtual void save(quorate_writer *out, uint32_t version) const = 0;
     virtual void restore(quorate_reader *input, uint32_t version) = 0;
+    // A nonzero number lets the replicas compare their states. Read quorate_machine's comment on
+    // this field first, because it is a promise about `save`.
+    virtual uint32_t checkpoint_format() const { return 0; }
 };
 
 class OnDisk : public StateMachine {
@@ -137,7 +140,30 @@ template <class Machine> quorate_machine table(Machine &machine) {
     return table;
 }
 
+// `scratch` must outlive the table.
+inline quorate_machine disk_table(OnDisk &machine, const std::string &scratch) {
+    auto table = detail::table(machine);
+    table.scratch_directory = scratch.c_str();
+    table.commit = [](void *state, const void *position, size_t size) {
+        std::string_view bytes(static_cast<const char *>(position), size);
+        return call<OnDisk, &OnDisk::commit>(state, bytes);
+    };
+    table.position = [](void *state, quorate_writer *out) {
+        return guard<OnDisk>(state, [&](OnDisk &it) { write(out, it.position()); });
+    };
+    table.snapshot = call<OnDisk, &OnDisk::snapshot>;
+    table.install = call<OnDisk, &OnDisk::install>;
+    table.sync = call<OnDisk, &OnDisk::sync>;
+    return table;
+}
+
 } // namespace detail
+
+inline void backup_storage(OnDisk &machine, const std::string &path) {
+    auto scratch = machine.scratch_directory();
+    auto table = detail::disk_table(machine, scratch);
+    check(quorate_backup_storage(&table, path.c_str()));
+}
 
 class Options : public detail::Handle<quorate_options, quorate_options_free> {
 public:
@@ -161,23 +187,13 @@ public:
         auto table = detail::table(machine);
         table.save = detail::call<InMemory, &InMemory::save>;
         table.restore = detail::call<InMemory, &InMemory::restore>;
+        table.checkpoint_format = machine.checkpoint_format();
         create(quorate_start, options, &table);
     }
 
     Replica(const quorate_options *options, OnDisk &machine) {
-        auto table = detail::table(machine);
         auto scratch = machine.scratch_directory();
-        table.scratch_directory = scratch.c_str();
-        table.commit = [](void *state, const void *position, size_t size) {
-            std::string_view bytes(static_cast<const char *>(position), size);
-            return detail::call<OnDisk, &OnDisk::commit>(state, bytes);
-        };
-        table.position = [](void *state, quorate_writer *out) {
-            return detail::guard<OnDisk>(state, [&](OnDisk &it) { write(out, it.position()); });
-        };
-        table.snapshot = detail::call<OnDisk, &OnDisk::snapshot>;
-        table.install = detail::call<OnDisk, &OnDisk::install>;
-        table.sync = detail::call<OnDisk, &OnDisk::sync>;
+        auto table = detail::disk_table(machine, scratch);
         create(quorate_start, options, &table);
     }
 

@@ -2,6 +2,7 @@
 //! and [`callback`] for calls into C.
 
 use crate::arguments::c_string;
+use quorate::repair::RecoverError;
 use quorate::{Failure, Reason, StartError};
 use std::cell::{Cell, RefCell};
 use std::ffi::{CString, c_char, c_int};
@@ -17,15 +18,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 pub enum Code {
     #[default]
     QUORATE_OK = 0,
-    /// The request may have taken effect, or may still do so. Query the state before you retry.
+    /// The request may have taken effect, or may still do so. A query alone cannot tell you which,
+    /// because a command may commit just after it. To find out, wait until the command's timeout
+    /// has passed, complete any other command, and only then query the state. If the first command
+    /// has not taken effect by then, it never will.
     QUORATE_OUTCOME_UNKNOWN = 1,
-    /// An argument or an option is invalid, or the call is not allowed inside a callback.
+    /// An argument or an option is invalid, the call is not allowed inside a callback, or a
+    /// repair does not apply to this replica.
     QUORATE_INVALID = 2,
     /// A file, socket, device or backup could not be used.
     QUORATE_IO = 3,
-    /// Too many requests are outstanding. Poll for completions, then retry.
+    /// The queue is full, the replica is overloaded, or a conflicting admin request is still
+    /// running. Poll for completions, then retry.
     QUORATE_BUSY = 4,
-    /// The request exceeds the option `command_bytes_max`.
+    /// The request exceeds the cluster's size limit. See quorate_set_command_bytes_max().
     QUORATE_TOO_LARGE = 5,
     /// The replica could not serve the request in time, for example because there is no quorum.
     QUORATE_UNAVAILABLE = 6,
@@ -36,8 +42,8 @@ pub enum Code {
     QUORATE_NOT_LEADER = 8,
     /// Your `query` callback failed. The replica is unaffected.
     QUORATE_QUERY_FAILED = 9,
-    /// This replica's log or state machine has failed. Use another replica, and check
-    /// quorate_status() for the cause.
+    /// This replica's log or state machine has failed, or its state has diverged. Use another
+    /// replica, and check quorate_status() for the cause.
     QUORATE_REPLICA_FAILED = 10,
     /// The replica was stopped.
     QUORATE_STOPPED = 11,
@@ -91,6 +97,7 @@ impl From<Failure> for Error {
                 LeadershipEnded | NotTransferred(_) | TimeNotReset => Code::QUORATE_NOT_LEADER,
                 QueryFailed(_) => Code::QUORATE_QUERY_FAILED,
                 LogFailed | StateMachineFailed | Diverged => Code::QUORATE_REPLICA_FAILED,
+                NotDiverged => Code::QUORATE_INVALID,
                 Stopped => Code::QUORATE_STOPPED,
                 Members(_) | NotMember(_) | AlreadyVoter(_) | VoterAbsent(_) => {
                     Code::QUORATE_MEMBERSHIP
@@ -108,6 +115,17 @@ impl From<Failure> for Error {
     }
 }
 
+impl From<RecoverError> for Error {
+    fn from(error: RecoverError) -> Self {
+        use RecoverError::*;
+        let code = match error {
+            Open(_) | Log { .. } | Checkpoints { .. } => Code::QUORATE_IO,
+            _ => Code::QUORATE_INVALID,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 impl From<StartError> for Error {
     fn from(error: StartError) -> Self {
         match error {
@@ -115,7 +133,8 @@ impl From<StartError> for Error {
             // programmer.
             StartError::Options(error) if error.option == "secret" => Self::invalid(
                 "a replica that listens on a non-loopback address needs the option `secret` \
-                 (generate one with `openssl rand -hex 32`) or `trusted_network`",
+                 (generate one with `openssl rand -hex 32`), `tls_certificate` or \
+                 `trusted_network`",
             ),
             StartError::Options(error)
             | StartError::Node(quorate::errors::NodeError::Options(error)) => {

@@ -14,6 +14,7 @@ mod logging;
 mod machine;
 mod options;
 mod queue;
+mod repair;
 mod replica;
 mod requests;
 mod snapshot;

@@ -26,7 +26,9 @@ pub struct Context {
     /// The command's position in the log. Several commands can share a slot. For a query, this is
     /// the last applied slot.
     pub slot: u64,
-    /// Milliseconds since the Unix epoch. A command sees the same value on every replica.
+    /// Milliseconds since the Unix epoch. A command sees the same value on every replica, and it
+    /// only decreases through quorate_reset_time(). A query sees this replica's own estimate, so
+    /// use that only for display.
     pub time_ms: u64,
     /// The active application version, which is the same on every replica at this slot.
     pub version: u32,
@@ -48,9 +50,11 @@ impl From<&quorate::Context> for Context {
 /// instead of accessing it directly.
 ///
 /// A callback returns 0, an errno value, or the result of quorate_fail(). If `query`, `save`,
-/// `freeze` or `snapshot` fails, only that request or checkpoint fails. Any other failure takes the
-/// replica out of service until it restarts. If `apply` gets an invalid command, write an error
-/// reply and return 0, because failing would stop every replica.
+/// `freeze` or `snapshot` fails, only that request or checkpoint fails, so these must not change
+/// the state. If `restore` fails, the replica tries an older checkpoint if it has one. Any other
+/// failure makes quorate_start() fail, or takes the replica out of service until it restarts. If
+/// `apply` gets an invalid command, write an error reply and return 0, because failing would stop
+/// every replica.
 ///
 /// Every release must treat a command exactly alike, including the text of an error reply. If a
 /// release adds or changes a command, or changes what `save` or `commit` writes, raise
@@ -68,8 +72,9 @@ pub struct Machine {
     /// oldest one.
     pub oldest_version: u32,
     pub newest_version: u32,
-    /// Applies a committed command, exactly once, and writes the reply. `command` is neither
-    /// aligned nor NUL-terminated.
+    /// Applies a committed command and writes the reply. Each command takes effect in the state
+    /// exactly once, but a restart applies the commands since the last checkpoint or commit again,
+    /// so avoid other side effects. `command` is neither aligned nor NUL-terminated.
     pub apply: Option<
         unsafe extern "C" fn(
             state: *mut c_void,
@@ -107,6 +112,16 @@ pub struct Machine {
     /// with the other callbacks.
     pub release: Option<unsafe extern "C" fn(frozen: *mut c_void)>,
 
+    /// In memory, optional: a nonzero number lets the replicas compare their entire states whenever
+    /// the leader takes a checkpoint, and after quorate_checkpoint(). Without it, a divergence is
+    /// only detected once it affects a reply.
+    ///
+    /// You promise that `save` writes equal bytes for equal states on every replica with the same
+    /// number, even after `restore`. Beware of padding, pointers and the order of hash tables,
+    /// because a replica whose bytes differ from the majority's stops serving. Change the number
+    /// whenever you change the encoding.
+    pub checkpoint_format: u32,
+
     /// On disk: a directory for temporary snapshots, which no other replica uses. It must be on
     /// your database's file system, and outside both the database and the log's `directory`.
     pub scratch_directory: *const c_char,
@@ -119,8 +134,8 @@ pub struct Machine {
     /// On disk: writes the last committed position, or nothing if the database is new.
     pub position: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
     /// On disk: creates `directory` with a copy of the last commit, including its position.
-    /// Commands are blocked while it runs, so prefer hard links. The library deletes the directory
-    /// later.
+    /// Commands are blocked while it runs, so prefer hard links, but only to files that your
+    /// database never modifies. The files must not change until the library deletes the directory.
     pub snapshot:
         Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
     /// On disk: discards uncommitted changes, and replaces the database with the snapshot in
@@ -128,22 +143,25 @@ pub struct Machine {
     /// The library then deletes whatever is left at that path.
     pub install:
         Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
-    /// On disk, optional: makes all earlier commits durable. It is called before the log is
-    /// trimmed, and runs concurrently with every other callback except `install`.
+    /// On disk, optional: makes all earlier commits durable, including those of an earlier
+    /// process. It is called at startup and before the log is trimmed, and runs concurrently with
+    /// every other callback except `install`.
     pub sync: Option<unsafe extern "C" fn(state: *mut c_void) -> c_int>,
 
     /// Optional: returns the next time at which the state changes without a command, such as a
-    /// lease's expiry, in milliseconds since the Unix epoch. Return 0 if there is none.
+    /// lease's expiry, in milliseconds since the Unix epoch. Return 0 if there is none. A deadline
+    /// in the past is due again every 4 ms, until `advance` clears it.
     pub next_deadline_ms: Option<unsafe extern "C" fn(state: *mut c_void) -> u64>,
     /// Required with `next_deadline_ms`: tells you that replicated time has advanced. It is called
-    /// at each deadline, and before each batch of commands with a new timestamp.
+    /// at each deadline, and before each batch of commands with a new timestamp. Time also passes
+    /// during an outage, when your clients cannot renew their leases.
     pub advance: Option<unsafe extern "C" fn(state: *mut c_void, context: &Context) -> c_int>,
     /// Optional: called when quorate_reset_time() has set the time back. Subtract `by_ms` from any
     /// deadlines that you store.
     pub set_time_back: Option<unsafe extern "C" fn(state: *mut c_void, by_ms: u64) -> c_int>,
-    /// Optional: called when the state is carried over into a new cluster that was restored from a
-    /// backup. If you hand out unique numbers, skip any that the old cluster may have used after
-    /// the backup.
+    /// Optional: called when the state is carried over into a new cluster, after
+    /// quorate_restore() or quorate_recover(). The old cluster may have executed commands that this
+    /// state lacks, so if you hand out unique numbers, skip any that it may have used.
     pub enter_new_cluster:
         Option<unsafe extern "C" fn(state: *mut c_void, context: &Context) -> c_int>,
 }
@@ -162,6 +180,11 @@ impl Machine {
                 "the state machine needs the callbacks of exactly one group: `save`, `restore` \
                  and optionally `freeze` for in-memory state, or `commit`, `position`, \
                  `snapshot`, `install` and optionally `sync` for on-disk state",
+            ));
+        }
+        if on_disk && self.checkpoint_format != 0 {
+            return Err(Error::invalid(
+                "only in-memory states can be compared: set `checkpoint_format` to 0",
             ));
         }
         for (name, is_needed, is_set) in [
@@ -197,6 +220,23 @@ pub(crate) unsafe fn start(
     machine: *const Machine,
     in_use: mpsc::Sender<()>,
 ) -> Result<quorate::Replica> {
+    // SAFETY: the caller has the same obligation.
+    Ok(match unsafe { load(machine, in_use) }? {
+        Loaded::InMemory(machine) => builder.start(machine)?,
+        Loaded::OnDisk(machine) => builder.start(machine)?,
+    })
+}
+
+pub(crate) enum Loaded {
+    InMemory(InMemory),
+    OnDisk(Durable),
+}
+
+/// Validates and copies a table. `in_use` is dropped once no callback can run any more.
+///
+/// # Safety
+/// As for [`start`].
+pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> Result<Loaded> {
     // SAFETY: the table begins with its size in every version of the header.
     let size = required(unsafe { machine.cast::<usize>().as_ref() }, "machine")?;
     if *size != size_of::<Machine>() {
@@ -209,7 +249,7 @@ pub(crate) unsafe fn start(
     let table = unsafe { *machine };
     let callbacks = Arc::new(Callbacks { table, installing: Mutex::new(()), _in_use: in_use });
     if !table.check()? {
-        return Ok(builder.start(InMemory { callbacks })?);
+        return Ok(Loaded::InMemory(InMemory { callbacks }));
     }
     // SAFETY: the field is a string or NULL.
     let scratch = unsafe { string(table.scratch_directory, "scratch_directory") }?;
@@ -217,7 +257,7 @@ pub(crate) unsafe fn start(
         std::fs::create_dir_all(scratch).and_then(|()| std::fs::canonicalize(scratch)).map_err(
             |error| Error::file(&format!("cannot create the `scratch_directory` {scratch}"), error),
         )?;
-    Ok(builder.start(Durable::new(OnDisk { callbacks, scratch }))?)
+    Ok(Loaded::OnDisk(Durable::new(OnDisk { callbacks, scratch })))
 }
 
 /// A validated callback table. Everything that can call into it holds a reference.
@@ -311,7 +351,7 @@ macro_rules! shared_methods {
     };
 }
 
-struct InMemory {
+pub(crate) struct InMemory {
     callbacks: Arc<Callbacks>,
 }
 
@@ -349,6 +389,10 @@ impl StateMachine for InMemory {
         or_unwind(fallible("freeze", || unsafe { freeze(state, &mut copy) }));
         let frozen = Frozen { callbacks: Arc::clone(&self.callbacks), copy };
         Some(CheckpointView::new(move |out| frozen.save(out, version)))
+    }
+
+    fn checkpoint_format(&self) -> Option<u32> {
+        Some(self.callbacks.table.checkpoint_format).filter(|format| *format != 0)
     }
 
     fn restore(&mut self, image: &mut dyn Read, version: u32) -> io::Result<()> {

@@ -1,13 +1,24 @@
 //! Replica options. They are passed as strings, so that adding one doesn't change the ABI.
+//!
+//! `.ci/api` checks that `settings.txt` accounts for every setting of the Rust builder, and that
+//! its option names match the ones that are parsed and documented here.
 
 use crate::arguments::{output, required, string};
 use crate::error::{Code, Error, Result, entry, free};
 use quorate::Builder;
 use quorate::options::{NodeOptions, StorageBackend};
 use quorate::rdma::AdapterOptions;
+use quorate::tls::Tls;
+use quorate::tls::pem::{Pem, PemFiles};
 use std::ffi::c_char;
 use std::mem::MaybeUninit;
 use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+/// With a shorter stall timeout, ordinary scheduling delays would keep resetting the connections.
+/// cbindgen:ignore
+const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
 /// The settings of one replica.
 #[derive(Default)]
@@ -19,6 +30,9 @@ pub struct Options {
     segment_bytes: Option<u64>,
     listen: Option<String>,
     secret: Option<String>,
+    tls_certificate: Option<Pem>,
+    tls_key: Option<Pem>,
+    tls_ca: Option<Pem>,
     trusted_network: bool,
     transport: Transport,
     adapter: AdapterOptions,
@@ -42,6 +56,7 @@ impl Options {
         let duration = || humantime::parse_duration(value);
         let size = || value.parse::<bytesize::ByteSize>().map(|size| size.0);
         let byte = || value.parse::<u8>().map_err(|_| "expected a number from 0 to 255");
+        let pem = || Pem::read(name, value.into());
         let node = &mut self.node;
         match name {
             "directory" => self.directory = Some(std::path::absolute(value)?),
@@ -55,6 +70,9 @@ impl Options {
                 );
             }
             "secret" => self.secret = Some(value.into()),
+            "tls_certificate" => self.tls_certificate = Some(pem()?),
+            "tls_key" => self.tls_key = Some(pem()?),
+            "tls_ca" => self.tls_ca = Some(pem()?),
             "trusted_network" => self.trusted_network = value.parse()?,
             "transport" => {
                 self.transport = match (value, value.strip_prefix("shm:")) {
@@ -67,21 +85,39 @@ impl Options {
             "rdma_device" => self.adapter.device = Some(value.into()),
             "rdma_port" => self.adapter.port = Some(byte()?),
             "rdma_traffic_class" => self.adapter.traffic_class = Some(byte()?),
-            "request_timeout" => node.request_timeout = duration()?,
-            "heartbeat_interval" => node.heartbeat_interval = duration()?,
-            "election_timeout" => {
-                node.election_timeout_min = duration()?;
+            "rdma_address" => self.adapter.address = Some(value.parse()?),
+            "rdma_stall_timeout" if duration()? < STALL_TIMEOUT_MIN => {
+                return Err(format!("it must be at least {STALL_TIMEOUT_MIN:?}").into());
             }
+            "rdma_stall_timeout" => self.adapter.stall = Some(duration()?),
+            "rdma_buffer_pool_bytes" => self.adapter.buffer_pool_bytes = size()?.try_into()?,
+            "ring_bytes" => node.ring_bytes = size()?.try_into()?,
+
+            "request_timeout" => node.request_timeout = duration()?,
+            "execution_grace" => node.execution_grace = duration()?,
+            "heartbeat_interval" => node.heartbeat_interval = duration()?,
+            "election_timeout" => node.election_timeout_min = duration()?,
+            "campaign_delay_max" => node.campaign_delay_max = duration()?,
             "lease" => node.lease = duration()?,
+            "clock_drift_ppm" => node.clock_drift_ppm = number(value)?,
             "priority" => node.priority = byte()?,
             "readmit" => node.readmit = Some(value.parse()?),
+            "protocol" => node.protocol = number(value)?,
             "command_bytes_max" => node.command_bytes_max = size()?.try_into()?,
+            "window_slots_max" => node.window_slots_max = number(value)?,
+            "dedicated_core" => node.dedicated_core = Some(number(value)?),
+
             "checkpoint_log_bytes" => node.checkpoint_log_bytes = size()?,
-            "unstable.log_tail_bytes" => node.unstable.log_tail_bytes = size()?,
+            "checkpoint_replay_time" => node.checkpoint_replay_time = duration()?,
+            "checkpoint_bytes_per_second" => node.checkpoint_bytes_per_second = size()?,
+            "checkpoints_kept" => node.checkpoints_kept = number(value)?,
+
             "unstable.spin" => node.unstable.spin = duration()?,
-            "dedicated_core" => {
-                node.dedicated_core = Some(value.parse().map_err(|_| "expected a CPU number")?);
-            }
+            "unstable.passive" => node.unstable.passive = value.parse()?,
+            "unstable.batch_bytes_max" => node.unstable.batch_bytes_max = size()?.try_into()?,
+            "unstable.window_bytes_max" => node.unstable.window_bytes_max = size()?.try_into()?,
+            "unstable.cache_bytes_max" => node.unstable.cache_bytes_max = size()?.try_into()?,
+            "unstable.log_tail_bytes" => node.unstable.log_tail_bytes = size()?,
             _ => {
                 return Err(
                     "there is no such option; see quorate_options_set() in quorate.h for the list"
@@ -92,7 +128,25 @@ impl Options {
         Ok(())
     }
 
-    pub(crate) fn builder(&self) -> Builder {
+    fn tls(&self) -> Result<Option<Tls>> {
+        let files = match (&self.tls_certificate, &self.tls_key, &self.tls_ca) {
+            (None, None, None) => return Ok(None),
+            (Some(certificate), Some(key), Some(ca)) => PemFiles {
+                certificate: certificate.clone(),
+                key: key.clone(),
+                ca: Some(ca.clone()),
+            },
+            _ => {
+                return Err(Error::invalid(
+                    "TLS needs all three of the options `tls_certificate`, `tls_key` and `tls_ca`",
+                ));
+            }
+        };
+        let config = files.config().map_err(|error| Error::invalid(error.to_string()))?;
+        Ok(Some(Tls::new(move || config.clone())))
+    }
+
+    pub(crate) fn builder(&self) -> Result<Builder> {
         let mut builder = quorate::Replica::builder(self.id).options(self.node.clone());
         builder = self.members.iter().fold(builder, |it, (id, address)| it.member(*id, address));
         builder = self.directory.iter().fold(builder, Builder::directory);
@@ -100,15 +154,20 @@ impl Options {
         builder = self.segment_bytes.into_iter().fold(builder, Builder::segment_bytes);
         builder = self.listen.iter().fold(builder, Builder::listen);
         builder = self.secret.as_deref().into_iter().fold(builder, Builder::secret);
+        builder = self.tls()?.into_iter().fold(builder, Builder::tls);
         if self.trusted_network {
             builder = builder.trusted_network();
         }
-        match &self.transport {
+        Ok(match &self.transport {
             Transport::Tcp => builder,
             Transport::Rdma => builder.rdma_with(self.adapter.clone()),
             Transport::SharedMemory(file) => builder.shared_memory(file),
-        }
+        })
     }
+}
+
+fn number<T: FromStr>(value: &str) -> std::result::Result<T, &'static str> {
+    value.parse().map_err(|_| "expected a whole number that is neither negative nor too large")
 }
 
 pub(crate) fn check_id(id: u16) -> Result<u16> {
@@ -153,34 +212,80 @@ pub unsafe extern "C" fn quorate_options_add_member(
 
 /// Sets an option. Write durations like "200ms" or "5s", and sizes like "64MiB".
 ///
-/// name                  default  meaning
-/// directory                      The log's directory. Required unless the backend is "memory".
-/// storage_backend       file     "file" and "dax" (persistent memory) survive a power failure,
-///                                "emulated" a process crash, and "memory" neither.
-/// transport             tcp      "tcp", "rdma", or "shm:FILE" for processes on one machine.
-/// secret                         At least 16 random bytes, the same on all replicas. Required
-///                                beyond loopback. It authenticates, but does not encrypt.
-/// trusted_network       false    "true" allows listening beyond loopback without a secret.
-/// listen                         The address to bind, if it differs from the member's address.
-/// rdma_device                    For example "mlx5_0". By default the member's address selects it.
-/// rdma_port                      The device port, starting at 1. By default, any active port.
-/// rdma_traffic_class             The DSCP and the two ECN bits. By default, the host's setting.
-/// request_timeout       5s       See quorate_queue_set_timeout().
-/// heartbeat_interval    25ms     At most a third of the election timeout.
-/// election_timeout      200ms    An election starts after one to two times this much silence.
-/// lease                 0s       Lets the leader serve reads locally. At most election_timeout.
-/// priority              100      From 0 to 255. The replica with the highest priority leads.
-/// readmit                        "true" lets a replica that lost its log regain its vote
-///                                automatically. That is the default only for the "memory" backend.
-/// command_bytes_max     8.25MiB  A new cluster's command size limit. Must be below 32MiB.
-/// checkpoint_log_bytes  256MiB   How much the log may grow between checkpoints.
-/// segment_bytes         64MiB    The size of each log file.
-/// dedicated_core                 A CPU number. The replica's thread polls there and never sleeps.
+/// name                        default meaning
+/// directory                           The log's directory. Required, except with "memory".
+/// storage_backend             file    "file" and "dax" (persistent memory) survive a power
+///                                     failure, "emulated" a process crash, and "memory" neither.
+/// segment_bytes               64MiB   The size of each log file.
+///
+/// listen                              The address to bind, if it is not the member's address.
+/// secret                              At least 16 random bytes, the same on all replicas. It
+///                                     authenticates, but does not encrypt. Listening beyond
+///                                     loopback needs a secret, TLS or trusted_network.
+/// tls_certificate                     A PEM file with a certificate for the member's address,
+///                                     which allows serverAuth and clientAuth. All replicas must
+///                                     use TLS if one does. It does not cover the log entries that
+///                                     are sent over RDMA or shared memory.
+/// tls_key                             A PEM file with the certificate's private key.
+/// tls_ca                              A PEM file with the CAs of the replicas' certificates. The
+///                                     three files are read when you set these options, so restart
+///                                     the replica after you renew them.
+/// trusted_network             false   "true" lets anyone who can connect act as a member.
+///
+/// transport                   tcp     "tcp", "rdma" or "shm:FILE". RDMA falls back to TCP if it is
+///                                     not available, which the status reports. Shared memory is
+///                                     for processes of one user on one host, and lets that user's
+///                                     processes access this one's memory.
+/// rdma_device                         For example "mlx5_0". By default, the address selects it.
+/// rdma_port                           The device port, from 1. By default, any active port.
+/// rdma_address                        The local IP address for RDMA, if it is not the one that the
+///                                     replica listens on.
+/// rdma_traffic_class                  The DSCP and two ECN bits. By default, the host's setting.
+/// rdma_stall_timeout          1s      How long the NIC may leave a request unanswered before the
+///                                     connection is reset. At least 50ms.
+/// rdma_buffer_pool_bytes      0       Pinned memory from which the leader sends commands of 256KiB
+///                                     or more without copying them again.
+/// ring_bytes                  16MiB   The receive buffer for each peer. A multiple of 64.
+///
+/// request_timeout             5s      See quorate_queue_set_timeout().
+/// execution_grace             0s      How long one command or query may run without that time
+///                                     counting toward the timeouts of requests.
+/// heartbeat_interval          25ms    At most a third of election_timeout.
+/// election_timeout            200ms   An election starts after one to two times this much silence.
+/// campaign_delay_max          0s      The longest random delay before an election, when the
+///                                     leader's connection has broken.
+/// lease                       0s      Lets the leader serve linearizable queries without asking a
+///                                     quorum. This relies on clocks, and is unsafe if a virtual
+///                                     machine is suspended. From three heartbeats to
+///                                     election_timeout. Before you lower it, stop the whole
+///                                     cluster for the old duration.
+/// clock_drift_ppm             1000    The largest drift of any clock. Only leases depend on it.
+/// priority                    100     From 0 to 255. A leader hands over to a replica that has
+///                                     caught up and has a higher priority.
+/// readmit                             "true" lets a replica that lost its log regain its vote
+///                                     automatically. That is the default only with "memory".
+/// protocol                    newest  The newest protocol version to use. Lower it to stay
+///                                     compatible with older releases of this library.
+/// command_bytes_max           8.25MiB A new cluster's command size limit, below 32MiB. See
+///                                     quorate_set_command_bytes_max().
+/// window_slots_max            8192    How many slots may be proposed but not yet committed.
+/// dedicated_core                      A CPU number. The replica's thread polls there and never
+///                                     sleeps. Threads that your callbacks create inherit it.
+///
+/// checkpoint_log_bytes        256MiB  How much the log may grow between checkpoints. It grows
+///                                     further if the state is larger than this.
+/// checkpoint_replay_time      5s      Roughly how long a restart may spend replaying the log.
+/// checkpoint_bytes_per_second 64MiB   The bandwidth for checkpoints, or 0 for no limit.
+/// checkpoints_kept            2       The log is kept back to the oldest of these.
 ///
 /// Any release may change or remove these expert options:
 ///
-/// unstable.log_tail_bytes  64MiB  Additional log to keep for replicas that lag.
-/// unstable.spin            100us  How long the replica's thread polls before it sleeps.
+/// unstable.spin               100us   How long the replica's thread polls before it sleeps.
+/// unstable.passive            false   Lets the NIC vote. Needs "memory", and RDMA or "shm".
+/// unstable.batch_bytes_max    128KiB  The size at which a batch of commands is full.
+/// unstable.window_bytes_max   64MiB   How many bytes may be proposed but not yet committed.
+/// unstable.cache_bytes_max    64MiB   Applied commands to keep in memory for replicas that lag.
+/// unstable.log_tail_bytes     64MiB   Additional log to keep on disk for replicas that lag.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_options_set(
     options: Option<&mut Options>,

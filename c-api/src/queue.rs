@@ -348,7 +348,8 @@ pub extern "C" fn quorate_queue_new(
 }
 
 /// Sets the timeout for future requests on this queue. Pass 0 to restore the default, which is the
-/// `request_timeout` option unless a function's documentation says that it waits longer.
+/// `request_timeout` option unless a function's documentation says that it waits longer. Under
+/// overload, a request that has been queued for half of its timeout fails with QUORATE_BUSY.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_queue_set_timeout(queue: Option<&Queue>, timeout_ms: u32) -> Code {
     entry(|| {

@@ -39,7 +39,7 @@ pub unsafe extern "C" fn quorate_start(
 ) -> Code {
     entry(|| {
         let replica = output(replica, "replica")?;
-        let builder = required(options, "options")?.builder();
+        let builder = required(options, "options")?.builder()?;
         reject_in_callback()?;
         let (in_use, released) = mpsc::channel();
         let _last_callback = LastCallback(released);
@@ -72,7 +72,7 @@ pub unsafe extern "C" fn quorate_stop(replica: *mut Replica) -> Code {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_restore(options: Option<&Options>, path: *const c_char) -> Code {
     entry(|| {
-        let builder = required(options, "options")?.builder();
+        let builder = required(options, "options")?.builder()?;
         // SAFETY: the caller passes a string or NULL.
         let path = unsafe { string(path, "path") }?;
         builder.restore(File::open(path).map_err(|error| Error::file(path, error))?)?;
@@ -107,7 +107,8 @@ fn report(
 }
 
 /// Stores one line of JSON in `text`: role, members, progress, each link's transport, and
-/// "unhealthy_reason", which is empty if all is well. Free it with quorate_string_free().
+/// "unhealthy_reason", which is empty if all is well. It may be up to 50 ms old. Free it with
+/// quorate_string_free().
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_status(
     replica: Option<&Replica>,

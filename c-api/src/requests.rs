@@ -5,6 +5,7 @@ use crate::error::{Code, Error, Result, entry};
 use crate::options::{check_address, check_id};
 use crate::queue::{Event, Queue, Request, Success};
 use quorate::backup::BackupError;
+use quorate::members::{Address, MemberChange};
 use quorate::status::{Availability, Notification};
 use quorate::{Consistency, Failure, Handle, NodeId, Reason};
 use std::ffi::{c_char, c_void};
@@ -32,8 +33,9 @@ fn with_value<T: 'static, E: Into<Error>>(
     })))
 }
 
-/// Creates a cluster from the members listed in the options. All of them must be running, and this
-/// waits up to 30 s for them. `value` is 1 if the cluster was created, and 0 if it already existed.
+/// Creates a cluster from the members listed in the options. All of them must be running with
+/// empty or restored directories. By default, this waits up to 30 s for them. `value` is 1 if the
+/// cluster was created, and 0 if it already existed.
 ///
 /// Call this once, on any one replica, when an operator asks for it. Never call it on every start,
 /// because replicas that have lost their disks could then create a second cluster.
@@ -43,15 +45,16 @@ pub extern "C" fn quorate_init(queue: Option<&Queue>, user_data: u64) -> Code {
 }
 
 /// Completes when this replica has caught up and serves requests. By default it waits as long as
-/// that takes, and fails only if the replica has failed, was stopped or was removed.
+/// that takes, and fails only if the replica has failed or diverged, or was stopped or removed.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_ready(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.ready(), |()| 0))
 }
 
 /// Proposes a command on any replica. The request completes with the reply from `apply` once a
-/// majority has logged the command. Commands from one thread are applied in the order in which they
-/// were proposed. The library retries across leader changes, and never applies a command twice.
+/// majority has logged the command and this replica has applied it. The commands that one thread
+/// passes to this function take effect in that order, although any may fail. The library
+/// retries across leader changes, and never applies a command twice.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_propose(
     queue: Option<&Queue>,
@@ -119,8 +122,13 @@ pub extern "C" fn quorate_barrier(queue: Option<&Queue>, user_data: u64) -> Code
     submit(queue, user_data, |handle| Ok(Request::Reply(handle.barrier())))
 }
 
-/// Completes when this replica is the leader, and never times out. `value` is a fencing token,
-/// which is larger for every later leader of this cluster.
+/// Completes when this replica is the leader, and has applied every command from earlier leaders
+/// that will take effect before its own. By default there is no timeout. `value` is a fencing
+/// token, which is larger for every later leader of this cluster.
+///
+/// A replica may only find out later that it has lost leadership, for example after its process was
+/// paused. So guard every effect: use quorate_propose_as_leader(), or pass the token to the
+/// external system.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_await_leadership(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| {
@@ -130,7 +138,11 @@ pub extern "C" fn quorate_await_leadership(queue: Option<&Queue>, user_data: u64
 }
 
 /// Like quorate_propose(), but the command either takes effect before any command from a later
-/// leader or not at all. `token` comes from quorate_await_leadership().
+/// leader or not at all. `token` comes from quorate_await_leadership(). These commands are not
+/// ordered relative to those from quorate_propose(), even on one thread.
+///
+/// When the leadership ends, the request fails with QUORATE_OUTCOME_UNKNOWN if the command was
+/// already in flight, and otherwise with QUORATE_NOT_LEADER.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_propose_as_leader(
     queue: Option<&Queue>,
@@ -161,9 +173,11 @@ pub extern "C" fn quorate_transfer_leadership(
     submit(queue, user_data, |handle| with_value(handle.transfer(to), |it| it.0.into()))
 }
 
-/// Adds replica `id` as a voter. It must be running at `address` with an empty directory. By
-/// default, this waits for as long as the new replica is catching up. If the request fails, the
-/// replica may be left as a learner, so either call this again or remove it.
+/// Adds replica `id` as a voter. It must be running at `address` with an empty directory, or be a
+/// learner. By default, this waits for as long as the new replica is connected and catching up. If
+/// anything else blocks the change, it fails with QUORATE_OUTCOME_UNKNOWN after twice the request
+/// timeout. After any failure, the replica may be left as a learner, so either call this again or
+/// remove it. A replica runs one membership change at a time, and fails others with QUORATE_BUSY.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_add_member(
     queue: Option<&Queue>,
@@ -178,8 +192,27 @@ pub unsafe extern "C" fn quorate_add_member(
     })
 }
 
+/// Like quorate_add_member(), but adds a learner, which applies commands and serves requests
+/// without voting. This completes as soon as it is a member, however far behind it is. A voter
+/// stays a voter. To promote a learner, call quorate_add_member().
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn quorate_add_learner(
+    queue: Option<&Queue>,
+    id: u16,
+    address: *const c_char,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| {
+        // SAFETY: the caller passes a string or NULL.
+        let peer = check_address(unsafe { string(address, "address") }?)?.into();
+        let learner = Address { node: NodeId(check_id(id)?), peer, client: String::new() };
+        with_value(handle.change_member(MemberChange::Learner(learner)), |_| 0)
+    })
+}
+
 /// Like quorate_add_member(), but also removes `old_id` in the same step. Pass the same ID twice to
-/// re-add a replica that has lost its disk, so that it can vote again.
+/// re-add a replica that has lost its disk, so that it can vote again. That fails if it has not
+/// lost its disk.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_replace_member(
     queue: Option<&Queue>,
@@ -204,7 +237,8 @@ pub extern "C" fn quorate_remove_member(queue: Option<&Queue>, id: u16, user_dat
 /// Checks whether this replica can be stopped without losing the quorum. It succeeds once a quorum
 /// of the other voters has shown that it can commit a write, and otherwise fails with
 /// QUORATE_QUORUM_AT_RISK at the timeout. Call it before each step of a rolling restart. It doesn't
-/// lock anything, so stop only one replica at a time. It always fails with one or two voters.
+/// lock anything, so stop only one replica at a time. It always fails for a voter in a cluster with
+/// one or two voters, and always succeeds for a learner.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_safe_to_stop(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.safe_to_stop(), |()| 0))
@@ -224,10 +258,39 @@ pub extern "C" fn quorate_activate(queue: Option<&Queue>, version: u32, user_dat
 }
 
 /// Sets replicated time back to the replicas' clocks. Call this on the leader, only if the status
-/// reports that time is ahead, and only after correcting the clocks.
+/// reports that time is ahead, and only after correcting the clocks. It completes when the leader
+/// has accepted the request. A leader change can lose it, so check the status, and retry if needed.
 #[unsafe(no_mangle)]
 pub extern "C" fn quorate_reset_time(queue: Option<&Queue>, user_data: u64) -> Code {
     submit(queue, user_data, |handle| with_value(handle.reset_time(), |()| 0))
+}
+
+/// Sets the size limit for commands and queries in the whole cluster, up to 32 MiB minus 1 KiB. A
+/// length prefix of up to four bytes counts toward it. This completes when the limit is in force on
+/// this replica, and the others follow as they apply the log.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_set_command_bytes_max(
+    queue: Option<&Queue>,
+    bytes: usize,
+    user_data: u64,
+) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.set_command_bytes_max(bytes), |()| 0))
+}
+
+/// Takes a checkpoint of an in-memory state now, and completes when it is durable. If you have set
+/// `checkpoint_format`, the replicas then compare their states, and the status reports any
+/// difference. By default there is no timeout. `value` is the checkpoint's slot.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_checkpoint(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.checkpoint(), |taken| taken.slot.0))
+}
+
+/// Replaces this replica's state with a peer's, if the status reports that it has diverged.
+/// Otherwise it fails with QUORATE_INVALID. This completes when the rebuild has started. The
+/// rebuild has finished when the status no longer reports a problem.
+#[unsafe(no_mangle)]
+pub extern "C" fn quorate_rebuild(queue: Option<&Queue>, user_data: u64) -> Code {
+    submit(queue, user_data, |handle| with_value(handle.rebuild(), |()| 0))
 }
 
 /// Writes a backup that includes every command that completed before this call. Commands keep
@@ -255,7 +318,8 @@ pub unsafe extern "C" fn quorate_backup(
         let (sender, outcome) = tokio::sync::oneshot::channel();
         let handle = handle.clone();
         let run = move || {
-            let outcome = write_backup(&handle, &absolute).map_err(|error| match error {
+            let write = |file: &File| Ok(handle.backup(file)?.slot.0);
+            let outcome = replace_file(&absolute, write).map_err(|error| match error {
                 // The outcome is never unknown. The file is unchanged even if the replica finishes
                 // its checkpoint.
                 BackupError::Replica(Failure::Rejected(why) | Failure::Unknown(why)) => {
@@ -286,7 +350,11 @@ pub unsafe extern "C" fn quorate_backup(
     })
 }
 
-fn write_backup(handle: &Handle, path: &Path) -> std::result::Result<u64, BackupError> {
+/// Replaces `path` atomically and durably with a private file that `write` fills.
+pub(crate) fn replace_file<T, E: From<std::io::Error>>(
+    path: &Path,
+    write: impl FnOnce(&File) -> std::result::Result<T, E>,
+) -> std::result::Result<T, E> {
     // The rename would replace a device or a pipe instead of writing to it.
     if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
         let why = "it exists, but is not a regular file; choose another path";
@@ -294,11 +362,11 @@ fn write_backup(handle: &Handle, path: &Path) -> std::result::Result<u64, Backup
     }
     let partial = path.with_added_extension(format!("{:x}.partial", quorate::random()));
     let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
-    let outcome = handle.backup(&file).and_then(|taken| {
+    let outcome = write(&file).and_then(|written| {
         file.sync_all()?;
         fs::rename(&partial, path)?;
         File::open(path.with_file_name("."))?.sync_all()?;
-        Ok(taken.slot.0)
+        Ok(written)
     });
     outcome.inspect_err(|_| drop(fs::remove_file(&partial)))
 }

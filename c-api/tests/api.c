@@ -114,6 +114,13 @@ static void bad_arguments_are_errors(void) {
     INVALID(quorate_set_logger(0, NULL, NULL));
     INVALID(quorate_start(options, NULL, &replica));
     INVALID(quorate_restore(options, NULL));
+    INVALID(quorate_recover(NULL, 0));
+    INVALID(quorate_recover((const char *[]){NULL}, 0));
+    INVALID(quorate_skip_slot(NULL, 1));
+    INVALID(quorate_backup_storage(NULL, "backup"));
+    INVALID(quorate_options_set(options, "rdma_stall_timeout", "0s"));
+    INVALID(quorate_options_set(options, "rdma_address", "host"));
+    INVALID(quorate_options_set(options, "tls_key", "missing.key"));
     INVALID(quorate_status(NULL, NULL));
     INVALID(quorate_queue_new(NULL, NULL));
     INVALID(quorate_propose(NULL, "", 0, 0));

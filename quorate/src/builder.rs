@@ -734,7 +734,7 @@ impl Builder {
         let Network::Rdma(_, adapter) = &mut self.network else {
             return Err(StartError::option(
                 "passive",
-                "passive followers require RDMA: enable it (`Builder::rdma`), or turn off \
+                "passive followers require RDMA: select the `rdma` transport, or turn off \
                  `passive`",
             ));
         };

@@ -286,6 +286,8 @@ pub mod sockets {
 /// TLS between replicas, based on rustls.
 #[cfg(feature = "tls")]
 pub mod tls {
+    #[doc(hidden)]
+    pub use quorate_transport_tcp::pem;
     pub use quorate_transport_tcp::{Tls, TlsConfig, rustls};
 }
 

@@ -495,7 +495,7 @@ impl NodeOptions {
         let three_heartbeats = self.heartbeat_interval.saturating_mul(3);
 
         if three_heartbeats.is_zero() || election_timeout_min < three_heartbeats {
-            let message = "heartbeat_interval must be greater than 0, and election_timeout_min \
+            let message = "heartbeat_interval must be greater than 0, and the election timeout \
                            must be at least three heartbeat intervals";
             return Err(OptionError::new("heartbeat_interval", message));
         }
@@ -505,7 +505,7 @@ impl NodeOptions {
         }
         if !lease.is_zero() && (lease < three_heartbeats || lease > election_timeout_min) {
             let message = "the lease must be at least three heartbeat intervals and at most \
-                 election_timeout_min, or 0 to disable leases";
+                 the election timeout, or 0 to disable leases";
             return Err(OptionError::new("lease", message));
         }
         if self.clock_drift_ppm > CLOCK_DRIFT_PPM_MAX {

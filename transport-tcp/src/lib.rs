@@ -38,6 +38,8 @@ mod greeting;
 mod links;
 mod listen;
 mod options;
+#[cfg(feature = "tls")]
+pub mod pem;
 mod queue;
 mod readiness;
 mod receiver;

@@ -54,7 +54,7 @@ pub enum RecoverError {
     /// A log is corrupt, or was lost in a reboot.
     #[error(
         "{}: this log may have lost records that it acknowledged, so its replica could not vote \
-         after a recovery. Recover from another directory, or replay this one to export its data",
+         after a recovery. Recover from another directory, or restore a backup",
         directory.display()
     )]
     IncompleteLog {

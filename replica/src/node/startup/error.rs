@@ -19,7 +19,7 @@ pub enum NodeError {
     /// The transport could not allocate memory.
     #[error(
         "cannot set up the buffers that receive log entries from peers \
-         (`NodeOptions::ring_bytes` sets their size): {0}"
+         (`ring_bytes` sets their size): {0}"
     )]
     Region(#[from] RegionError),
     /// The log is unreadable.

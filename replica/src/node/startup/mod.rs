@@ -568,7 +568,7 @@ fn open_checkpoints(
     }
     if is_durable && policy.on_demand {
         let message = "a durable state machine needs a log that survives a restart; give the \
-                       replica a data directory";
+                       replica a data directory, and a storage backend other than `memory`";
         return Err(OptionError::new("storage_backend", message).into());
     }
     let kept = match policy.history {

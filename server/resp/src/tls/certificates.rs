@@ -6,8 +6,9 @@
 //! evidence that the new files are good.
 
 use super::validity::{self, Validity};
-use super::{Pem, TlsError, handshake, mismatch, provider};
+use super::{TlsError, handshake};
 use crate::files::is_shortage;
+use quorate::tls::pem::{Pem, PemError, PemFiles};
 use quorate::tls::{Tls, TlsConfig};
 use std::io;
 use std::path::PathBuf;
@@ -17,10 +18,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::UnixTime;
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 /// How often the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,14 +59,6 @@ pub struct CertificateFiles {
     pub ca: Option<PathBuf>,
 }
 
-/// The contents of the files.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Contents {
-    certificate: Pem,
-    key: Pem,
-    ca: Option<Pem>,
-}
-
 /// The TLS configuration built from the files.
 #[derive(Clone, Debug)]
 struct Loaded {
@@ -87,12 +77,12 @@ impl CertificateFiles {
         self.load_verified(&self.read()?).map(drop)
     }
 
-    fn load_verified(&self, contents: &Contents) -> Result<Loaded, TlsError> {
-        let loaded = contents.load()?;
+    fn load_verified(&self, contents: &PemFiles) -> Result<Loaded, TlsError> {
+        let loaded = Loaded::new(contents)?;
         self.verify(contents, &loaded).map(|()| loaded)
     }
 
-    fn verify(&self, contents: &Contents, loaded: &Loaded) -> Result<(), TlsError> {
+    fn verify(&self, contents: &PemFiles, loaded: &Loaded) -> Result<(), TlsError> {
         // The handshake alone would not catch an expired CA, because rustls accepts it even though
         // OpenSSL doesn't.
         let chain = loaded.chain.iter().map(|validity| (validity, &self.certificate));
@@ -119,9 +109,9 @@ impl CertificateFiles {
         }
     }
 
-    fn read(&self) -> Result<Contents, TlsError> {
+    fn read(&self) -> Result<PemFiles, TlsError> {
         let read = |key: &str, path: &PathBuf| Pem::read(&self.port.setting(key), path.clone());
-        Ok(Contents {
+        Ok(PemFiles {
             certificate: read("tls_certificate", &self.certificate)?,
             key: read("tls_key", &self.key)?,
             ca: self.ca.as_ref().map(|path| read("tls_ca", path)).transpose()?,
@@ -129,45 +119,13 @@ impl CertificateFiles {
     }
 }
 
-impl Contents {
-    fn load(&self) -> Result<Loaded, TlsError> {
-        let config = TlsConfig { client: self.client()?, server: self.server(self.ca.as_ref())? };
-        let chain = self.certificate.certificates()?;
-        let cas = self.ca.as_ref().map(Pem::certificates).transpose()?.unwrap_or_default();
+impl Loaded {
+    fn new(contents: &PemFiles) -> Result<Self, TlsError> {
+        let config = contents.config()?;
+        let chain = contents.certificate.certificates()?;
+        let cas = contents.ca.as_ref().map(Pem::certificates).transpose()?.unwrap_or_default();
         let ca = validity::of_ca(&chain, &cas);
-        Ok(Loaded { config, chain: chain.iter().map(Validity::of).collect(), ca })
-    }
-
-    /// Builds the configuration for outgoing connections to other replicas.
-    fn client(&self) -> Result<Arc<ClientConfig>, TlsError> {
-        let roots =
-            self.ca.as_ref().map_or_else(|| Ok(RootCertStore::empty().into()), Pem::roots)?;
-        let mut config = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(self.certificate.certificates()?, self.key.key()?)
-            .map_err(|error| mismatch(&self.certificate, &self.key, error))?;
-        // A resumed session skips the certificate checks, and would hide a problem until a restart.
-        config.resumption = Resumption::disabled();
-        Ok(Arc::new(config))
-    }
-
-    /// With `ca`, the server requires a client certificate.
-    fn server(&self, ca: Option<&Pem>) -> Result<Arc<ServerConfig>, TlsError> {
-        let builder = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?;
-        let builder = match ca {
-            None => builder.with_no_client_auth(),
-            Some(ca) => {
-                let verifier =
-                    WebPkiClientVerifier::builder_with_provider(ca.roots()?, provider()).build();
-                builder.with_client_cert_verifier(verifier?)
-            }
-        };
-        builder
-            .with_single_cert(self.certificate.certificates()?, self.key.key()?)
-            .map(Arc::new)
-            .map_err(|error| mismatch(&self.certificate, &self.key, error))
+        Ok(Self { config, chain: chain.iter().map(Validity::of).collect(), ca })
     }
 }
 
@@ -197,7 +155,7 @@ impl Certificates {
     /// Fails if the files cannot be read or parsed, or if the key doesn't match the certificate.
     pub fn open(files: CertificateFiles) -> Result<Self, TlsError> {
         let contents = files.read()?;
-        let in_use = contents.load()?;
+        let in_use = Loaded::new(&contents)?;
         let file_error = files.verify(&contents, &in_use).err().map(|error| error.to_string());
         let (sender, state) = watch::channel(State { in_use, reloads: 0, file_error });
         let port = files.port;
@@ -268,7 +226,7 @@ impl Certificates {
 #[derive(Debug)]
 struct Reloader {
     files: CertificateFiles,
-    in_use: Contents,
+    in_use: PemFiles,
     state: watch::Sender<State>,
 }
 
@@ -279,7 +237,9 @@ impl Reloader {
             // Reading a file may block.
             let checked = spawn_blocking(move || {
                 let file_error = match self.reload() {
-                    Err(TlsError::Read { error, .. }) if is_shortage(&error) => return self,
+                    Err(TlsError::Pem(PemError::Read { error, .. })) if is_shortage(&error) => {
+                        return self;
+                    }
                     reloaded => reloaded.err().map(|error| error.to_string()),
                 };
                 self.state.send_modify(|state| state.file_error = file_error);

@@ -1,7 +1,7 @@
 //! The client side of TLS, used by the CLI's administrative commands.
 
-use super::TlsError;
-use super::{Pem, handshake, mismatch, provider};
+use super::{TlsError, handshake, provider};
+use quorate::tls::pem::{Pem, mismatch};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ impl ClientFiles {
         let key = Pem::read("the client key", key)?;
         builder
             .with_client_auth_cert(certificate.certificates()?, key.key()?)
-            .map_err(|error| mismatch(&certificate, &key, error))
+            .map_err(|error| mismatch(&certificate, &key, error).into())
     }
 }
 

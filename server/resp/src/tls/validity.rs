@@ -1,6 +1,7 @@
 //! Reads certificates' validity periods.
 
-use super::{Pem, TlsError, provider};
+use super::{TlsError, provider};
+use quorate::tls::pem::Pem;
 use std::cmp::max_by_key;
 use std::collections::BTreeMap;
 use std::path::Path;
