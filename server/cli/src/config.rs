@@ -10,6 +10,7 @@ mod network;
 mod obsolete;
 pub mod permissions;
 mod suggestion;
+mod support;
 mod units;
 
 pub use network::network;
@@ -24,6 +25,8 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use support::check_segment;
+pub use support::{check_followers, check_transport};
 
 /// The configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -737,65 +740,6 @@ fn cpu_number(core: isize) -> Option<usize> {
     }
     let allowed = sched_getaffinity(None).ok()?;
     (0..CpuSet::MAX_CPU).rev().filter(|it| allowed.is_set(*it)).nth(core.unsigned_abs() - 1)
-}
-
-/// Checks that this build includes the transport.
-///
-/// # Errors
-/// If it does not. The message lists the alternatives.
-pub fn check_transport(transport: TransportKind) -> Result<()> {
-    match transport {
-        TransportKind::Rdma if !cfg!(feature = "rdma") => {
-            bail!(
-                "this build does not include RDMA: remove this option to use only TCP, or build \
-                 with the feature `rdma`"
-            )
-        }
-        TransportKind::Shm if !cfg!(feature = "shm") => {
-            bail!(
-                "this build does not include shared memory: use tcp, or build with the feature \
-                 `shm`"
-            )
-        }
-        TransportKind::Tcp | TransportKind::Rdma | TransportKind::Shm => Ok(()),
-    }
-}
-
-/// Checks that a segment size is valid for every storage backend. The log itself only checks this
-/// when it is opened.
-fn check_segment(bytes: u64) -> Result<()> {
-    if (16 << 10..=1 << 30).contains(&bytes) && bytes.is_multiple_of(4096) {
-        return Ok(());
-    }
-    bail!("{bytes} is not a valid segment size: use a multiple of 4096 from 16 KiB to 1 GiB")
-}
-
-/// Checks that the follower mode is compatible with the transport and the storage backend.
-///
-/// # Errors
-/// If it is not. The message says what to change.
-pub fn check_followers(Config { replica, unstable, .. }: &Config) -> Result<()> {
-    if unstable.followers == Followers::Active {
-        return Ok(());
-    }
-    if replica.transport == TransportKind::Tcp {
-        bail!(
-            "passive followers require transport = \"rdma\" or \"shm\": change the transport, or \
-             set followers = \"active\""
-        );
-    }
-    let reason = match replica.storage_backend {
-        StorageBackend::Memory => return Ok(()),
-        StorageBackend::Dax => "DAX memory cannot be registered with the RDMA device",
-        StorageBackend::Emulated => "a vote must survive a crash of all processes",
-        _ => "a vote must survive power failure",
-    };
-    bail!(
-        "passive followers vote as soon as an entry is in their RAM, so they cannot be used with \
-         storage_backend = \"{}\" ({reason}): set storage_backend = \"memory\" or followers = \
-         \"active\"",
-        replica.storage_backend
-    )
 }
 
 #[cfg(test)]
