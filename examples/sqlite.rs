@@ -230,10 +230,10 @@ impl DurableStateMachine for Database {
 
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
         let received = self.file.with_extension("received");
-        let mut file = File::create(&received)?;
+        // A crash may have interrupted an earlier attempt.
+        let _ = fs::remove_file(&received);
         files.next_file()?;
-        io::copy(files, &mut file)?;
-        file.sync_all()?;
+        files.save(&received)?;
 
         // Close every connection so that SQLite deletes the old write-ahead log, which must never
         // be applied to the new file.

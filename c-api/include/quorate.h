@@ -198,6 +198,15 @@ typedef struct {
                  const void *query,
                  size_t size,
                  quorate_writer *reply);
+    // Optional, but recommended for any large state: stores a cheap immutable view of the state in
+    // `frozen`, such as a copy-on-write clone or a read transaction. `save` or `snapshot` then
+    // gets that view instead of `state`, and runs concurrently with the other callbacks, so it
+    // does not block commands. On disk, the view must show exactly the last commit.
+    int (*freeze)(void *state, void **frozen);
+    // Required with `freeze`: frees the view, whether or not it was used. It runs concurrently
+    // with the other callbacks. On disk, there is at most one view, which is released after its
+    // snapshot has been deleted, and always before `install`.
+    void (*release)(void *frozen);
     // In memory: serializes the whole state for a checkpoint, in the format of the active
     // application `version`. Unless you provide `freeze`, commands are blocked while it runs, and
     // the output is buffered in memory. Your state must be empty every time you start the replica.
@@ -206,12 +215,6 @@ typedef struct {
     // In memory: replaces the whole state with what `save` wrote under `version`, here or on
     // another replica.
     int (*restore)(void *state, quorate_reader *input, uint32_t version);
-    // In memory, optional: stores a cheap immutable copy of the state in `frozen`. `save` then
-    // gets that copy instead of `state`, and runs concurrently with the other callbacks.
-    int (*freeze)(void *state, void **frozen);
-    // Required with `freeze`: frees the copy, whether or not it was saved. It runs concurrently
-    // with the other callbacks.
-    void (*release)(void *frozen);
     // In memory, optional: a nonzero number lets the replicas compare their entire states whenever
     // the leader takes a checkpoint, and after quorate_checkpoint(). Without it, a divergence is
     // only detected once it affects a reply.
@@ -223,6 +226,7 @@ typedef struct {
     uint32_t checkpoint_format;
     // On disk: a directory for temporary snapshots, which no other replica uses. It must be on
     // your database's file system, and outside both the database and the log's `directory`.
+    // quorate_start() deletes any snapshots that a crash has left there.
     const char *scratch_directory;
     // On disk: stores `position` and all changes since the last commit, atomically. Until then,
     // `query` must see those changes, but a crash must lose them. This runs about five times a
@@ -231,12 +235,15 @@ typedef struct {
     // On disk: writes the last committed position, or nothing if the database is new.
     int (*position)(void *state, quorate_writer *out);
     // On disk: creates `directory` with a copy of the last commit, including its position.
-    // Commands are blocked while it runs, so prefer hard links, but only to files that your
-    // database never modifies. The files must not change until the library deletes the directory.
+    // Unless you provide `freeze`, commands are blocked while it runs. The files must not change
+    // until the library deletes the directory, so only use hard links to immutable files.
+    //
+    // Only names, contents and holes are sent, not owners, modes, times or extended attributes.
+    // Hard links arrive as separate files, and a symbolic link or a special file is an error.
     int (*snapshot)(void *state, const char *directory);
     // On disk: discards uncommitted changes, and replaces the database with the snapshot in
     // `directory`, atomically and durably. The files are already synced, and you may move them.
-    // The library then deletes whatever is left at that path.
+    // They have mode 0600, and directories 0700. The library then deletes whatever is left there.
     int (*install)(void *state, const char *directory);
     // On disk, optional: makes all earlier commits durable, including those of an earlier
     // process. It is called at startup and before the log is trimmed, and runs concurrently with

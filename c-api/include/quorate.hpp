@@ -5,6 +5,7 @@
 #ifndef QUORATE_HPP
 #define QUORATE_HPP
 
+#include <functional>
 #include <memory>
 #include <stdexcept>
 #include <string>
@@ -60,7 +61,10 @@ public:
 
 class InMemory : public StateMachine {
 public:
-    virtual void save(quorate_writer *out, uint32_t version) const = 0;
+    using Save = std::function<void(quorate_writer *out, uint32_t version)>;
+    // Returns a function that saves the current state. Commands wait for `freeze`, but not for
+    // that function, so it must own a copy of everything that it reads.
+    virtual Save freeze() const = 0;
     virtual void restore(quorate_reader *input, uint32_t version) = 0;
     // A nonzero number lets the replicas compare their states. Read quorate_machine's comment on
     // this field first, because it is a promise about `save`.
@@ -72,7 +76,10 @@ public:
     virtual std::string scratch_directory() const = 0;
     virtual void commit(std::string_view position) = 0;
     virtual std::string position() = 0;
-    virtual void snapshot(const char *directory) = 0;
+    using Snapshot = std::function<void(const char *directory)>;
+    // Returns a function that creates `directory` with a copy of the last commit. Commands wait
+    // for `freeze`, but not for that function, which is destroyed after the directory is deleted.
+    virtual Snapshot freeze() = 0;
     virtual void install(const char *directory) = 0;
     // Leave this empty only if `commit` is durable. It has no default, because forgetting it
     // would lose data.
@@ -114,6 +121,10 @@ template <class Machine, auto method, class... Arguments> int call(void *state, 
     return guard<Machine>(state, [&](Machine &machine) { (machine.*method)(with...); });
 }
 
+template <class Function, class... Arguments> int run(void *function, Arguments... with) {
+    return guard<Function>(function, [&](Function &it) { it(with...); });
+}
+
 template <class Machine, auto method> int notify(void *state, const Context *at) {
     return call<Machine, method>(state, *at);
 }
@@ -129,6 +140,11 @@ template <class Machine> quorate_machine table(Machine &machine) {
     quorate_machine table{};
     table.size = sizeof table;
     table.state = &machine;
+    using Frozen = decltype(machine.freeze());
+    table.freeze = [](void *state, void **frozen) {
+        return guard<Machine>(state, [&](Machine &it) { *frozen = new Frozen(it.freeze()); });
+    };
+    table.release = [](void *frozen) { delete static_cast<Frozen *>(frozen); };
     table.oldest_version = machine.oldest_version();
     table.newest_version = machine.newest_version();
     table.apply = execute<Machine, &Machine::apply>;
@@ -151,7 +167,7 @@ inline quorate_machine disk_table(OnDisk &machine, const std::string &scratch) {
     table.position = [](void *state, quorate_writer *out) {
         return guard<OnDisk>(state, [&](OnDisk &it) { write(out, it.position()); });
     };
-    table.snapshot = call<OnDisk, &OnDisk::snapshot>;
+    table.snapshot = run<OnDisk::Snapshot>;
     table.install = call<OnDisk, &OnDisk::install>;
     table.sync = call<OnDisk, &OnDisk::sync>;
     return table;
@@ -185,7 +201,7 @@ class Replica : public detail::Handle<quorate_replica, quorate_stop> {
 public:
     Replica(const quorate_options *options, InMemory &machine) {
         auto table = detail::table(machine);
-        table.save = detail::call<InMemory, &InMemory::save>;
+        table.save = detail::run<InMemory::Save>;
         table.restore = detail::call<InMemory, &InMemory::restore>;
         table.checkpoint_format = machine.checkpoint_format();
         create(quorate_start, options, &table);

@@ -8,16 +8,17 @@
 
 use crate::arguments::{required, string};
 use crate::error::{Error, Result, callback, fallible};
-use crate::snapshot::Directory;
+use crate::snapshot::{Directory, Scratch};
 use crate::streams::{Reader, Writer, reading, writing};
 use bytes::BufMut;
 use parking_lot::Mutex;
-use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
+use quorate::durable::{
+    Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile, Syncer,
+};
 use quorate::{Builder, BytesMut, CheckpointView, StateMachine};
 use std::ffi::{c_char, c_int, c_void};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
 /// Where and when a command or query runs.
@@ -95,6 +96,16 @@ pub struct Machine {
         ) -> c_int,
     >,
 
+    /// Optional, but recommended for any large state: stores a cheap immutable view of the state in
+    /// `frozen`, such as a copy-on-write clone or a read transaction. `save` or `snapshot` then
+    /// gets that view instead of `state`, and runs concurrently with the other callbacks, so it
+    /// does not block commands. On disk, the view must show exactly the last commit.
+    pub freeze: Option<unsafe extern "C" fn(state: *mut c_void, frozen: &mut *mut c_void) -> c_int>,
+    /// Required with `freeze`: frees the view, whether or not it was used. It runs concurrently
+    /// with the other callbacks. On disk, there is at most one view, which is released after its
+    /// snapshot has been deleted, and always before `install`.
+    pub release: Option<unsafe extern "C" fn(frozen: *mut c_void)>,
+
     /// In memory: serializes the whole state for a checkpoint, in the format of the active
     /// application `version`. Unless you provide `freeze`, commands are blocked while it runs, and
     /// the output is buffered in memory. Your state must be empty every time you start the replica.
@@ -105,12 +116,6 @@ pub struct Machine {
     /// another replica.
     pub restore:
         Option<unsafe extern "C" fn(state: *mut c_void, input: &mut Reader, version: u32) -> c_int>,
-    /// In memory, optional: stores a cheap immutable copy of the state in `frozen`. `save` then
-    /// gets that copy instead of `state`, and runs concurrently with the other callbacks.
-    pub freeze: Option<unsafe extern "C" fn(state: *mut c_void, frozen: &mut *mut c_void) -> c_int>,
-    /// Required with `freeze`: frees the copy, whether or not it was saved. It runs concurrently
-    /// with the other callbacks.
-    pub release: Option<unsafe extern "C" fn(frozen: *mut c_void)>,
 
     /// In memory, optional: a nonzero number lets the replicas compare their entire states whenever
     /// the leader takes a checkpoint, and after quorate_checkpoint(). Without it, a divergence is
@@ -124,6 +129,7 @@ pub struct Machine {
 
     /// On disk: a directory for temporary snapshots, which no other replica uses. It must be on
     /// your database's file system, and outside both the database and the log's `directory`.
+    /// quorate_start() deletes any snapshots that a crash has left there.
     pub scratch_directory: *const c_char,
     /// On disk: stores `position` and all changes since the last commit, atomically. Until then,
     /// `query` must see those changes, but a crash must lose them. This runs about five times a
@@ -134,13 +140,16 @@ pub struct Machine {
     /// On disk: writes the last committed position, or nothing if the database is new.
     pub position: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
     /// On disk: creates `directory` with a copy of the last commit, including its position.
-    /// Commands are blocked while it runs, so prefer hard links, but only to files that your
-    /// database never modifies. The files must not change until the library deletes the directory.
+    /// Unless you provide `freeze`, commands are blocked while it runs. The files must not change
+    /// until the library deletes the directory, so only use hard links to immutable files.
+    ///
+    /// Only names, contents and holes are sent, not owners, modes, times or extended attributes.
+    /// Hard links arrive as separate files, and a symbolic link or a special file is an error.
     pub snapshot:
         Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
     /// On disk: discards uncommitted changes, and replaces the database with the snapshot in
     /// `directory`, atomically and durably. The files are already synced, and you may move them.
-    /// The library then deletes whatever is left at that path.
+    /// They have mode 0600, and directories 0700. The library then deletes whatever is left there.
     pub install:
         Option<unsafe extern "C" fn(state: *mut c_void, directory: *const c_char) -> c_int>,
     /// On disk, optional: makes all earlier commits durable, including those of an earlier
@@ -169,7 +178,7 @@ pub struct Machine {
 impl Machine {
     /// Returns whether the state is on disk. Fails if a callback is missing or would be ignored.
     fn check(&self) -> Result<bool> {
-        let in_memory = self.save.is_some() || self.restore.is_some() || self.freeze.is_some();
+        let in_memory = self.save.is_some() || self.restore.is_some();
         let on_disk = self.commit.is_some()
             || self.position.is_some()
             || self.snapshot.is_some()
@@ -177,9 +186,9 @@ impl Machine {
             || self.sync.is_some();
         if in_memory == on_disk {
             return Err(Error::invalid(
-                "the state machine needs the callbacks of exactly one group: `save`, `restore` \
-                 and optionally `freeze` for in-memory state, or `commit`, `position`, \
-                 `snapshot`, `install` and optionally `sync` for on-disk state",
+                "the state machine needs the callbacks of exactly one group: `save` and \
+                 `restore` for in-memory state, or `commit`, `position`, `snapshot`, `install` \
+                 and optionally `sync` for on-disk state",
             ));
         }
         if on_disk && self.checkpoint_format != 0 {
@@ -253,10 +262,9 @@ pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> 
     }
     // SAFETY: the field is a string or NULL.
     let scratch = unsafe { string(table.scratch_directory, "scratch_directory") }?;
-    let scratch =
-        std::fs::create_dir_all(scratch).and_then(|()| std::fs::canonicalize(scratch)).map_err(
-            |error| Error::file(&format!("cannot create the `scratch_directory` {scratch}"), error),
-        )?;
+    let scratch = Scratch::create(scratch).map_err(|error| {
+        Error::file(&format!("cannot create the `scratch_directory` {scratch}"), error)
+    })?;
     Ok(Loaded::OnDisk(Durable::new(OnDisk { callbacks, scratch })))
 }
 
@@ -271,7 +279,8 @@ struct Callbacks {
 // SAFETY: the table's contract allows calls on any thread.
 unsafe impl Send for Callbacks {}
 // SAFETY: the replica calls its state machine on one thread at a time. Other threads call only
-// `sync`, and `save` and `release` on a frozen copy, which are documented as concurrent.
+// `sync`, and `save`, `snapshot` and `release` on a frozen view, which are documented as
+// concurrent.
 unsafe impl Sync for Callbacks {}
 
 fn checked<F>(callback: Option<F>) -> F {
@@ -375,8 +384,8 @@ impl StateMachine for InMemory {
     }
 
     fn checkpoint(&self, version: u32) -> Option<CheckpointView> {
-        let Machine { state, save, freeze, .. } = self.callbacks.table;
-        let Some(freeze) = freeze else {
+        let Machine { state, save, .. } = self.callbacks.table;
+        let Some(frozen) = or_unwind(Frozen::new(&self.callbacks)) else {
             let mut image = Vec::new();
             // SAFETY: the table's contract.
             or_unwind(writing("save", &mut image, |out| unsafe {
@@ -384,10 +393,6 @@ impl StateMachine for InMemory {
             }));
             return Some(CheckpointView::new(move |out| out.write_all(&image)));
         };
-        let mut copy = std::ptr::null_mut();
-        // SAFETY: the table's contract.
-        or_unwind(fallible("freeze", || unsafe { freeze(state, &mut copy) }));
-        let frozen = Frozen { callbacks: Arc::clone(&self.callbacks), copy };
         Some(CheckpointView::new(move |out| frozen.save(out, version)))
     }
 
@@ -408,10 +413,27 @@ struct Frozen {
     copy: *mut c_void,
 }
 
-// SAFETY: the table's contract allows another thread to save and release the copy.
+// SAFETY: the table's contract allows another thread to use and release the copy.
 unsafe impl Send for Frozen {}
 
 impl Frozen {
+    /// Calls `freeze`, if the table has it.
+    fn new(callbacks: &Arc<Callbacks>) -> io::Result<Option<Self>> {
+        let Some(freeze) = callbacks.table.freeze else { return Ok(None) };
+        let mut copy = std::ptr::null_mut();
+        // SAFETY: the table's contract.
+        fallible("freeze", || unsafe { freeze(callbacks.table.state, &mut copy) })?;
+        Ok(Some(Self { callbacks: Arc::clone(callbacks), copy }))
+    }
+
+    fn snapshot(&self, directory: &Directory) -> io::Result<()> {
+        let path = directory.c_path()?;
+        // SAFETY: the table's contract. The copy is not released before `self` is dropped.
+        fallible("snapshot", || unsafe {
+            checked(self.callbacks.table.snapshot)(self.copy, path.as_ptr())
+        })
+    }
+
     fn save(self, out: &mut dyn Write, version: u32) -> io::Result<()> {
         // SAFETY: the table's contract. The copy is not released before `self` is dropped.
         writing("save", out, |out| unsafe {
@@ -427,9 +449,31 @@ impl Drop for Frozen {
     }
 }
 
+struct OutgoingSnapshot {
+    directory: Directory,
+    /// The view that has yet to be copied, or `None` if `snapshot` has already run. It is dropped
+    /// after the directory, because it may be what keeps hard-linked files from changing.
+    frozen: Option<Frozen>,
+}
+
+impl Snapshot for OutgoingSnapshot {
+    fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
+        if let Some(frozen) = &self.frozen {
+            frozen.snapshot(&self.directory)?;
+        }
+        if !self.directory.path().is_dir() {
+            return Err(io::Error::other(
+                "the `snapshot` callback reported success, but did not create its directory: it \
+                 must create `directory` with a copy of the last commit",
+            ));
+        }
+        SnapshotFile::list(self.directory.path())
+    }
+}
+
 struct OnDisk {
     callbacks: Arc<Callbacks>,
-    scratch: PathBuf,
+    scratch: Scratch,
 }
 
 impl DurableStateMachine for OnDisk {
@@ -454,6 +498,10 @@ impl DurableStateMachine for OnDisk {
     }
 
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+        // This is the first call after the replica has locked its log. Any earlier, a process that
+        // was started twice by mistake could delete a snapshot that is being installed.
+        self.scratch.clear();
+
         let Machine { state, position, .. } = self.callbacks.table;
         let mut bytes = Vec::new();
         // SAFETY: the table's contract.
@@ -471,17 +519,20 @@ impl DurableStateMachine for OnDisk {
 
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
         let Machine { state, snapshot, .. } = self.callbacks.table;
-        let directory = Directory::reserve(self.scratch.join("quorate-outgoing"))?;
-        let path = directory.c_path()?;
-        // SAFETY: the table's contract.
-        fallible("snapshot", || unsafe { checked(snapshot)(state, path.as_ptr()) })?;
-        Ok(Box::new(directory))
+        let directory = self.scratch.outgoing()?;
+        let frozen = Frozen::new(&self.callbacks)?;
+        if frozen.is_none() {
+            let path = directory.c_path()?;
+            // SAFETY: the table's contract.
+            fallible("snapshot", || unsafe { checked(snapshot)(state, path.as_ptr()) })?;
+        }
+        Ok(Box::new(OutgoingSnapshot { directory, frozen }))
     }
 
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
         let Machine { state, install, .. } = self.callbacks.table;
-        let directory = Directory::reserve(self.scratch.join("quorate-incoming"))?;
-        directory.receive(files)?;
+        let directory = self.scratch.incoming()?;
+        files.save_all(directory.path())?;
         let path = directory.c_path()?;
         let _installing = self.callbacks.installing.lock();
         // SAFETY: the table's contract.

@@ -8,8 +8,10 @@ use quorate::backup::BackupError;
 use quorate::members::{Address, MemberChange};
 use quorate::status::{Availability, Notification};
 use quorate::{Consistency, Failure, Handle, NodeId, Reason};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use std::ffi::{c_char, c_void};
 use std::fs::{self, File};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -361,9 +363,21 @@ pub(crate) fn replace_file<T, E: From<std::io::Error>>(
         return Err(std::io::Error::other(why).into());
     }
     let partial = path.with_added_extension(format!("{:x}.partial", quorate::random()));
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
+    // An unnamed file disappears in a crash, but not every file system supports O_TMPFILE, and
+    // naming it later needs /proc (open(2)).
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let unnamed = rustix::fs::open(path.with_file_name("."), flags, Mode::from(0o600)).ok();
+    let link = unnamed.as_ref().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let (file, link) = match unnamed.zip(link).filter(|(_, link)| Path::new(link).exists()) {
+        Some((file, link)) => (File::from(file), Some(link)),
+        None => (File::options().write(true).create_new(true).mode(0o600).open(&partial)?, None),
+    };
     let outcome = write(&file).and_then(|written| {
         file.sync_all()?;
+        if let Some(link) = link {
+            rustix::fs::linkat(CWD, link, CWD, &partial, AtFlags::SYMLINK_FOLLOW)
+                .map_err(std::io::Error::from)?;
+        }
         fs::rename(&partial, path)?;
         File::open(path.with_file_name("."))?.sync_all()?;
         Ok(written)

@@ -29,7 +29,9 @@ struct Text : quorate::InMemory {
         return "";
     }
     std::string query(const quorate::Context &, std::string_view) const override { return text; }
-    void save(quorate_writer *out, uint32_t) const override { quorate::write(out, text); }
+    Save freeze() const override {
+        return [text = text](quorate_writer *out, uint32_t) { quorate::write(out, text); };
+    }
     void restore(quorate_reader *input, uint32_t) override { text = quorate::read(input, 100); }
     uint32_t checkpoint_format() const override { return 1; }
 };
@@ -185,9 +187,11 @@ struct StoredText : quorate::OnDisk {
     void commit(std::string_view position) override { database = {text, std::string(position)}; }
     std::string position() override { return database.position; }
     void sync() override {}
-    void snapshot(const char *directory) override {
-        std::filesystem::create_directory(directory);
-        std::ofstream(std::string(directory) + "/all") << database.text << '\n' << database.position;
+    Snapshot freeze() override {
+        return [copy = database](const char *directory) {
+            std::filesystem::create_directory(directory);
+            std::ofstream(std::string(directory) + "/all") << copy.text << '\n' << copy.position;
+        };
     }
     void install(const char *directory) override {
         std::ifstream file(std::string(directory) + "/all");

@@ -13,7 +13,9 @@ struct Text : quorate::InMemory {
     std::string query(const quorate::Context &, std::string_view) const override {
         throw std::runtime_error("injected");
     }
-    void save(quorate_writer *out, uint32_t) const override { quorate::write(out, text); }
+    Save freeze() const override {
+        return [text = text](quorate_writer *out, uint32_t) { quorate::write(out, text); };
+    }
     void restore(quorate_reader *input, uint32_t) override { text = quorate::read(input, 100); }
 };
 

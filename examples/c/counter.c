@@ -26,9 +26,17 @@ static int query(void *state, const quorate_context *context, const void *reques
     return 0;
 }
 
-static int save(void *state, quorate_writer *out, uint32_t version) {
+// Commands only wait for this copy, and `save` writes it in the background.
+static int freeze(void *state, void **frozen) {
+    *frozen = malloc(sizeof(uint64_t));
+    if (!*frozen) return ENOMEM;
+    memcpy(*frozen, state, sizeof(uint64_t));
+    return 0;
+}
+
+static int save(void *frozen, quorate_writer *out, uint32_t version) {
     (void)version;
-    quorate_write(out, state, sizeof(uint64_t));
+    quorate_write(out, frozen, sizeof(uint64_t));
     return 0;
 }
 
@@ -84,7 +92,8 @@ int main(int argc, char **argv) {
 
     uint64_t sum = 0;
     quorate_machine machine = {.size = sizeof machine, .state = &sum, .apply = apply,
-                               .query = query, .save = save, .restore = restore};
+                               .query = query, .freeze = freeze, .release = free, .save = save,
+                               .restore = restore};
     quorate_replica *replica;
     check(quorate_start(options, &machine, &replica));
     quorate_options_free(options);

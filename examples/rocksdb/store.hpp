@@ -7,17 +7,19 @@
 
 #include <cstdio>
 #include <filesystem>
+#include <fstream>
 #include <system_error>
 
 #include <quorate.hpp>
 #include <rocksdb/db.h>
-#include <rocksdb/utilities/checkpoint.h>
 #include <rocksdb/utilities/write_batch_with_index.h>
 
 // The test builds an older release too, to try a rolling upgrade.
 #ifndef NEWEST_VERSION
 #define NEWEST_VERSION 2
 #endif
+
+namespace fs = std::filesystem;
 
 // Removes the first word from `text` and returns it.
 inline std::string_view take_word(std::string_view &text, char separator = ' ') {
@@ -29,7 +31,7 @@ inline std::string_view take_word(std::string_view &text, char separator = ' ') 
 class Store final : public quorate::OnDisk {
 public:
     explicit Store(const std::string &home) : home_(home), path_(home + "/db") {
-        std::filesystem::create_directories(path_);
+        fs::create_directories(path_);
         sync_home();
         open();
     }
@@ -58,23 +60,44 @@ public:
     }
 
     void commit(std::string_view position) override {
-        rocksdb::WriteOptions options;
-        options.disableWAL = true;
         check(batch_.Put(POSITION, position));
-        check(db_->Write(options, batch_.GetWriteBatch()));
+        check(db_->Write({}, batch_.GetWriteBatch()));
         batch_.Clear();
     }
 
-    void sync() override { check(db_->Flush({})); }
+    void sync() override { check(db_->SyncWAL()); }
 
     std::string position() override { return get(POSITION); }
 
     std::string scratch_directory() const override { return home_ + "/scratch"; }
 
-    void snapshot(const char *directory) override {
-        rocksdb::Checkpoint *checkpoint;
-        check(rocksdb::Checkpoint::Create(db_.get(), &checkpoint));
-        check(std::unique_ptr<rocksdb::Checkpoint>(checkpoint)->CreateCheckpoint(directory));
+    Snapshot freeze() override {
+        // Keep compactions from deleting the files until the snapshot is released.
+        check(db_->DisableFileDeletions());
+        std::shared_ptr<rocksdb::DB> pin(db_.get(), [](auto db) { db->EnableFileDeletions(false); });
+
+        // List the write-ahead log too, instead of waiting for a flush.
+        rocksdb::LiveFilesStorageInfoOptions options;
+        options.wal_size_for_flush = UINT64_MAX;
+        std::vector<rocksdb::LiveFileStorageInfo> files;
+        check(db_->GetLiveFilesStorageInfo(options, &files));
+
+        return [pin, files](const fs::path &directory) {
+            fs::create_directory(directory);
+            for (const auto &file : files) {
+                auto from = fs::path(file.directory) / file.relative_filename;
+                auto to = directory / file.relative_filename;
+                if (!file.replacement_contents.empty()) {
+                    write_file(to, file.replacement_contents);
+                } else if (file.trim_to_size) {
+                    // This file is still growing, and its end belongs to later commits.
+                    fs::copy_file(from, to);
+                    fs::resize_file(to, file.size);
+                } else {
+                    fs::create_hard_link(from, to);
+                }
+            }
+        };
     }
 
     void install(const char *directory) override {
@@ -92,6 +115,11 @@ private:
 
     static void check(const rocksdb::Status &status) {
         if (!status.ok()) throw std::runtime_error(status.ToString());
+    }
+
+    static void write_file(const fs::path &path, const std::string &contents) {
+        if (!(std::ofstream(path) << contents << std::flush))
+            throw std::system_error(errno, std::generic_category(), "cannot write " + path.string());
     }
 
     void open() {

@@ -178,14 +178,19 @@ def run(replicas):
     print(f"are identical, and contain all {len(acknowledged)} acknowledged writes exactly once")
 
 
-with tempfile.TemporaryDirectory() as directory:
-    cluster = [Replica(number, directory) for number in (1, 2, 3)]
-    try:
-        run(cluster)
-    except BaseException:
-        subprocess.run(["tail", "-n", "40", *(f"{it.home}.stderr" for it in cluster)])
-        raise
-    finally:
-        for member in cluster:
-            member.process.kill()
-            member.process.wait()
+def main(scenario):
+    with tempfile.TemporaryDirectory() as directory:
+        cluster = [Replica(number, directory) for number in (1, 2, 3)]
+        try:
+            scenario(cluster)
+        except BaseException:
+            subprocess.run(["tail", "-n", "40", *(f"{it.home}.stderr" for it in cluster)])
+            raise
+        finally:
+            for member in cluster:
+                member.process.kill()
+                member.process.wait()
+
+
+if __name__ == "__main__":
+    main(run)

@@ -67,8 +67,8 @@ pub use options::{
     SPIN, UnstableOptions,
 };
 pub use random::random;
-pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
-pub use state::durable::{Syncer, pack_files, unpack_files};
+pub use state::durable::{Durable, DurableStateMachine, Snapshot, Syncer};
+pub use state::files::{ReceivedFiles, SnapshotFile, pack_files, unpack_files};
 pub use state::guard::{Fault, guard};
 pub use state::state_machine::{
     AnyStateMachine, AnyView, CommandFilter, Context, Describer, REPLY_BYTES_MAX, StateMachine,

@@ -319,6 +319,24 @@ impl CheckpointStore {
         Ok(CheckpointReceiver::new(medium, id))
     }
 
+    /// Checks that the disk has space for a checkpoint with `blocks` blocks, as far as is known.
+    ///
+    /// # Errors
+    /// [`CheckpointError::Full`], with the sizes.
+    pub fn check_space(&self, blocks: u64) -> Result<(), CheckpointError> {
+        let needed = blocks.saturating_mul(BLOCK_BYTES as u64);
+        let Some(free) = self.medium.free_bytes().filter(|free| *free < needed) else {
+            return Ok(());
+        };
+        let what = format!(
+            "the peer's snapshot needs {} MiB in the data directory, but only {} MiB are free. \
+             Free some space, and the transfer starts by itself",
+            needed.div_ceil(1 << 20),
+            free >> 20
+        );
+        Err(CheckpointError::Full { what: what.into() })
+    }
+
     /// Removes a corrupt checkpoint at `slot`. A usable checkpoint is never overwritten.
     fn clear(&mut self, slot: Slot) -> Result<(), CheckpointError> {
         if self.installed.iter().any(|installed| installed.id.slot == slot) {

@@ -314,6 +314,10 @@ impl Worker {
             self.start_receiving(id)?;
         }
         let Some(receiver) = &mut self.receiving else { return Ok(None) };
+        // A transfer that cannot finish would take the log's disk space for nothing.
+        if receiver.next() == 0 {
+            self.store.check_space(count)?;
+        }
 
         // If we crashed between the last block and the certificate, we already have all blocks, and
         // no source will send another one.

@@ -19,11 +19,12 @@
 //!   [`Durable`] adapts it to [`StateMachine`], so there is only one code path for commands.
 
 use crate::checkpoint::view::CheckpointView;
+use crate::state::files::{ReceivedFiles, SnapshotFile, unpack_files};
 use crate::state::guard::guard_io;
 use crate::state::state_machine::{AnyStateMachine, AnyView, Context, StateMachine, no_view};
 use bytes::BytesMut;
 use std::cell::OnceCell;
-use std::io::{self, Read, Seek};
+use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
@@ -93,8 +94,8 @@ pub trait DurableStateMachine: Send + 'static {
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>>;
 
     /// Discards the open transaction and replaces the whole state with a snapshot's files,
-    /// atomically and durably. For example, write the files under temporary names, fsync them and
-    /// rename them, or copy their contents in a single transaction.
+    /// atomically and durably. For example, [save](ReceivedFiles::save) a file under a temporary
+    /// name and rename it, or copy the contents in a single transaction.
     ///
     /// This runs on another thread. No other method is called in the meantime, and none of this
     /// state machine's own snapshots exists.
@@ -176,108 +177,6 @@ pub trait Snapshot: Send {
     /// # Errors
     /// Same as [`DurableStateMachine::snapshot`].
     fn files(&mut self) -> io::Result<Vec<SnapshotFile>>;
-}
-
-pub(crate) trait ReadSeek: Read + Seek + Send {}
-
-impl<T: Read + Seek + Send> ReadSeek for T {}
-
-/// One file of a [`Snapshot`].
-pub struct SnapshotFile {
-    pub(crate) name: String,
-    pub(crate) contents: Box<dyn ReadSeek>,
-}
-
-impl SnapshotFile {
-    /// Creates a file from `contents`, usually a [`std::fs::File`]. The whole file is sent,
-    /// regardless of its current position. `name` is only meaningful to your application, and may
-    /// be up to 65,535 bytes long.
-    pub fn new(name: impl Into<String>, contents: impl Read + Seek + Send + 'static) -> Self {
-        Self { name: name.into(), contents: Box::new(contents) }
-    }
-
-    /// The header before the file's contents in an image: name length (u16), name, file size (u64).
-    pub(crate) fn header(&self, size: u64) -> io::Result<Vec<u8>> {
-        let length = u16::try_from(self.name.len()).map_err(|_| {
-            io::Error::other(
-                "a snapshot file's name is longer than 65,535 bytes; use a shorter name",
-            )
-        })?;
-        Ok([&length.to_le_bytes()[..], self.name.as_bytes(), &size.to_le_bytes()].concat())
-    }
-}
-
-impl std::fmt::Debug for SnapshotFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SnapshotFile").field("name", &self.name).finish_non_exhaustive()
-    }
-}
-
-/// A snapshot's files, in the order of [`Snapshot::files`], with their checksums verified. Call
-/// [`next_file`](Self::next_file) to move to a file, then use [`Read`] to get its contents.
-pub struct ReceivedFiles<'a> {
-    /// Limited to the rest of the current file.
-    image: io::Take<&'a mut dyn Read>,
-}
-
-impl ReceivedFiles<'_> {
-    /// Moves to the next file and returns its name, or `None` after the last file.
-    ///
-    /// # Errors
-    /// Fails if the snapshot cannot be read from this replica's disk.
-    pub fn next_file(&mut self) -> io::Result<Option<String>> {
-        io::copy(self, &mut io::sink())?;
-        let image = self.image.get_mut();
-        let mut length = [0; 2];
-        if image.read(&mut length[..1])? == 0 {
-            return Ok(None);
-        }
-        image.read_exact(&mut length[1..])?;
-        let mut name = vec![0; usize::from(u16::from_le_bytes(length))];
-        image.read_exact(&mut name)?;
-        let mut size = [0; 8];
-        image.read_exact(&mut size)?;
-
-        self.image.set_limit(u64::from_le_bytes(size));
-        String::from_utf8(name).map(Some).map_err(io::Error::other)
-    }
-}
-
-impl Read for ReceivedFiles<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let count = self.image.read(into)?;
-        if count == 0 && !into.is_empty() && self.image.limit() > 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        Ok(count)
-    }
-}
-
-impl std::fmt::Debug for ReceivedFiles<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReceivedFiles").finish_non_exhaustive()
-    }
-}
-
-/// Builds the part of a snapshot's image that contains `files`, in memory. This is for
-/// `quorate-test`; a replica reads the same bytes block by block.
-///
-/// # Errors
-/// Fails if a file cannot be read.
-pub fn pack_files(files: &mut [SnapshotFile]) -> io::Result<Vec<u8>> {
-    let mut image = Vec::new();
-    for file in files {
-        let size = file.contents.seek(io::SeekFrom::End(0))?;
-        image.extend(file.header(size)?);
-        file.contents.rewind()?;
-        file.contents.by_ref().take(size).read_to_end(&mut image)?;
-    }
-    Ok(image)
-}
-
-/// Reads the files in `image`, which was built by [`pack_files`].
-pub fn unpack_files(image: &mut dyn Read) -> ReceivedFiles<'_> {
-    ReceivedFiles { image: Read::take(image, 0) }
 }
 
 /// Lets a replica run a [`DurableStateMachine`]. The replica needs a log that survives a restart.
@@ -426,16 +325,5 @@ impl StateMachine for Adapter {
 
     fn restore(&mut self, image: &mut dyn Read, _: u32) -> io::Result<()> {
         self.machine.install(&mut unpack_files(image))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn files_of_a_snapshot_have_the_recorded_format() {
-        let file = SnapshotFile::new("name", io::Cursor::new(b"contents"));
-        quorate_support::assert_recorded("snapshot-files.hex", [pack_files(&mut [file]).unwrap()]);
     }
 }

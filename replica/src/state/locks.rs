@@ -3,7 +3,8 @@
 //! They ignore poisoning, because the replica already decides what happens after a panic.
 
 use crate::checkpoint::view::CheckpointView;
-use crate::state::durable::{DurableStateMachine, ReceivedFiles, Snapshot, Syncer};
+use crate::state::durable::{DurableStateMachine, Snapshot, Syncer};
+use crate::state::files::ReceivedFiles;
 use crate::state::state_machine::{AnyView, Context, StateMachine};
 use bytes::BytesMut;
 use std::io::{self, Read};

@@ -4,6 +4,7 @@
 pub(crate) mod capabilities;
 pub(crate) mod digests;
 pub(crate) mod durable;
+pub(crate) mod files;
 pub(crate) mod guard;
 mod locks;
 pub(crate) mod omissions;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::checkpoint::CheckpointSteps;
 use quorate_consensus::{Configuration, Configurations, Incarnation, Member};
-use quorate_pmem_log::MappedMedium;
+use quorate_pmem_log::{BlockEncoder, FileMedium, MappedMedium};
 use quorate_transport::Wake;
 
 struct NoWake;
@@ -148,4 +148,26 @@ fn a_received_checkpoint_without_a_certificate_is_installed_after_a_crash() {
     let Some(Done::Written { result, .. }) = steps.poll() else { panic!("nothing was done") };
     assert_eq!(result.unwrap().map(|installed| installed.id), Some(id(12)));
     assert_eq!(steps.summary().installed.len(), 1);
+}
+
+#[test]
+fn oversized_transfer_writes_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let medium = Arc::new(FileMedium::open(directory.path()).unwrap());
+    let store = CheckpointStore::open(medium, 2).unwrap();
+    let rig = Rig(CheckpointSteps::new(store, Purpose::All, Arc::new(NoWake)).0);
+    rig.take(10, 1_000);
+
+    let send_first_block = |image_bytes| {
+        let mut encoder = BlockEncoder::new(id(20), image_bytes);
+        let blocks = encoder.blocks(0, BLOCK_BYTES, |_, _| Ok(())).unwrap().into();
+        let count = encoder.count();
+        rig.begin(Job::Write { id: id(20), count, blocks, replaces_own: false, now: Nanos(0) });
+        let Some(Done::Written { next, result, .. }) = rig.0.poll() else { panic!("no result") };
+        (next, result.err().map(|error| error.to_string()))
+    };
+    let (next, error) = send_first_block(1 << 60);
+    assert!(next == 0 && error.unwrap().contains("MiB are free"));
+    assert_eq!(rig.installed(), [10]);
+    assert_eq!(send_first_block(1 << 20), (1, None));
 }
