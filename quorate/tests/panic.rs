@@ -62,3 +62,25 @@ fn poisoned_slot_can_be_skipped() {
     assert_eq!(replica.handle().propose(b"harmless").wait().unwrap(), "done");
     replica.stop();
 }
+
+#[test]
+fn skipping_spares_later_slots() {
+    let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let directory = home.path().join("log");
+    let replica = start(&directory);
+    replica.handle().propose(b"first").wait().unwrap();
+    let first = replica.handle().applied_slot();
+    replica.handle().propose(b"second").wait().unwrap();
+    replica.stop();
+
+    // One of these slots has opened the session of both commands.
+    for slot in 1..=first.0 {
+        if let Ok(skip) = Skip::plan(&directory, Slot(slot)) {
+            skip.carry_out().unwrap();
+        }
+    }
+    let replica = start(&directory);
+    replica.ready().wait().unwrap();
+    let log = replica.handle().read_log(Slot(1)).wait().unwrap();
+    assert_eq!(log.commands().map(|(_, command)| command).collect::<Vec<_>>(), ["second"]);
+}

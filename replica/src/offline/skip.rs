@@ -2,6 +2,9 @@
 //! every start.
 
 use crate::offline::recovery::{RecoverError, Writer, open_log};
+use quorate_consensus::batch::{
+    BATCH_HEADER_BYTES, CONTROL_SESSION, SessionCommand, take_group, take_item,
+};
 use quorate_consensus::{Entry, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{LogReader, Record, StorageBackend};
 use std::path::{Path, PathBuf};
@@ -46,7 +49,7 @@ impl Skip {
         let entry = entry.ok_or_else(|| {
             unfit(format!("the log does not contain slot {slot}; check the slot number"))
         })?;
-        if entry.value.kind != ValueKind::Commands {
+        if entry.value.kind != ValueKind::Commands || remainder(&entry.value) == entry.value {
             return Err(unfit(format!(
                 "there is nothing to skip: slot {slot} contains no commands, or was already \
                  skipped"
@@ -74,7 +77,7 @@ impl Skip {
         self.entry.value.bytes.len()
     }
 
-    /// Replaces the slot's commands with an empty entry. The change is durable when this returns.
+    /// Removes the slot's commands and its timestamp. The change is durable when this returns.
     ///
     /// All replicas must be stopped, and every replica that has the slot must skip it, or their
     /// states will diverge.
@@ -83,9 +86,28 @@ impl Skip {
     /// See [`RecoverError`].
     pub fn carry_out(self) -> Result<(), RecoverError> {
         let mut writer = Writer::open(&self.directory, self.medium, self.node, open_log)?;
-        let skipped = Entry { value: Value::noop(), ..self.entry };
+        let skipped = Entry { value: remainder(&self.entry.value), ..self.entry };
         writer.append(&Record::Entry(skipped), self.commit_slot)?;
         writer.sync()?;
         writer.close()
     }
+}
+
+/// What is left of a batch after skipping it: only the commands that open and close sessions. They
+/// never reach the state machine, and every later command of a session depends on its opening.
+fn remainder(batch: &Value) -> Value {
+    let mut kept = vec![0; BATCH_HEADER_BYTES];
+    let mut groups = batch.bytes.get(BATCH_HEADER_BYTES..).unwrap_or_default();
+    while let Some(mut group) = take_group(&mut groups) {
+        if group.header.session == CONTROL_SESSION {
+            let items = std::iter::from_fn(|| take_item(&mut group.commands));
+            for command in items.filter_map(SessionCommand::decode) {
+                kept.extend_from_slice(&command.to_group());
+            }
+        }
+    }
+    if kept.len() == BATCH_HEADER_BYTES {
+        return Value::noop();
+    }
+    Value::new(ValueKind::Commands, bytes::Bytes::from(kept))
 }
