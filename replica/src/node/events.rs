@@ -5,8 +5,8 @@ use crate::client::outcome::Reason;
 use crate::client::request::Notification;
 use crate::node::parts::Running;
 use crate::state::digests::Sample;
-use crate::state::state_digests::StateSample;
-use quorate_consensus::{Message, NodeId, Notice};
+use crate::state::state_digests::{Standing, StateSample};
+use quorate_consensus::{Message, NodeId, Notice, Slot};
 
 impl Running<'_> {
     /// Handles a control message, other than those that a bootstrapping replica also handles.
@@ -55,7 +55,14 @@ impl Running<'_> {
                 let confirmed = Sample { slot: confirmed_slot, digest: confirmed_digest };
                 let state =
                     StateSample { slot: state_slot, format: state_format, digest: state_digest };
-                self.parts.divergence.digests.states.on_sample(from, state, self.parts.env.now());
+                // Rule D2: a diverged replica confirms nothing.
+                let standing = if confirmed_slot == Slot::ZERO {
+                    Standing::Doubted
+                } else {
+                    Standing::Trusted
+                };
+                let now = self.parts.env.now();
+                self.parts.divergence.digests.states.on_sample(from, state, standing, now);
                 self.on_digests(from, Sample { slot, digest }, confirmed);
             }
             // Rule D3: the peer asks another replica after a timeout.

@@ -19,7 +19,7 @@
 
 use super::digests::SETTLE_TIMEOUT;
 use quorate_consensus::{Configuration, Nanos, NodeId, Slot};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The pause between the last sample and the next request. We only compare the newest samples, so
 /// they need time to reach all replicas, however frequent checkpoints are.
@@ -43,11 +43,21 @@ fn contradict(one: StateSample, other: StateSample) -> bool {
     one.slot == other.slot && one.format == other.format && one.digest != other.digest
 }
 
+/// Whether a peer's sample can outvote other replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Standing {
+    Trusted,
+    /// The peer has diverged, or no majority has confirmed its replies yet.
+    Doubted,
+}
+
 /// The newest state digest from each replica. The default sample means that there is none.
 #[derive(Debug, Default)]
 pub(crate) struct StateDigests {
     own: StateSample,
     peers: BTreeMap<NodeId, StateSample>,
+    /// The peers whose standing is [`Standing::Trusted`].
+    trusted: BTreeSet<NodeId>,
     /// The newest view's slot. It is above `own`'s slot while the worker is reading the view.
     begun: Slot,
     /// The last new sample or request.
@@ -134,31 +144,62 @@ impl StateDigests {
         self.changed_at = now;
     }
 
-    pub(crate) fn on_sample(&mut self, from: NodeId, sample: StateSample, now: Nanos) {
+    pub(crate) fn on_sample(
+        &mut self,
+        from: NodeId,
+        sample: StateSample,
+        standing: Standing,
+        now: Nanos,
+    ) {
+        match standing {
+            Standing::Trusted => self.trusted.insert(from),
+            Standing::Doubted => self.trusted.remove(&from),
+        };
         if self.peers.insert(from, sample) != Some(sample) {
             self.changed_at = now;
         }
     }
 
     /// Uses the current samples to decide whether this replica, `own`, has diverged.
-    pub(crate) fn compare(&mut self, own: NodeId, members: &Configuration) {
+    pub(crate) fn compare(
+        &mut self,
+        own: NodeId,
+        members: &Configuration,
+        is_reachable: impl Fn(NodeId) -> bool,
+    ) {
         self.peers.retain(|node, _| members.names(*node));
-        let has_majority = |sample: StateSample| {
-            let has_it = |node: NodeId| {
-                // This replica counts even without a digest. It can then only be a majority as the
-                // sole voter, whose state is the cluster's state by definition.
-                if node == own {
-                    return self.own == sample;
-                }
-                sample != StateSample::default() && self.peers.get(&node) == Some(&sample)
-            };
-            let voters = &members.voters;
-            2 * voters.iter().filter(|voter| has_it(voter.node)).count() > voters.len()
+        self.trusted.retain(|node| members.names(*node));
+        let voters = || members.voters.iter().map(|voter| voter.node);
+        let is_majority = |count: usize| 2 * count > members.voters.len();
+        let trusted_sample = |node| self.peers.get(&node).filter(|_| self.trusted.contains(&node));
+        let trusted_with = |sample: &StateSample| {
+            voters().filter(|node| trusted_sample(*node) == Some(sample)).count()
         };
+        let is_outvoted = self
+            .peers
+            .values()
+            .any(|other| contradict(*other, self.own) && is_majority(trusted_with(other)));
 
-        let mut others = self.peers.values().filter(|other| contradict(**other, self.own));
-        self.is_outvoted = others.any(|other| has_majority(*other));
-        self.is_confirmed = has_majority(self.own);
+        // This replica counts even without a digest. It can then only be a majority as the sole
+        // voter, whose state is the cluster's state by definition.
+        let has_sample = self.own != StateSample::default();
+        let agrees = |node: &NodeId| {
+            let counts = self.diverged_at.is_some() || self.trusted.contains(node);
+            *node == own || counts && has_sample && self.peers.get(node) == Some(&self.own)
+        };
+        // Diverged replicas must be able to clear each other, because they may be the majority. But
+        // two that have the same bug must not do so against a replica that is still trusted.
+        let may_object = |node| {
+            let differs =
+                |other: &StateSample| other.slot != self.own.slot || contradict(*other, self.own);
+            is_reachable(node) && trusted_sample(node).is_some_and(differs)
+        };
+        let is_contested = self.diverged_at.is_some()
+            && voters().any(may_object)
+            && !(has_sample && is_majority(trusted_with(&self.own)));
+
+        self.is_confirmed = is_majority(voters().filter(agrees).count()) && !is_contested;
+        self.is_outvoted = is_outvoted;
         if self.is_outvoted {
             self.diverged_at = Some(self.own.slot);
         } else if self.is_confirmed {
@@ -190,9 +231,9 @@ mod tests {
         digests.on_begun(samples[0].slot);
         digests.on_computed(samples[0], Nanos(0));
         for (node, sample) in (2..).zip(&samples[1..]) {
-            digests.on_sample(NodeId(node), *sample, Nanos(0));
+            digests.on_sample(NodeId(node), *sample, Standing::Trusted, Nanos(0));
         }
-        digests.compare(NodeId(1), &members);
+        digests.compare(NodeId(1), &members, |_| true);
     }
 
     // Rule D4.
@@ -227,7 +268,35 @@ mod tests {
 
         compare(&mut digests, &[sample(9, 1, 1), sample(9, 1, 2), sample(9, 1, 2)]);
         assert!(digests.diverged_at().is_some() && digests.is_idle());
-        compare(&mut digests, &[sample(12, 1, 3), sample(12, 1, 3), sample(9, 1, 2)]);
+        compare(&mut digests, &[sample(12, 1, 3); 3]);
         assert!(digests.diverged_at().is_none() && digests.is_idle());
+    }
+
+    // Rule D4.
+    #[test]
+    fn diverged_replicas_outvote_nobody() {
+        use Standing::{Doubted, Trusted};
+
+        let member = |node| Member { node: NodeId(node), incarnation: Incarnation(1) };
+        let members = Configuration::of_voters(1, (1..=3).map(member).collect());
+        let (own, other, old) = (sample(9, 1, 1), sample(9, 1, 2), sample(5, 1, 7));
+        for (was_diverged, peers, is_third_up, is_diverged) in [
+            (false, [(other, Trusted), (other, Doubted)], true, false),
+            (true, [(own, Trusted), (other, Trusted)], true, true),
+            (true, [(own, Trusted), (old, Trusted)], true, true),
+            (true, [(own, Trusted), (old, Trusted)], false, false),
+            (true, [(own, Doubted), (other, Doubted)], true, false),
+        ] {
+            let mut digests = StateDigests::default();
+            if was_diverged {
+                digests.suspect(Slot(5));
+            }
+            digests.on_computed(own, Nanos(0));
+            for (node, (sample, standing)) in (2..).zip(peers) {
+                digests.on_sample(NodeId(node), sample, standing, Nanos(0));
+            }
+            digests.compare(NodeId(1), &members, |node| node.0 == 2 || is_third_up);
+            assert_eq!(digests.diverged_at().is_some(), is_diverged, "{peers:?}");
+        }
     }
 }

@@ -48,7 +48,9 @@ impl Running<'_> {
 
     fn stop_if_diverged(&mut self) {
         let members = self.core.configurations().latest();
-        self.parts.divergence.digests.states.compare(self.core.node(), members);
+        let within = nanos(self.parts.env.options.election_timeout_max());
+        let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
+        self.parts.divergence.digests.states.compare(self.core.node(), members, is_reachable);
         match self.parts.divergence.follow_digests() {
             Some(Agreement::Diverged(slot)) => {
                 tracing::error!(
