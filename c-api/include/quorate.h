@@ -348,7 +348,7 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 //                                     caught up and has a higher priority.
 // readmit                             "true" lets a replica that lost its log regain its vote
 //                                     automatically. That is the default only with "memory".
-// protocol                    newest  The newest protocol version to use. Lower it to stay
+// protocol                            The newest protocol version to use, if you need to stay
 //                                     compatible with older releases of this library.
 // command_bytes_max           8.25MiB A new cluster's command size limit, below 32MiB. See
 //                                     quorate_set_command_bytes_max().
@@ -484,7 +484,8 @@ quorate_code quorate_query(const quorate_queue *queue,
                            size_t size,
                            uint64_t user_data);
 
-// Runs a query on this replica's current state, which may be out of date. It needs no quorum.
+// Runs a query on this replica's current state, which may be out of date. It needs no quorum,
+// except that a restarted on-disk state may first have to be confirmed by a leader.
 quorate_code quorate_query_stale(const quorate_queue *queue,
                                  const void *query,
                                  size_t size,

@@ -191,6 +191,9 @@ impl Machine {
                  and optionally `sync` for on-disk state",
             ));
         }
+        if self.oldest_version > self.newest_version.max(1) {
+            return Err(Error::invalid("set `newest_version` to at least `oldest_version`"));
+        }
         if on_disk && self.checkpoint_format != 0 {
             return Err(Error::invalid(
                 "only in-memory states can be compared: set `checkpoint_format` to 0",

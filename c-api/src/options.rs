@@ -12,6 +12,7 @@ use quorate::tls::Tls;
 use quorate::tls::pem::{Pem, PemFiles};
 use std::ffi::c_char;
 use std::mem::MaybeUninit;
+use std::num::NonZeroU8;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -83,7 +84,7 @@ impl Options {
                 }
             }
             "rdma_device" => self.adapter.device = Some(value.into()),
-            "rdma_port" => self.adapter.port = Some(byte()?),
+            "rdma_port" => self.adapter.port = Some(value.parse::<NonZeroU8>()?.get()),
             "rdma_traffic_class" => self.adapter.traffic_class = Some(byte()?),
             "rdma_address" => self.adapter.address = Some(value.parse()?),
             "rdma_stall_timeout" if duration()? < STALL_TIMEOUT_MIN => {
@@ -264,7 +265,7 @@ pub unsafe extern "C" fn quorate_options_add_member(
 ///                                     caught up and has a higher priority.
 /// readmit                             "true" lets a replica that lost its log regain its vote
 ///                                     automatically. That is the default only with "memory".
-/// protocol                    newest  The newest protocol version to use. Lower it to stay
+/// protocol                            The newest protocol version to use, if you need to stay
 ///                                     compatible with older releases of this library.
 /// command_bytes_max           8.25MiB A new cluster's command size limit, below 32MiB. See
 ///                                     quorate_set_command_bytes_max().

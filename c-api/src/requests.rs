@@ -85,7 +85,8 @@ pub unsafe extern "C" fn quorate_query(
     })
 }
 
-/// Runs a query on this replica's current state, which may be out of date. It needs no quorum.
+/// Runs a query on this replica's current state, which may be out of date. It needs no quorum,
+/// except that a restarted on-disk state may first have to be confirmed by a leader.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_query_stale(
     queue: Option<&Queue>,

@@ -214,6 +214,25 @@ fn old_version_can_be_dropped() {
 }
 
 #[test]
+fn new_member_skips_dropped_versions() {
+    let site = Site::new(1);
+    let leader = site.start(1, 1..=2);
+    assert_eq!(active(&leader), 1);
+
+    // This one joins before there is any state that it could run.
+    let early = site.start(2, 2..=2);
+    site.add_learner(&leader, 2);
+    until("a report", || matches!(early.status().problem, Some(Problem::UnsupportedVersion(_))));
+    activate(&leader, 2).unwrap();
+    assert_eq!(active(&early), 2);
+
+    let late = site.start(3, 2..=2);
+    leader.handle().add_member(3, &site.addresses[2]).wait().unwrap();
+    assert_eq!(active(&late), 2);
+    assert_eq!(leader.status().checkpoints.log_first.0, 1);
+}
+
+#[test]
 fn new_cluster_starts_at_the_oldest() {
     let site = Site::new(1);
     assert_eq!(active(&site.start(1, 3..=4)), 3);

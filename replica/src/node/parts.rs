@@ -68,9 +68,13 @@ impl Parts {
     /// Drops the state machine, and fails all requests that need it. The replica keeps voting.
     pub(crate) fn fail_application(&mut self, problem: Problem) {
         tracing::error!("{problem}");
+        let reason = match problem {
+            Problem::UnsupportedVersion(unsupported) => Reason::UnsupportedVersion(unsupported),
+            _ => Reason::StateMachineFailed,
+        };
         self.application.fail(problem);
-        self.clients.fail_all(&Reason::StateMachineFailed);
-        self.checkpoints.fail_requests(Reason::StateMachineFailed);
+        self.clients.fail_all(&reason);
+        self.checkpoints.fail_requests(reason);
     }
 }
 

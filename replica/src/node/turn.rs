@@ -294,11 +294,13 @@ impl Running<'_> {
     /// The row flags that the core does not set.
     fn row_flags(&self) -> RowFlags {
         let is_catching_up = self.parts.throttle.is_catching_up(self.parts.env.now());
+        let application = &self.parts.application;
+        let has_failed = application.has_failed() && application.snapshot_needed().is_none();
         let flag = |flag, is_set| if is_set { flag } else { 0 };
         RowFlags(
             flag(RowFlags::FULL, self.room() == 0)
                 | flag(RowFlags::CATCHING_UP, is_catching_up)
-                | flag(RowFlags::STATE_MACHINE_FAILED, self.parts.application.has_failed())
+                | flag(RowFlags::STATE_MACHINE_FAILED, has_failed)
                 | flag(
                     RowFlags::OCCUPIED,
                     self.parts.application.is_occupied(self.parts.env.now()),

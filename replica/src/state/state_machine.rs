@@ -79,7 +79,8 @@ pub type Describer = fn(&[u8]) -> String;
 ///
 /// A wrapper has to forward the optional methods too, because their defaults do nothing. If it
 /// omitted `advance`, for example, the inner state machine's leases would never expire. Clippy's
-/// `missing_trait_methods` lint reports any method that you forget:
+/// `missing_trait_methods` lint reports any method that you forget. This wrapper counts the
+/// commands that are applied, including those that a restart applies again:
 ///
 /// ```
 /// # use quorate_replica::{AnyView, CheckpointView, Context, StateMachine};

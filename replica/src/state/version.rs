@@ -34,12 +34,17 @@ impl UnsupportedVersion {
         error.get_ref()?.downcast_ref().copied()
     }
 
+    /// Whether the data is older than the binary, rather than newer.
+    pub(crate) fn is_too_old(&self) -> bool {
+        self.needed < self.supported.oldest
+    }
+
     fn remedy(&self) -> &'static str {
-        if self.needed > self.supported.newest {
-            "An activated version cannot be rolled back, so run a release that supports it"
+        if self.is_too_old() {
+            "Unless a peer can send a newer state, run a release that still supports it, until a \
+             newer version is active and this replica has taken a checkpoint"
         } else {
-            "Run a release that still supports it, until a newer version is active and this \
-             replica has taken a checkpoint"
+            "An activated version cannot be rolled back, so run a release that supports it"
         }
     }
 }

@@ -56,6 +56,10 @@ enum State {
     Running { slot: Option<Slot>, since: Nanos },
     /// It was dropped after a panic or a storage error. Only a restart leaves this state.
     Failed(Box<Problem>),
+    /// Its state is older than any version that it supports. That counts as a failure until a peer's
+    /// snapshot has arrived (rule V5). `at_least` is a slot with a supported version, once we know
+    /// one.
+    TooOld { machine: Box<Machine>, problem: Box<Problem>, at_least: Option<Slot> },
 }
 
 /// The next value activates a protocol version that this replica does not support.
@@ -188,14 +192,41 @@ impl Application {
 
     /// Drops the state machine. No task starts after this.
     pub(crate) fn fail(&mut self, problem: Problem) {
-        if let State::Idle(machine) = mem::replace(&mut self.state, State::Failed(problem.into())) {
-            machine.discard();
+        let is_too_old = matches!(problem, Problem::UnsupportedVersion(it) if it.is_too_old());
+        let problem = Box::new(problem);
+        match mem::replace(&mut self.state, State::Failed(problem.clone())) {
+            State::Idle(machine) if is_too_old => {
+                self.state = State::TooOld { machine, problem, at_least: None };
+            }
+            State::Idle(machine) | State::TooOld { machine, .. } => machine.discard(),
+            State::Running { .. } | State::Failed(_) => {}
         }
     }
 
     pub(crate) fn failure(&self) -> Option<&Problem> {
-        let State::Failed(problem) = &self.state else { return None };
-        Some(problem)
+        match &self.state {
+            State::Failed(problem) | State::TooOld { problem, .. } => Some(problem),
+            State::Idle(_) | State::Running { .. } => None,
+        }
+    }
+
+    pub(crate) fn is_too_old(&self) -> bool {
+        matches!(self.state, State::TooOld { .. })
+    }
+
+    /// The oldest snapshot that would bring a state that is too old up to a supported version.
+    pub(crate) fn snapshot_needed(&self) -> Option<Slot> {
+        let State::TooOld { at_least, .. } = self.state else { return None };
+        at_least
+    }
+
+    /// Makes a state machine whose state was too old available for a restore.
+    pub(crate) fn on_snapshot_received(&mut self) {
+        let placeholder = State::Running { slot: None, since: Nanos(0) };
+        self.state = match mem::replace(&mut self.state, placeholder) {
+            State::TooOld { machine, .. } => State::Idle(machine),
+            other => other,
+        };
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -209,7 +240,7 @@ impl Application {
             (elapsed >= SLOW_TASK).then_some(elapsed.0 / 1_000_000_000)
         };
         match self.state {
-            State::Failed(_) => self.failure().cloned(),
+            State::Failed(_) | State::TooOld { .. } => self.failure().cloned(),
             State::Idle(_) => {
                 Some(Problem::FrontEndSlow { seconds: seconds_if_slow(self.unattended_since?)? })
             }
@@ -282,6 +313,12 @@ impl Application {
         core.set_executing((!self.is_idle()).then(execution_max));
         if self.has_failed() {
             core.release_chosen_values();
+        }
+        let versions = self.versions();
+        if let State::TooOld { at_least, .. } = &mut self.state
+            && versions.contains(core.application_version())
+        {
+            at_least.get_or_insert(core.commit_slot());
         }
         core.set_app_tag(env.shared.app_tag.load(Ordering::Relaxed));
         // A full log has its own reason to give up the leadership.
@@ -419,7 +456,9 @@ impl Application {
         let cause = match (fault, work) {
             // No command is to blame, so the operator must not be advised to skip one.
             (fault, Work::Commit { .. }) => return storage_failed(fault),
-            (fault @ Fault::Error(_), _) if is_durable => return storage_failed(fault),
+            (Fault::Error(error), _) if is_durable => {
+                return Problem::StorageFailed { cause: format!("{error}, on {subject}") };
+            }
             (Fault::Error(error), _) => format!("the state machine failed on {subject}: {error}"),
             (Fault::Panic(panic), _) => format!("the state machine panicked on {subject}: {panic}"),
         };

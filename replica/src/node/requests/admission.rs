@@ -13,7 +13,7 @@ use crate::node::requests::command_limit::LimitRequest;
 use crate::node::requests::inbox::Conditions;
 use crate::node::requests::members::{Barrier, DiskTest, MembersRequest, next_step, readmitted};
 use crate::node::requests::reads::Read;
-use crate::status::Availability;
+use crate::status::{Availability, Problem};
 use bytes::Bytes;
 use quorate_consensus::{
     Address, Change, Configuration, Member, MemberChange, Message, NodeId, ReconfigurationError,
@@ -25,7 +25,9 @@ impl Parts {
     /// Why this replica cannot execute commands or queries, or `None` if it can.
     #[inline]
     pub(crate) fn failure(&self) -> Option<Reason> {
-        if self.log.has_failed() {
+        if let Some(Problem::UnsupportedVersion(unsupported)) = self.application.failure() {
+            Some(Reason::UnsupportedVersion(*unsupported))
+        } else if self.log.has_failed() {
             Some(Reason::LogFailed)
         } else if self.application.has_failed() {
             Some(Reason::StateMachineFailed)

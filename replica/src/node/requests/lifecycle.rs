@@ -133,10 +133,10 @@ impl Running<'_> {
 
     /// Why this replica will not serve until an operator intervenes.
     fn permanent_failure(&self) -> Option<Reason> {
-        if let Some(Problem::UnsupportedVersion(unsupported)) = self.parts.application.failure() {
-            return Some(Reason::UnsupportedVersion(*unsupported));
-        }
+        let has_peers = self.core.peer_nodes().next().is_some();
         match self.parts.failure() {
+            // Rule V5: a peer may send a newer state.
+            Some(_) if self.parts.application.is_too_old() && has_peers => None,
             Some(Reason::Diverged) if self.parts.divergence.agreement == Agreement::Rebuilding => {
                 None
             }

@@ -263,18 +263,17 @@ impl Running<'_> {
         result: io::Result<Option<Preamble>>,
     ) {
         if let Err(error) = &result {
-            let problem = match UnsupportedVersion::within(error) {
-                Some(unsupported) => Some(Problem::UnsupportedVersion(unsupported)),
-                None if self.parts.checkpoints.storage().is_some() => {
-                    Some(Problem::StorageFailed { cause: error.to_string() })
-                }
-                None => None,
-            };
-            if let Some(problem) = problem {
+            if let Some(unsupported) = UnsupportedVersion::within(error) {
+                self.parts.application.change(|state| state.machine = machine);
+                self.parts.checkpoints.end_restore(None);
+                return self.parts.fail_application(Problem::UnsupportedVersion(unsupported));
+            }
+            if self.parts.checkpoints.storage().is_some() {
                 // No method is called after an error.
                 discard(machine);
                 self.parts.checkpoints.end_restore(None);
-                return self.parts.fail_application(problem);
+                let cause = error.to_string();
+                return self.parts.fail_application(Problem::StorageFailed { cause });
             }
         }
 

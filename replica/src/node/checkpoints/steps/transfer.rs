@@ -21,6 +21,8 @@ impl Running<'_> {
             // A running task could still move the applied slot.
             let is_ready = self.parts.application.is_idle() && !self.core.is_leader();
             is_ready.then(|| self.core.applied_slot())?
+        } else if self.parts.application.is_too_old() {
+            self.parts.application.snapshot_needed()?
         } else if self.core.commit_slot() < self.parts.checkpoints.stored_slot() {
             // Rule K14: the position comes first.
             return None;
@@ -56,7 +58,8 @@ impl Running<'_> {
     pub(crate) fn fetch_snapshot(&mut self) {
         let need = self.snapshot_needed();
         let Parts { env, links, log, application, checkpoints, .. } = self.parts;
-        let cannot_restore = checkpoints.will_restore() || application.has_failed();
+        let has_failed = application.has_failed() && !application.is_too_old();
+        let cannot_restore = checkpoints.will_restore() || has_failed;
         if checkpoints.fetch().is_writing() || cannot_restore || log.has_failed() {
             return;
         }
@@ -168,6 +171,7 @@ impl Running<'_> {
         let is_behind = self.core.applied_slot() < slot;
         let is_replacement = self.parts.divergence.on_checkpoint_received();
         if (is_behind || is_replacement) && !self.parts.checkpoints.will_restore() {
+            self.parts.application.on_snapshot_received();
             self.parts.checkpoints.restore(&mut self.parts.application, slot);
         }
     }
