@@ -91,7 +91,7 @@ pub use acceptor::{Persist, PersistNumber};
 pub use bootstrap_record::{BootstrapRecord, LostCluster, Origin};
 pub use buggify::Buggify;
 pub use configuration::{Address, Configuration, ConfigurationError, Configurations, Member};
-pub use message::{Accept, Message, Row, RowFlags, Run};
+pub use message::{Accept, Message, Row, RowFlags, Run, SourceState};
 pub use paxos::{
     ActivationError, Change, Gap, LATE_SLOTS, Lag, LogRead, MemberChange, Notice, Paxos, ReadReady,
     ReconfigurationError, Repair, Restored, Shipment, State, TransferError, chosen_by_finalization,

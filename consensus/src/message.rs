@@ -175,6 +175,20 @@ impl core::fmt::Debug for RowFlags {
     }
 }
 
+/// What a source does about a request for a snapshot (rule K17).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SourceState {
+    /// It has a snapshot, and is reading the requested blocks.
+    Reading,
+    /// It is taking a snapshot, or is about to.
+    Preparing {
+        /// How much of the snapshot it has written, or 0 if it cannot tell.
+        bytes: u64,
+    },
+    /// It has no snapshot and cannot take one now.
+    Unavailable,
+}
+
 /// Consecutive slots that were accepted under one ballot, in a [`Message::Promise`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
@@ -311,10 +325,18 @@ pub enum Message {
         /// The maximum size of the blocks in the reply, in bytes. The reply still contains at least
         /// one block.
         bytes_max: u32,
+        /// Whether the sender has chosen the receiver as its source. Any other receiver replies
+        /// only if it already has a snapshot (rule K17).
+        may_prepare: bool,
+    },
+    /// A source's immediate answer to a [`Message::SnapshotRequest`].
+    SnapshotStatus {
+        /// What the source does about the request.
+        state: SourceState,
     },
     /// Blocks of a snapshot.
     SnapshotReply {
-        /// The snapshot; 0 if the sender has none that qualifies.
+        /// The snapshot's slot.
         slot: Slot,
         /// Its digest.
         digest: u64,

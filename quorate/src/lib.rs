@@ -204,7 +204,8 @@ pub mod status {
     pub use quorate_pmem_log::LogStatistics;
     pub use quorate_replica::{
         Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, Counters, Latencies, Notification,
-        PeerStatus, Problem, Quantiles, Receiving, Stage, StageLatency, Status, Subscription,
+        PeerStatus, Problem, Quantiles, SnapshotTransfer, Stage, StageLatency, Status,
+        Subscription,
     };
 }
 

@@ -80,7 +80,7 @@ pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};
 pub use status::{
     Availability, CheckpointStatus, CheckpointTaken, Counters, Latencies, PeerStatus, Problem,
-    Receiving, Status,
+    SnapshotTransfer, Status,
 };
 pub use threads::front_end::FrontEnd;
 pub use threads::runner::Runner;

@@ -223,10 +223,21 @@ pub struct Internals {
     pub describer: Option<Describer>,
     /// Recognizes the commands that remote clients may not propose.
     pub privileged: Option<CommandFilter>,
+    /// Replaces the 30 s after which a peer's snapshot counts as hung (rule K17), so that tests
+    /// don't have to wait that long.
+    pub hang_timeout: Option<Duration>,
     /// Fault injection; inactive outside the simulator.
     pub buggify: Buggify,
     /// Records the consensus core's steps; inactive outside the tests.
     pub trace: Trace,
+}
+
+impl Internals {
+    /// How long a peer may work on a snapshot without visible progress before it counts as hung. A
+    /// callback reports nothing until it returns, so only time can tell a slow one from a hung one.
+    pub(crate) fn hang_timeout(&self) -> Nanos {
+        self.hang_timeout.map_or(Nanos::from_millis(30_000), nanos)
+    }
 }
 
 /// An option that is invalid, or that contradicts another one.

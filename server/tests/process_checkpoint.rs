@@ -184,11 +184,11 @@ fn long_kill_while_a_checkpoint_is_taken_or_received_loses_nothing() {
         cluster.restart(victim);
         let part = cluster.wait("more blocks of a checkpoint", || {
             let part = cluster.report(victim)?.checkpoints.receiving?;
-            (part.next > reached).then_some(part)
+            (part.total_bytes.is_some() && part.bytes > reached).then_some(part)
         });
         cluster.kill(victim);
-        println!("killed with {} of {} blocks", part.next, part.blocks);
-        reached = part.next;
+        println!("killed with {} of {:?} bytes", part.bytes, part.total_bytes);
+        reached = part.bytes;
     }
     cluster.restart(victim);
     cluster.converged();

@@ -59,7 +59,14 @@ fn messages() -> Vec<Message> {
         ReadIndexReply { id: 32, slot: None, newest: last },
         CatchUpRequest { first, bytes_max: 32 },
         CatchUpReply { first, commit_slot, log_first: last, entries: entries() },
-        SnapshotRequest { at_least: first, slot, digest: 32, first: 33, bytes_max: 34 },
+        SnapshotRequest {
+            at_least: first,
+            slot,
+            digest: 32,
+            first: 33,
+            bytes_max: 34,
+            may_prepare: true,
+        },
         SnapshotReply { slot, digest: 32, blocks: 34, first: 33, ballot, bytes: bytes() },
         CopyRequest { slot },
         Copies { entries: entries() },
@@ -83,6 +90,9 @@ fn messages() -> Vec<Message> {
         Goodbye { to: NodeId(4), reason: bytes() },
         ClientAddress { address: bytes() },
         Activate { configuration: 32, version: 33 },
+        SnapshotStatus { state: SourceState::Reading },
+        SnapshotStatus { state: SourceState::Preparing { bytes: 32 } },
+        SnapshotStatus { state: SourceState::Unavailable },
     ]
 }
 

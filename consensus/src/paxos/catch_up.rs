@@ -380,7 +380,7 @@ impl State {
     /// Picks the best of `candidates`. After a failure we go through all the others in order,
     /// including the leader, so that we don't alternate forever between two followers with failed
     /// disks.
-    pub(super) fn preferred_source<'a>(
+    fn preferred_source<'a>(
         &self,
         candidates: impl Iterator<Item = &'a Peer>,
         failed: Option<NodeId>,

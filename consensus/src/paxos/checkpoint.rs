@@ -6,7 +6,10 @@ use super::learner::Learner;
 use super::state::State;
 use crate::role::Role;
 use crate::trace::trace;
-use crate::{Ballot, Configurations, Nanos, NodeId, PersistNumber, Slot, ensures, requires};
+use crate::{
+    Ballot, Configurations, Nanos, NodeId, PersistNumber, RowFlags, Slot, ensures, requires,
+};
+use alloc::vec::Vec;
 
 impl Learner<'_> {
     /// See [`Paxos::on_snapshot_ballot`](super::Paxos::on_snapshot_ballot).
@@ -112,14 +115,17 @@ impl State {
         self.peers.get(peer).is_some_and(|peer| peer.is_reachable(self.now, within))
     }
 
-    /// A peer that may have a snapshot of `at_least` or later. Avoids the leader, and the peer
-    /// `failed`, if there is a choice.
+    /// The peers that may have a snapshot of `at_least` or later, best first. All replicas use the
+    /// same order, so that they share one snapshot: followers by ID, then the leader (rule K17).
     #[must_use]
-    pub fn snapshot_source(&self, at_least: Slot, failed: Option<NodeId>) -> Option<NodeId> {
+    pub fn snapshot_sources(&self, at_least: Slot) -> Vec<NodeId> {
         let within = self.settings.election_timeout_min;
-        let able = self.peers.iter().filter(|peer| {
-            peer.row.applied_slot >= at_least && peer.is_reachable(self.now, within)
-        });
-        self.preferred_source(able, failed)
+        let mut able: Vec<_> = self
+            .peers
+            .iter()
+            .filter(|peer| peer.row.applied_slot >= at_least && peer.is_reachable(self.now, within))
+            .collect();
+        able.sort_by_key(|peer| (peer.row.flags.has(RowFlags::LEADING), peer.node));
+        able.into_iter().map(|peer| peer.node).collect()
     }
 }

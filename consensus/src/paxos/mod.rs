@@ -435,6 +435,7 @@ impl Paxos {
             | Message::BootstrapRecord { .. }
             | Message::ClientAddress { .. }
             | Message::SnapshotRequest { .. }
+            | Message::SnapshotStatus { .. }
             | Message::SnapshotReply { .. }
             | Message::VoteSeen { .. }
             | Message::MembersRequest { .. }

@@ -65,8 +65,7 @@ impl Running<'_> {
                 self.parts.divergence.digests.states.on_sample(from, state, standing, now);
                 self.on_digests(from, Sample { slot, digest }, confirmed);
             }
-            // Rule D3: the peer asks another replica after a timeout.
-            Message::SnapshotRequest { .. } if !self.parts.divergence.is_trusted() => {}
+            // Rule D2: the peer asks another replica after a timeout.
             Message::CatchUpRequest { first, .. } if self.parts.divergence.is_suspect(first) => {}
             Message::MembersRequest { configuration, change } => {
                 self.on_members_request(from, configuration, &change);
@@ -81,10 +80,13 @@ impl Running<'_> {
                 self.on_activate(configuration, version);
             }
             Message::Forward { groups } => self.on_forward(from, groups),
-            Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
+            Message::SnapshotRequest { .. } => {
                 // The peer assumes that a source without heartbeats has failed (rule E11).
                 self.core.wake_up(self.parts.env.now());
-                self.on_snapshot_request(from, at_least, (slot, digest), first, bytes_max);
+                self.on_snapshot_request(from, &message);
+            }
+            Message::SnapshotStatus { state } => {
+                self.parts.checkpoints.fetch_mut().on_status(from, state, self.parts.env.now());
             }
             Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes } => {
                 if self.promise_for_snapshot(from, ballot) {

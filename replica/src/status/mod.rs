@@ -201,8 +201,10 @@ pub struct CheckpointStatus {
     pub taking_bytes: Option<u64>,
     /// Whether the state machine is being restored from a checkpoint.
     pub restoring: bool,
-    /// Progress of the checkpoint that is being fetched from a peer.
-    pub receiving: Option<Receiving>,
+    /// The snapshot that this replica is fetching from a peer, or waiting for.
+    pub receiving: Option<SnapshotTransfer>,
+    /// The peers for which this replica is preparing or sending a snapshot.
+    pub sending: Vec<SnapshotTransfer>,
     /// Checkpoints taken since startup.
     pub taken: u64,
     /// Checkpoints that failed since startup.
@@ -222,16 +224,19 @@ pub struct CheckpointStatus {
     pub error: String,
 }
 
-/// The progress of a checkpoint that is being fetched from a peer.
+/// The progress of a snapshot transfer, as one of its two ends sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Receiving {
-    /// Slot of the checkpoint.
-    pub slot: Slot,
-    /// Next block.
-    pub next: u64,
-    /// Total number of blocks.
-    pub blocks: u64,
+pub struct SnapshotTransfer {
+    /// The replica at the other end.
+    pub peer: NodeId,
+    /// Bytes transferred so far. While the source is preparing the snapshot, this is how much of it
+    /// the source has written, which stays 0 for a durable state machine.
+    pub bytes: u64,
+    /// Size of the snapshot, rounded up to whole blocks. `None` while the source is preparing it.
+    pub total_bytes: Option<u64>,
+    /// Milliseconds since the transfer between these two replicas began, including the preparation.
+    pub elapsed_ms: u64,
 }
 
 /// A checkpoint that was taken on request.

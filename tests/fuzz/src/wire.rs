@@ -3,7 +3,7 @@
 use crate::input::overwrite;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{
-    Ballot, Entry, Incarnation, Message, NodeId, Origin, Run, Slot, Value, ValueKind,
+    Ballot, Entry, Incarnation, Message, NodeId, Origin, Run, Slot, SourceState, Value, ValueKind,
 };
 use quorate_transport::codec::{ENTRY_OVERHEAD_BYTES, decode, encode, encoded_len};
 
@@ -141,7 +141,9 @@ fn messages() -> Vec<Message> {
             digest: 5,
             first: 2,
             bytes_max: 1 << 20,
+            may_prepare: true,
         },
+        Message::SnapshotStatus { state: SourceState::Preparing { bytes: 5 } },
         Message::SnapshotReply {
             slot: Slot(9),
             digest: 5,

@@ -7,8 +7,8 @@ use super::{
 use crate::integrity::{word32, word64};
 use bytes::Bytes;
 use quorate_consensus::{
-    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot, Value,
-    ValueKind, checksum,
+    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot,
+    SourceState, Value, ValueKind, checksum,
 };
 
 /// Why bytes are not a valid message.
@@ -238,7 +238,9 @@ impl Cursor {
                 digest: self.u64()?,
                 first: self.u64()?,
                 bytes_max: self.u32()?,
+                may_prepare: self.flag()?,
             },
+            kind::SNAPSHOT_STATUS => Message::SnapshotStatus { state: self.source_state()? },
             kind::SNAPSHOT_REPLY => Message::SnapshotReply {
                 slot: self.slot()?,
                 digest: self.u64()?,
@@ -249,6 +251,16 @@ impl Cursor {
             },
             other => return Err(DecodeError::Kind(other)),
         })
+    }
+
+    fn source_state(&mut self) -> Result<SourceState, DecodeError> {
+        let tag = self.take(1)?[0];
+        match (tag, self.u64()?) {
+            (0, 0) => Ok(SourceState::Reading),
+            (1, bytes) => Ok(SourceState::Preparing { bytes }),
+            (2, 0) => Ok(SourceState::Unavailable),
+            _ => Err(DecodeError::Malformed("the state of a snapshot source is unknown")),
+        }
     }
 
     fn member_change(&mut self) -> Result<MemberChange, DecodeError> {

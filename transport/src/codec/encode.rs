@@ -4,7 +4,7 @@ use super::{
     ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, VERSION, kind,
 };
 use bytes::{BufMut, BytesMut};
-use quorate_consensus::{Ballot, Entry, MemberChange, Message, Run};
+use quorate_consensus::{Ballot, Entry, MemberChange, Message, Run, SourceState};
 
 /// The message is too long for the receiver to decode. This is a bug in the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -73,7 +73,8 @@ pub fn encoded_len(message: &Message) -> usize {
             17 + change.staying().map_or(0, |at| at.peer.len() + at.client.len())
         }
         Message::MembersRefusal { reason, .. } => 9 + reason.len(),
-        Message::SnapshotRequest { .. } => 36,
+        Message::SnapshotRequest { .. } => 37,
+        Message::SnapshotStatus { .. } => 9,
         Message::SnapshotReply { bytes, .. } => 40 + bytes.len(),
     };
 
@@ -103,6 +104,7 @@ fn kind_of(message: &Message) -> u8 {
         Message::ClientAddress { .. } => kind::CLIENT_ADDRESS,
         Message::Goodbye { .. } => kind::GOODBYE,
         Message::SnapshotRequest { .. } => kind::SNAPSHOT_REQUEST,
+        Message::SnapshotStatus { .. } => kind::SNAPSHOT_STATUS,
         Message::SnapshotReply { .. } => kind::SNAPSHOT_REPLY,
         Message::CopyRequest { .. } => kind::COPY_REQUEST,
         Message::Copies { .. } => kind::COPIES,
@@ -197,11 +199,21 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
         Message::Init { cluster } => into.put_u64_le(*cluster),
         Message::BootstrapRecord { document } => into.put_slice(document),
         Message::ClientAddress { address } => into.put_slice(address),
-        Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
+        Message::SnapshotRequest { at_least, slot, digest, first, bytes_max, may_prepare } => {
             for word in [at_least.0, slot.0, *digest, *first] {
                 into.put_u64_le(word);
             }
             into.put_u32_le(*bytes_max);
+            into.put_u8(u8::from(*may_prepare));
+        }
+        Message::SnapshotStatus { state } => {
+            let (tag, bytes) = match *state {
+                SourceState::Reading => (0, 0),
+                SourceState::Preparing { bytes } => (1, bytes),
+                SourceState::Unavailable => (2, 0),
+            };
+            into.put_u8(tag);
+            into.put_u64_le(bytes);
         }
         Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes } => {
             for word in [slot.0, *digest, *blocks, *first, ballot.pack()] {

@@ -59,6 +59,7 @@ mod kind {
     pub(super) const MEMBERS_REQUEST: u8 = 23;
     pub(super) const MEMBERS_REFUSAL: u8 = 24;
     pub(super) const ACTIVATE: u8 = 25;
+    pub(super) const SNAPSHOT_STATUS: u8 = 26;
     pub(super) const LEAD: u8 = 32;
     pub(super) const INIT: u8 = 33;
     pub(super) const CLIENT_ADDRESS: u8 = 34;

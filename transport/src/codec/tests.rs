@@ -2,8 +2,8 @@ use super::*;
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use quorate_consensus::{
-    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot, Value,
-    ValueKind,
+    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot,
+    SourceState, Value, ValueKind,
 };
 
 fn member_changes() -> impl Strategy<Value = MemberChange> {
@@ -121,11 +121,17 @@ fn messages() -> impl Strategy<Value = Message> {
     ];
 
     let snapshots = prop_oneof![
-        (slots(), slots(), any::<u64>(), any::<u64>(), any::<u32>()).prop_map(
-            |(at_least, slot, digest, first, bytes_max)| {
-                Message::SnapshotRequest { at_least, slot, digest, first, bytes_max }
+        (slots(), slots(), any::<u64>(), any::<u64>(), any::<u32>(), any::<bool>()).prop_map(
+            |(at_least, slot, digest, first, bytes_max, may_prepare)| {
+                Message::SnapshotRequest { at_least, slot, digest, first, bytes_max, may_prepare }
             }
         ),
+        prop_oneof![
+            Just(SourceState::Reading),
+            any::<u64>().prop_map(|bytes| SourceState::Preparing { bytes }),
+            Just(SourceState::Unavailable),
+        ]
+        .prop_map(|state| Message::SnapshotStatus { state }),
         (slots(), any::<u64>(), any::<u64>(), any::<u64>(), ballots(), blobs()).prop_map(
             |(slot, digest, blocks, first, ballot, bytes)| {
                 Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes }

@@ -3,16 +3,22 @@
 //!
 //! It fetches the checkpoint block by block, from any peer that has it. The transfer resumes after
 //! a crash at either end.
+//!
+//! Preparing a snapshot can block a peer's commands for a long time, so we ask only one peer, the
+//! *source*, to do that, and stay with it while it works on our request (rule K17).
 
-use crate::status::Receiving;
+use crate::status::SnapshotTransfer;
 use quorate_consensus::flow::{FlowWindow, RetryTimeout};
-use quorate_consensus::{Message, Nanos, NodeId, Slot};
+use quorate_consensus::{Message, Nanos, NodeId, Slot, SourceState};
 use quorate_pmem_log::BLOCK_BYTES;
 use quorate_pmem_log::CheckpointId;
 use std::ops::{Range, RangeInclusive};
 
-/// How long to wait before trying the next source, if one has no usable checkpoint.
-const NEXT_SOURCE_DELAY: Nanos = Nanos::from_millis(50);
+/// How long to wait before the next request, if the source has no blocks to send.
+const POLL_INTERVAL: Nanos = Nanos::from_millis(50);
+/// Each source that seems to hang gives the next one this many times longer. The snapshot may just
+/// be slow, and it would then be just as slow on every other peer.
+const PATIENCE_FACTOR: u64 = 4;
 
 /// The backoff after a failure to write a checkpoint doubles within this range. A single error must
 /// not keep a member out for long, but a full disk must not make a peer resend the state endlessly.
@@ -33,6 +39,8 @@ const REQUESTS_IN_FLIGHT: u64 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Fetch {
     transfer: Option<Transfer>,
+    /// Since when we have been waiting for a better first source to connect.
+    choosing_since: Option<Nanos>,
     /// No transfer begins before this time.
     retry_at: Nanos,
     /// The last backoff after a local failure, or 0 if there was none.
@@ -46,23 +54,67 @@ pub(crate) struct Need {
     pub(crate) cluster: u64,
 }
 
+/// The peers that could provide a checkpoint.
+pub(crate) struct Sources {
+    /// The peers that are far enough ahead, best first.
+    pub(crate) ranked: Vec<NodeId>,
+    /// Whether a peer that isn't connected yet might rank first.
+    pub(crate) may_improve: bool,
+}
+
+/// How long to wait for a source.
+#[derive(Clone, Copy)]
+pub(crate) struct Timeouts {
+    /// For a connection, and at least for a reply.
+    pub(crate) reply: Nanos,
+    /// For progress, while the source keeps replying.
+    pub(crate) hang: Nanos,
+}
+
 /// A checkpoint that is being fetched.
 #[derive(Debug)]
 struct Transfer {
-    source: NodeId,
-    /// Whether the next request goes to the same source, because it has not failed.
-    keeps_source: bool,
+    source: Source,
+    /// The sources that we have left. They are chosen again only after all others.
+    tried: Vec<NodeId>,
+    /// How long a source that keeps replying may go without progress.
+    patience: Nanos,
+    /// Whether a source is preparing a snapshot, in which case we accept any peer's blocks.
+    is_waiting: bool,
     /// `None` before the first reply.
     progress: Option<Progress>,
     /// The blocks that were requested but have not arrived. This is `None` until the source's first
     /// reply is written, because only that reply tells us which checkpoint it has.
     requested: Option<Range<u64>>,
-    /// When to try another source, unless something arrives first.
+    /// When to ask again, unless something arrives first.
     timeout_at: Nanos,
     timeout: RetryTimeout,
     window: FlowWindow,
     /// Number of replies that the worker has not written yet.
     writes: usize,
+}
+
+/// The peer that we fetch from, or wait for.
+#[derive(Debug)]
+struct Source {
+    node: NodeId,
+    /// Its newest answer, or `None` if it hasn't answered since we last had to ask again.
+    state: Option<SourceState>,
+    /// The most that it has reported to have prepared.
+    prepared_bytes: u64,
+    chosen_at: Nanos,
+    /// When `prepared_bytes` last grew, or blocks last arrived.
+    progressed_at: Nanos,
+}
+
+impl Source {
+    fn new(node: NodeId, now: Nanos) -> Self {
+        Self { node, state: None, prepared_bytes: 0, chosen_at: now, progressed_at: now }
+    }
+
+    fn is_working(&self) -> bool {
+        matches!(self.state, Some(SourceState::Reading | SourceState::Preparing { .. }))
+    }
 }
 
 /// How much of a checkpoint has arrived.
@@ -84,32 +136,64 @@ impl Fetch {
         self.transfer.as_ref().is_some_and(|transfer| transfer.writes > 0)
     }
 
-    /// The peer that was asked last.
-    pub(crate) fn source(&self) -> Option<NodeId> {
-        self.transfer.as_ref().map(|transfer| transfer.source)
+    /// Whether the source was still preparing its snapshot when it last answered.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.transfer.as_ref().is_some_and(|transfer| transfer.is_waiting)
     }
 
-    pub(crate) fn progress(&self) -> Option<Receiving> {
-        let Progress { id, next, blocks } = self.transfer.as_ref()?.progress?;
-        Some(Receiving { slot: id.slot, next, blocks })
+    pub(crate) fn status(&self, now: Nanos) -> Option<SnapshotTransfer> {
+        let Transfer { source, progress, is_waiting, .. } = self.transfer.as_ref()?;
+        let (bytes, total_bytes) = match progress {
+            Some(Progress { next, blocks, .. }) if !is_waiting => {
+                (bytes_in(*next), Some(bytes_in(*blocks)))
+            }
+            _ => (source.prepared_bytes, None),
+        };
+        let elapsed_ms = now.since(source.chosen_at).0 / 1_000_000;
+        Some(SnapshotTransfer { peer: source.node, bytes, total_bytes, elapsed_ms })
     }
 
     /// Returns the peer to ask now, if there is no transfer or its request has timed out. A healthy
-    /// transfer is driven by its replies instead. `choose` returns a peer that has a checkpoint,
-    /// preferably not the given one.
+    /// transfer is driven by its replies instead.
     pub(crate) fn next_source(
-        &self,
+        &mut self,
         now: Nanos,
+        timeouts: Timeouts,
         is_reachable: impl FnOnce(NodeId) -> bool,
-        choose: impl FnOnce(Option<NodeId>) -> Option<NodeId>,
+        sources: impl FnOnce() -> Sources,
     ) -> Option<NodeId> {
-        match &self.transfer {
-            _ if now < self.retry_at => None,
-            // A longer timeout is only meant for slow sources, not for unreachable ones.
-            Some(transfer) if now < transfer.timeout_at && is_reachable(transfer.source) => None,
-            Some(transfer) if transfer.keeps_source => Some(transfer.source),
-            _ => choose(self.source()),
+        if now < self.retry_at {
+            return None;
         }
+        let Some(transfer) = &mut self.transfer else {
+            // A replica that has just started connects to its peers in no particular order.
+            let Sources { ranked, may_improve } = sources();
+            let waited = now.since(*self.choosing_since.get_or_insert(now));
+            if may_improve && waited < timeouts.reply {
+                return None;
+            }
+            return ranked.first().copied();
+        };
+
+        // A longer timeout is only meant for slow sources, not for unreachable ones.
+        let source = transfer.source.node;
+        if is_reachable(source) {
+            if now < transfer.timeout_at {
+                return None;
+            }
+            if transfer.source.is_working() {
+                if now.since(transfer.source.progressed_at) < transfer.patience {
+                    return Some(source);
+                }
+                tracing::warn!(
+                    %source, seconds = transfer.patience.0 / 1_000_000_000,
+                    "the peer has made no progress on its snapshot; asking another peer, if there \
+                     is one. Check that peer's status"
+                );
+                transfer.patience = Nanos(transfer.patience.0.saturating_mul(PATIENCE_FACTOR));
+            }
+        }
+        transfer.replace_source(&sources().ranked)
     }
 
     /// Returns the first request for `source`. It resumes from the current progress, or from the
@@ -120,7 +204,7 @@ impl Fetch {
         source: NodeId,
         need: Need,
         on_disk: Option<(CheckpointId, u64)>,
-        timeout_min: Nanos,
+        timeouts: Timeouts,
         now: Nanos,
     ) -> Message {
         if let Some(transfer) = &mut self.transfer
@@ -128,9 +212,11 @@ impl Fetch {
         {
             transfer.timeout.back_off();
         }
-        let transfer = self.transfer.get_or_insert_with(|| Transfer::new(source, timeout_min));
-        transfer.source = source;
-        transfer.keeps_source = false;
+        let transfer = self.transfer.get_or_insert_with(|| Transfer::new(source, timeouts, now));
+        if transfer.source.node != source {
+            transfer.source = Source::new(source, now);
+        }
+        transfer.source.state = None;
         transfer.requested = None;
         transfer.window.begin(now);
         transfer.extend_timeout(now);
@@ -145,20 +231,56 @@ impl Fetch {
         let transfer = self.transfer.as_mut()?;
         transfer.extend_timeout(now);
         let (id, blocks) = transfer.next_blocks()?;
-        Some((transfer.source, request(need, Some((id, blocks.start)), blocks.end - blocks.start)))
+        Some((
+            transfer.source.node,
+            request(need, Some((id, blocks.start)), blocks.end - blocks.start),
+        ))
     }
 
     /// Called when part of a long message from `peer` has arrived.
     pub(crate) fn on_receiving(&mut self, peer: NodeId, now: Nanos) {
-        if let Some(transfer) = self.transfer.as_mut().filter(|it| it.source == peer) {
+        if let Some(transfer) = self.transfer.as_mut().filter(|it| it.source.node == peer) {
             transfer.extend_timeout(now);
         }
     }
 
-    /// The source has sent a reply that cannot be used. The next request follows soon.
-    pub(crate) fn on_useless_reply(&mut self, now: Nanos) {
+    /// Called when `peer` has reported what it does about our request.
+    pub(crate) fn on_status(&mut self, peer: NodeId, state: SourceState, now: Nanos) {
+        let Some(transfer) = self.transfer.as_mut().filter(|it| it.source.node == peer) else {
+            return;
+        };
+        transfer.source.state = Some(state);
+        transfer.is_waiting = matches!(state, SourceState::Preparing { .. });
+        if let SourceState::Preparing { bytes } = state
+            && bytes > transfer.source.prepared_bytes
+        {
+            transfer.source.prepared_bytes = bytes;
+            transfer.source.progressed_at = now;
+        }
+        if state != SourceState::Reading {
+            self.ask_again_soon(now);
+        }
+    }
+
+    /// Called when `peer` has sent blocks. Returns whether it is the source, which it becomes if we
+    /// were waiting for another peer to prepare a snapshot.
+    pub(crate) fn accept_sender(&mut self, peer: NodeId, now: Nanos) -> bool {
+        let Some(transfer) = &mut self.transfer else { return false };
+        if transfer.source.node != peer {
+            if !transfer.is_waiting || transfer.writes > 0 {
+                return false;
+            }
+            transfer.source = Source::new(peer, now);
+            transfer.requested = None;
+        }
+        transfer.is_waiting = false;
+        true
+    }
+
+    /// The source has sent no blocks that we can use.
+    pub(crate) fn ask_again_soon(&mut self, now: Nanos) {
         if let Some(transfer) = &mut self.transfer {
-            transfer.timeout_at = transfer.timeout_at.min(now + NEXT_SOURCE_DELAY);
+            transfer.timeout_at = transfer.timeout_at.min(now + POLL_INTERVAL);
         }
     }
 
@@ -186,8 +308,14 @@ impl Fetch {
     pub(crate) fn on_written(&mut self, id: CheckpointId, next: u64, is_valid: bool, now: Nanos) {
         let Some(transfer) = &mut self.transfer else { return };
         transfer.writes = transfer.writes.saturating_sub(1);
-        // Unless another request follows, the next check switches to another source.
+        // Unless another request follows, the next check asks again.
         transfer.timeout_at = now;
+        if is_valid {
+            transfer.source.progressed_at = now;
+        } else {
+            // Another source may have an intact copy of the block.
+            transfer.source.state = None;
+        }
         let Some(progress) = transfer.progress.as_mut().filter(|it| it.id == id) else { return };
 
         let written = next.saturating_sub(std::mem::replace(&mut progress.next, next));
@@ -204,13 +332,14 @@ impl Fetch {
         if let Some(transfer) = &mut self.transfer {
             transfer.progress = None;
             transfer.requested = None;
-            transfer.keeps_source = true;
+            transfer.source.state = Some(SourceState::Reading);
         }
     }
 
     /// The transfer is complete, or no longer needed. Received blocks remain on disk.
     pub(crate) fn end(&mut self) {
         self.transfer = None;
+        self.choosing_since = None;
         self.pause = Nanos(0);
     }
 
@@ -231,21 +360,38 @@ fn request(need: Need, begun: Option<(CheckpointId, u64)>, count: u64) -> Messag
     let (slot, digest, first) =
         begun.map_or((Slot::ZERO, 0, 0), |(id, first)| (id.slot, id.digest, first));
     let bytes_max = count as u32 * BLOCK_BYTES as u32;
-    Message::SnapshotRequest { at_least: need.at_least, slot, digest, first, bytes_max }
+    let at_least = need.at_least;
+    Message::SnapshotRequest { at_least, slot, digest, first, bytes_max, may_prepare: true }
+}
+
+/// The size of this many blocks, for the status.
+pub(super) fn bytes_in(blocks: u64) -> u64 {
+    blocks.saturating_mul(BLOCK_BYTES as u64)
 }
 
 impl Transfer {
-    fn new(source: NodeId, timeout_min: Nanos) -> Self {
+    fn new(source: NodeId, timeouts: Timeouts, now: Nanos) -> Self {
         Self {
-            source,
-            keeps_source: false,
+            source: Source::new(source, now),
+            tried: Vec::new(),
+            patience: timeouts.hang,
+            is_waiting: false,
             progress: None,
             requested: None,
             timeout_at: Nanos(0),
-            timeout: RetryTimeout::new(timeout_min),
+            timeout: RetryTimeout::new(timeouts.reply),
             window: FlowWindow::new(4 * BLOCK_BYTES, WINDOW_BYTES, WINDOW_TIME),
             writes: 0,
         }
+    }
+
+    /// Gives up on the source, and returns the best of the `ranked` peers that we haven't tried
+    /// yet, or else the one that we tried longest ago.
+    fn replace_source(&mut self, ranked: &[NodeId]) -> Option<NodeId> {
+        self.tried.retain(|node| *node != self.source.node);
+        self.tried.push(self.source.node);
+        let turn = |node: &NodeId| self.tried.iter().position(|tried| tried == node);
+        ranked.iter().copied().min_by_key(turn)
     }
 
     /// A request was sent, or a part of a reply arrived.
@@ -293,7 +439,74 @@ mod tests {
     const ID: CheckpointId = CheckpointId { slot: Slot(60), digest: 3, cluster: 7 };
     const BLOCKS: u64 = 100;
     const TIMEOUT: Nanos = Nanos::from_millis(1_000);
+    const TIMEOUTS: Timeouts = Timeouts { reply: TIMEOUT, hang: Nanos::from_millis(30_000) };
     const NOW: Nanos = Nanos(0);
+
+    fn sources() -> Sources {
+        Sources { ranked: [2, 3, 1].map(NodeId).into(), may_improve: false }
+    }
+
+    /// Runs the periodic checks for `seconds`, with sources that give `answer` at the given time.
+    /// Returns each new source, with the second in which it was chosen.
+    fn choices(seconds: u64, answer: impl Fn(Nanos) -> Option<SourceState>) -> Vec<(u16, u64)> {
+        let mut fetch = Fetch::default();
+        let mut choices = Vec::new();
+        for ms in (0..seconds * 1_000).step_by(100) {
+            let now = Nanos::from_millis(ms);
+            let Some(source) = fetch.next_source(now, TIMEOUTS, |_| true, sources) else {
+                continue;
+            };
+            if fetch.status(now).is_none_or(|status| status.peer != source) {
+                choices.push((source.0, ms / 1_000));
+            }
+            fetch.begin(source, NEED, None, TIMEOUTS, now);
+            if let Some(state) = answer(now) {
+                fetch.on_status(source, state, now);
+            }
+        }
+        choices
+    }
+
+    // Rule K17.
+    #[test]
+    fn stays_while_source_progresses() {
+        assert_eq!(choices(600, |now| Some(SourceState::Preparing { bytes: now.0 })), [(2, 0)]);
+    }
+
+    // Rule K17.
+    #[test]
+    fn leaves_hung_sources_ever_slower() {
+        let hung = choices(600, |_| Some(SourceState::Preparing { bytes: 0 }));
+        assert_eq!(hung, [(2, 0), (3, 30), (1, 150)]);
+        assert_eq!(choices(100, |_| Some(SourceState::Reading)).len(), 2);
+    }
+
+    // Rule K17.
+    #[test]
+    fn leaves_failed_sources_promptly() {
+        let refused = choices(1, |_| Some(SourceState::Unavailable));
+        assert_eq!(refused[..4], [(2, 0), (3, 0), (1, 0), (2, 0)]);
+        assert_eq!(choices(2, |_| None), [(2, 0), (3, 1)]);
+    }
+
+    // Rule K17.
+    #[test]
+    fn waits_for_better_source() {
+        let mut fetch = Fetch::default();
+        let leader = || Sources { ranked: vec![NodeId(1)], may_improve: true };
+        assert_eq!(fetch.next_source(NOW, TIMEOUTS, |_| true, leader), None);
+        assert_eq!(fetch.next_source(TIMEOUT, TIMEOUTS, |_| true, leader), Some(NodeId(1)));
+    }
+
+    // Rule K17.
+    #[test]
+    fn first_finished_snapshot_wins() {
+        let mut fetch = begun();
+        assert!(!fetch.accept_sender(NodeId(3), NOW));
+        fetch.on_status(NodeId(2), SourceState::Preparing { bytes: 0 }, NOW);
+        assert!(fetch.accept_sender(NodeId(3), NOW));
+        assert!(!fetch.accept_sender(NodeId(2), NOW));
+    }
 
     /// The slot and the first block that a request asks for.
     fn wanted(request: &Message) -> (Slot, u64) {
@@ -304,7 +517,7 @@ mod tests {
     /// Replica 2 has sent the first block, and that is written.
     fn begun() -> Fetch {
         let mut fetch = Fetch::default();
-        assert_eq!(wanted(&fetch.begin(NodeId(2), NEED, None, TIMEOUT, NOW)), (Slot::ZERO, 0));
+        assert_eq!(wanted(&fetch.begin(NodeId(2), NEED, None, TIMEOUTS, NOW)), (Slot::ZERO, 0));
         assert!(fetch.next_request(NEED, NOW).is_none(), "the checkpoint is not known yet");
         assert!(fetch.on_reply(ID, 0..1, BLOCKS));
         fetch.on_written(ID, 1, true, NOW);
@@ -327,34 +540,33 @@ mod tests {
     fn another_source_continues_where_a_silent_one_has_stopped() {
         let mut fetch = begun();
         fetch.next_request(NEED, NOW);
-        let other = |_| Some(NodeId(3));
-        assert_eq!(fetch.next_source(NOW, |_| true, other), None);
-        assert_eq!(fetch.next_source(NOW, |_| false, other), Some(NodeId(3)));
-        assert_eq!(fetch.next_source(TIMEOUT, |_| true, other), Some(NodeId(3)));
-        assert_eq!(wanted(&fetch.begin(NodeId(3), NEED, None, TIMEOUT, TIMEOUT)), (ID.slot, 1));
+        assert_eq!(fetch.next_source(NOW, TIMEOUTS, |_| true, sources), None);
+        assert_eq!(fetch.next_source(NOW, TIMEOUTS, |_| false, sources), Some(NodeId(3)));
+        assert_eq!(fetch.next_source(TIMEOUT, TIMEOUTS, |_| true, sources), Some(NodeId(3)));
+        assert_eq!(wanted(&fetch.begin(NodeId(3), NEED, None, TIMEOUTS, TIMEOUT)), (ID.slot, 1));
 
         fetch.start_again();
-        assert_eq!(fetch.next_source(TIMEOUT, |_| false, |_| None), Some(NodeId(3)));
-        assert_eq!(wanted(&fetch.begin(NodeId(3), NEED, None, TIMEOUT, TIMEOUT)), (Slot::ZERO, 0));
+        assert_eq!(fetch.next_source(PAUSE_MAX, TIMEOUTS, |_| true, sources), Some(NodeId(3)));
+        assert_eq!(wanted(&fetch.begin(NodeId(3), NEED, None, TIMEOUTS, TIMEOUT)), (Slot::ZERO, 0));
     }
 
     #[test]
     fn the_pause_after_a_failed_write_begins_short() {
         let mut fetch = begun();
-        let is_due = |fetch: &Fetch, now| fetch.next_source(now, |_| true, |_| Some(NodeId(2)));
+        let is_due = |fetch: &mut Fetch, now| fetch.next_source(now, TIMEOUTS, |_| true, sources);
         fetch.fail(NOW);
         fetch.fail(NOW);
-        assert!(is_due(&fetch, NOW).is_none() && is_due(&fetch, PAUSE_MIN).is_some());
+        assert!(is_due(&mut fetch, NOW).is_none() && is_due(&mut fetch, PAUSE_MIN).is_some());
 
-        fetch.begin(NodeId(2), NEED, None, TIMEOUT, NOW);
+        fetch.begin(NodeId(2), NEED, None, TIMEOUTS, NOW);
         fetch.fail(NOW);
-        assert!(is_due(&fetch, PAUSE_MIN).is_none());
+        assert!(is_due(&mut fetch, PAUSE_MIN).is_none());
     }
 
     #[test]
     fn blocks_on_disk_are_continued_only_if_their_checkpoint_is_of_use() {
         let first_request =
-            |id| wanted(&Fetch::default().begin(NodeId(2), NEED, Some((id, 9)), TIMEOUT, NOW));
+            |id| wanted(&Fetch::default().begin(NodeId(2), NEED, Some((id, 9)), TIMEOUTS, NOW));
         assert_eq!(first_request(ID), (ID.slot, 9));
         assert_eq!(first_request(CheckpointId { slot: Slot(49), ..ID }), (Slot::ZERO, 0));
         assert_eq!(first_request(CheckpointId { cluster: 8, ..ID }), (Slot::ZERO, 0));

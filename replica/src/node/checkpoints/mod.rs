@@ -7,6 +7,7 @@
 mod fetch;
 mod history;
 mod readers;
+mod receivers;
 mod replay_time;
 mod space;
 mod state;

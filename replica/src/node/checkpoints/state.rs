@@ -1,11 +1,13 @@
 //! [`Checkpoints`] decides when to take or restore a checkpoint, and how much log to keep.
 
 mod retention;
+mod transfers;
 
 use super::RETRY_DELAY;
 use super::fetch::Fetch;
 use super::history::History;
 use super::readers::Readers;
+use super::receivers::Receivers;
 use super::replay_time::ReplayTime;
 use super::space::Space;
 use super::storage::{MembershipSnapshot, Storage, answer};
@@ -17,7 +19,7 @@ use crate::node::application::Application;
 use crate::node::log::ReplicaLog;
 use crate::options::CheckpointPolicy;
 use crate::status::{CheckpointStatus, CheckpointTaken};
-use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, Slot};
+use quorate_consensus::{Nanos, Paxos, PersistNumber, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Durability, Log};
 use std::sync::Arc;
 use std::{io, mem};
@@ -107,8 +109,11 @@ pub(crate) struct Checkpoints {
     head: Option<Head>,
     /// Requests for the next checkpoint.
     requests: Vec<TimedReply<CheckpointTaken>>,
-    /// Whether a peer needs a newer checkpoint, or the scrub has found corruption.
+    /// Whether the scrub has found corruption, which a new checkpoint must replace.
+    has_corruption: bool,
+    /// Whether a peer is waiting for a newer checkpoint.
     is_wanted: bool,
+    receivers: Receivers,
     /// When a peer last requested blocks.
     requested_at: Option<Nanos>,
     readers: Readers,
@@ -158,7 +163,9 @@ impl Checkpoints {
             log_from,
             head,
             requests: Vec::new(),
+            has_corruption: false,
             is_wanted: false,
+            receivers: Receivers::default(),
             requested_at: None,
             readers: Readers::default(),
             history,
@@ -261,10 +268,11 @@ impl Checkpoints {
         !self.is_busy()
             && !self.fetch.is_active()
             && self.requests.is_empty()
+            && self.receivers.is_empty()
             && self.storage.as_ref().is_none_or(|storage| storage.is_idle(applied))
     }
 
-    pub(crate) fn status(&self, log_first: Slot, log: &Log) -> CheckpointStatus {
+    pub(crate) fn status(&self, log_first: Slot, log: &Log, now: Nanos) -> CheckpointStatus {
         let summary = self.worker.summary();
         let can_replay = self.storage.is_none() && log.durability() != Durability::Volatile;
         let oldest_base = self.bases(&summary.installed, log).next().filter(|_| can_replay);
@@ -278,7 +286,8 @@ impl Checkpoints {
             oldest_slot: summary.installed.first().map_or(Slot::ZERO, |oldest| oldest.id.slot),
             taking_bytes: self.is_taking().then_some(summary.taken_bytes),
             restoring: self.is_restoring(),
-            receiving: self.fetch.progress(),
+            receiving: self.fetch.status(now),
+            sending: self.receivers.status(self.prepared_bytes(now), now),
             taken: self.totals.taken,
             failed: self.totals.failed,
             received: self.totals.received,
@@ -325,7 +334,7 @@ impl Checkpoints {
 
     /// The scrub has found a corrupt checkpoint, which a new one must replace.
     pub(crate) fn on_corruption_found(&mut self) {
-        self.is_wanted = true;
+        self.has_corruption = true;
     }
 
     /// Decides whether a checkpoint is due. If so, [`Self::needs_view`] becomes true.
@@ -342,7 +351,7 @@ impl Checkpoints {
                 &Err(Failure::Rejected(Reason::CheckpointFailed(cause))),
             );
         }
-        self.is_wanted |= (self.newest_slot().next()..=applied).contains(&seen.corrupt_slot);
+        self.has_corruption |= (self.newest_slot().next()..=applied).contains(&seen.corrupt_slot);
 
         // A corrupt checkpoint is taken again at the same slot, because a peer may need it before
         // the cluster can commit the next slot.
@@ -371,7 +380,7 @@ impl Checkpoints {
         let is_installed =
             || self.worker.summary().installed.iter().any(|found| found.id == newest.id);
         // A transfer from a peer also removes it, but brings its own replacement.
-        let is_needed = self.is_wanted || !self.fetch.is_active();
+        let is_needed = self.is_wanted || self.has_corruption || !self.fetch.is_active();
         newest.id.cluster != cluster || (is_needed && !is_installed())
     }
 
@@ -386,8 +395,10 @@ impl Checkpoints {
             || after(interval.0, elapsed.0)
             || self.space.needs_checkpoint();
         // A volatile log is trimmed only while the state machine is known to return views.
-        let is_needed =
-            self.is_wanted || self.has_copy || is_old && !(self.policy.on_demand && self.supported);
+        let is_needed = self.is_wanted
+            || self.has_corruption
+            || self.has_copy
+            || is_old && !(self.policy.on_demand && self.supported);
         !self.fetch.is_active() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
     }
 
@@ -508,6 +519,7 @@ impl Checkpoints {
         result: &Result<Checkpoint, CheckpointError>,
         now: Nanos,
     ) -> Attempt {
+        self.has_corruption = false;
         self.is_wanted = false;
         match result {
             Ok(checkpoint) => {
@@ -623,85 +635,6 @@ impl Checkpoints {
         self.restore = Restore::Idle;
         if let Some((storage, slot)) = self.storage.as_mut().zip(slot) {
             storage.on_restored(slot);
-        }
-    }
-}
-
-/// Transfers between replicas, and backups.
-impl Checkpoints {
-    /// Called when a peer requests blocks. Returns the oldest slot at which a checkpoint is still
-    /// useful. The log, which starts at `log_first`, may have been trimmed past a checkpoint that
-    /// was taken on demand.
-    pub(crate) fn on_peer_request(&mut self, log_first: Slot, now: Nanos) -> Slot {
-        self.requested_at = Some(now);
-        if self.policy.on_demand || self.storage.is_some() {
-            log_first.previous()
-        } else {
-            Slot::ZERO
-        }
-    }
-
-    /// `peer` has requested blocks, and no checkpoint is new enough.
-    pub(super) fn on_nothing_to_send(&mut self, peer: NodeId, now: Nanos) {
-        match &mut self.storage {
-            Some(storage) => storage.on_request_in_vain(now, peer),
-            None => self.is_wanted = true,
-        }
-    }
-
-    /// `peer` was sent the blocks below `end` of the checkpoint at `slot`.
-    pub(super) fn on_blocks_sent(&mut self, peer: NodeId, slot: Slot, end: u64, now: Nanos) {
-        if let Some(storage) = &mut self.storage {
-            storage.on_read(now, peer, slot, end);
-        }
-        self.readers.on_read(peer, slot);
-    }
-
-    /// Reads the checkpoint at `slot` for a backup, starting at block `first`.
-    pub(crate) fn export(&mut self, slot: Slot, first: u64, reply: TimedReply, now: Nanos) {
-        if let Some(storage) = &mut self.storage {
-            storage.on_export(now, slot, first);
-        }
-        self.worker.submit(Job::Export { slot, first, reply, now });
-    }
-
-    /// The worker has written fetched blocks up to block `next`. The result has the checkpoint if
-    /// it is now complete.
-    pub(super) fn on_written(
-        &mut self,
-        id: CheckpointId,
-        next: u64,
-        result: &Result<Option<Checkpoint>, CheckpointError>,
-        now: Nanos,
-    ) {
-        self.fetch.on_written(id, next, result.is_ok(), now);
-        match result {
-            Ok(None) => {}
-            Ok(Some(checkpoint)) => {
-                tracing::info!(slot = %id.slot, bytes = checkpoint.bytes, "checkpoint received");
-                self.fetch.end();
-                self.totals.received += 1;
-                self.has_copy = self.storage.is_some();
-                self.install(*checkpoint);
-            }
-            // The next source gets a request for the same block.
-            Err(error @ CheckpointError::Corrupt { .. }) => {
-                tracing::warn!(%error, "received a corrupt checkpoint block; requesting it again");
-            }
-            // The same source gets a request for the first block.
-            Err(error @ CheckpointError::OtherImage { .. }) => {
-                tracing::info!(%error, "restarting the checkpoint transfer from the beginning");
-                self.fetch.start_again();
-            }
-            Err(error) => {
-                tracing::error!(
-                    %error,
-                    "cannot write the checkpoint fetched from a peer; retrying later. Check the \
-                     disk"
-                );
-                self.error = Some(error.to_string());
-                self.fetch.fail(now);
-            }
         }
     }
 }

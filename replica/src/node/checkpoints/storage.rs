@@ -217,6 +217,19 @@ impl Storage {
         self.release_readers(now, |reader| reader == peer);
     }
 
+    pub(super) fn on_no_peer_waiting(&mut self) {
+        self.is_snapshot_wanted = false;
+    }
+
+    /// Whether a new snapshot is under way, or could begin soon.
+    pub(super) fn can_prepare(&self, now: Nanos) -> bool {
+        match &self.snapshot {
+            SnapshotState::Due | SnapshotState::Opening(_) => true,
+            SnapshotState::None | SnapshotState::Closing => now >= self.retry_at,
+            SnapshotState::Open(open) => open.needed_until() <= now + UNREAD_TIMEOUT,
+        }
+    }
+
     /// Stops keeping the open snapshot for peers that are gone.
     fn release_readers(&mut self, now: Nanos, is_gone: impl Fn(NodeId) -> bool) {
         let SnapshotState::Open(open) = &mut self.snapshot else { return };

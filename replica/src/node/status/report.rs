@@ -231,7 +231,8 @@ impl Node {
         status.last_reply_ms = sessions.local.answered_at().map(age_ms);
 
         let log_first = self.core().map_or(Slot::ZERO, |core| core.log_first());
-        status.checkpoints = self.parts.checkpoints.status(log_first, self.parts.log.get());
+        status.checkpoints =
+            self.parts.checkpoints.status(log_first, self.parts.log.get(), self.parts.env.now());
         if let Phase::Running { core, record } = &self.phase {
             status.cluster = Some(record.cluster);
             status.recovered_from = record.lost_cluster();

@@ -1,6 +1,8 @@
 //! `quorate status`: prints a table of the replicas, followed by any problems and what to do about
 //! them.
 
+mod snapshots;
+
 use crate::admin::{self, AdminError, Poll};
 use crate::arguments::{Requirement, StatusArgs};
 use crate::local::selection;
@@ -256,6 +258,9 @@ pub(crate) fn findings(polls: &[Poll]) -> String {
     }
     for other in others(polls) {
         let _ = writeln!(out, "Not a member: {other}");
+    }
+    for transfer in snapshots::describe(polls) {
+        let _ = writeln!(out, "{transfer}");
     }
     // Show this even if there are problems, because people look for it right after a mistake.
     out.push_str(&history(polls).unwrap_or_default());

@@ -106,6 +106,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::ClientAddress { .. } => "ClientAddress",
         Message::Goodbye { .. } => "Goodbye",
         Message::SnapshotRequest { .. } => "SnapshotRequest",
+        Message::SnapshotStatus { .. } => "SnapshotStatus",
         Message::SnapshotReply { .. } => "SnapshotReply",
     }
 }
@@ -168,6 +169,7 @@ pub fn message(message: &Message) -> String {
         | Message::BootstrapRecord { .. }
         | Message::ClientAddress { .. }
         | Message::SnapshotRequest { .. }
+        | Message::SnapshotStatus { .. }
         | Message::SnapshotReply { .. }
         | Message::Goodbye { .. } => kind.to_owned(),
     }
@@ -270,7 +272,7 @@ pub fn snapshots(replica: &Replica) -> String {
     let Some(slot) = replica.core().and_then(quorate_consensus::Paxos::snapshot_needed) else {
         return format!("{node:?} needs no snapshot");
     };
-    match replica.core().and_then(|core| core.snapshot_source(slot, None)) {
+    match replica.core().and_then(|core| core.snapshot_sources(slot).first().copied()) {
         Some(source) => format!("{node:?} needs a snapshot of {slot:?} or later from {source:?}"),
         None => format!("{node:?} needs a snapshot of {slot:?} or later, and has no source"),
     }

@@ -16,8 +16,8 @@ use crate::state::guard::{Fault, discard};
 use crate::state::state_machine::AnyStateMachine;
 use crate::state::version::UnsupportedVersion;
 use crate::status::{CheckpointTaken, Problem};
-use quorate_consensus::{Message, Nanos, NodeId};
-use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
+use quorate_consensus::Nanos;
+use quorate_pmem_log::{Checkpoint, CheckpointError};
 use std::io;
 
 impl Running<'_> {
@@ -31,6 +31,7 @@ impl Running<'_> {
 
     /// Takes a checkpoint if one is due.
     pub(crate) fn consider_checkpoint(&mut self) {
+        self.parts.checkpoints.expire_receivers(self.parts.env.now());
         self.consider_storage();
         self.parts.checkpoints.check_progress(self.parts.env.now());
         if self.parts.checkpoints.is_busy()
@@ -216,23 +217,6 @@ impl Running<'_> {
             }
         }
         busy
-    }
-
-    /// Sends the worker's reply to a peer. If the reply has no blocks, we need to take a checkpoint
-    /// for that peer.
-    fn send_blocks(&mut self, to: NodeId, mut message: Message) {
-        let Message::SnapshotReply { slot, blocks, first, ballot, bytes, .. } = &mut message else {
-            return;
-        };
-        let Parts { checkpoints, env, links, .. } = self.parts;
-        if *blocks == 0 {
-            checkpoints.on_nothing_to_send(to, env.now());
-        } else {
-            let end = *first + bytes.len().div_ceil(BLOCK_BYTES) as u64;
-            checkpoints.on_blocks_sent(to, *slot, end, env.now());
-            *ballot = self.core.snapshot_ballot();
-        }
-        links.post(to, &message);
     }
 
     fn on_taken(&mut self, result: Result<Checkpoint, CheckpointError>) {

@@ -3,12 +3,12 @@
 
 use crate::checkpoint::Job;
 use crate::client::request::Notification;
-use crate::node::checkpoints::fetch::Need;
+use crate::node::checkpoints::fetch::{Need, Sources, Timeouts};
 use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
 use crate::options::nanos;
 use bytes::Bytes;
-use quorate_consensus::{Ballot, Nanos, NodeId, Slot};
+use quorate_consensus::{Ballot, Message, Nanos, NodeId, RowFlags, Slot, SourceState};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};
 
 /// Maximum size of a reply, whatever the peer requests.
@@ -43,13 +43,13 @@ impl Running<'_> {
     /// again.
     pub(crate) fn promise_for_snapshot(&mut self, from: NodeId, ballot: Ballot) -> bool {
         let now = self.parts.env.now();
-        if self.parts.checkpoints.fetch().source() != Some(from) {
+        if !self.parts.checkpoints.fetch_mut().accept_sender(from, now) {
             return false;
         }
         let is_durable = self.core.on_snapshot_ballot(now, ballot);
         self.parts.links.serve_fences(self.core, now);
         if !is_durable {
-            self.parts.checkpoints.fetch_mut().on_useless_reply(now);
+            self.parts.checkpoints.fetch_mut().ask_again_soon(now);
         }
         is_durable
     }
@@ -66,25 +66,47 @@ impl Running<'_> {
         // A peer's log is now enough to catch up, or the peers are gone.
         let Some(need) = need else { return checkpoints.fetch_mut().end() };
 
-        let timeout_min = Nanos(2 * nanos(env.options.election_timeout_max()).0);
-        let is_reachable = |source| self.core.is_peer_reachable(source, timeout_min);
-        let choose = |previous| self.core.snapshot_source(need.at_least, previous);
-        let Some(source) = checkpoints.fetch_mut().next_source(env.now(), is_reachable, choose)
-        else {
+        let timeouts = Timeouts {
+            reply: Nanos(2 * nanos(env.options.election_timeout_max()).0),
+            hang: env.options.internal.hang_timeout(),
+        };
+        let core = &*self.core;
+        let is_reachable = |peer| core.is_peer_reachable(peer, timeouts.reply);
+        let is_leader =
+            |peer| core.peer_row(peer).is_some_and(|(row, _)| row.flags.has(RowFlags::LEADING));
+        let sources = || {
+            let ranked = core.snapshot_sources(need.at_least);
+            let may_improve = ranked.first().is_none_or(|&best| {
+                is_leader(best) || core.peer_nodes().any(|peer| peer < best && !is_reachable(peer))
+            });
+            Sources { ranked, may_improve }
+        };
+        let on_disk = checkpoints.worker().summary().partial;
+        let fetch = checkpoints.fetch_mut();
+        let Some(source) = fetch.next_source(env.now(), timeouts, is_reachable, sources) else {
             return;
         };
-        if !checkpoints.fetch().is_active() {
+        if !fetch.is_active() {
             let at_least = need.at_least;
             tracing::info!(
                 %source, %at_least,
                 "too far behind to catch up from a peer's log; fetching a checkpoint"
             );
         }
-        let on_disk = checkpoints.worker().summary().partial;
-        links.post(
-            source,
-            &checkpoints.fetch_mut().begin(source, need, on_disk, timeout_min, env.now()),
-        );
+        let mut request = fetch.begin(source, need, on_disk, timeouts, env.now());
+        links.post(source, &request);
+
+        // Another peer may finish a snapshot first, such as a source that we have left.
+        if fetch.is_waiting()
+            && let Message::SnapshotRequest { may_prepare, .. } = &mut request
+        {
+            *may_prepare = false;
+            for peer in core.snapshot_sources(need.at_least) {
+                if peer != source {
+                    links.post(peer, &request);
+                }
+            }
+        }
     }
 
     /// Requests as many further blocks as fit in the window.
@@ -96,32 +118,79 @@ impl Running<'_> {
         }
     }
 
-    /// A peer requests blocks of a checkpoint.
-    pub(crate) fn on_snapshot_request(
-        &mut self,
-        from: NodeId,
-        at_least: Slot,
-        (slot, digest): (Slot, u64),
-        first: u64,
-        bytes_max: u32,
-    ) {
+    /// A peer requests blocks of a checkpoint. The event loop answers at once, because the worker
+    /// may be inside one of the state machine's callbacks (rule K17).
+    pub(crate) fn on_snapshot_request(&mut self, from: NodeId, request: &Message) {
+        let &Message::SnapshotRequest { at_least, slot, digest, first, bytes_max, may_prepare } =
+            request
+        else {
+            return;
+        };
+        let Parts { checkpoints, divergence, env, links, .. } = self.parts;
         let cluster = self.record.cluster;
         let id = CheckpointId { slot, digest, cluster };
-        let log_first = self.core.log_first();
-        let at_least =
-            at_least.max(self.parts.checkpoints.on_peer_request(log_first, self.parts.env.now()));
-        // If the worker is busy, it drops the request and the peer retries.
-        self.parts.checkpoints.worker().submit(Job::Read {
-            to: from,
-            cluster,
-            at_least,
-            want: (slot > Slot::ZERO).then_some((id, first)),
-            bytes_max: (bytes_max as usize).clamp(BLOCK_BYTES, REPLY_BYTES_MAX),
-            now: self.parts.env.now(),
-        });
+        let at_least = at_least.max(checkpoints.oldest_useful_slot(self.core.log_first()));
+        // Rule D2.
+        let can_send = divergence.is_trusted() && checkpoints.can_send(id, at_least);
+        if !can_send && !may_prepare {
+            return;
+        }
+
+        // Even a read that finds nothing is useful once, because it releases the checkpoint that
+        // the peer was reading before. If the worker's queue is full, the peer retries.
+        if can_send || divergence.is_trusted() && !checkpoints.is_waiting(from) {
+            checkpoints.worker().submit(Job::Read {
+                to: from,
+                cluster,
+                at_least,
+                want: (slot > Slot::ZERO).then_some((id, first)),
+                bytes_max: (bytes_max as usize).clamp(BLOCK_BYTES, REPLY_BYTES_MAX),
+                now: env.now(),
+            });
+        }
+        if can_send {
+            checkpoints.end_wait(from, env.now());
+            links.post(from, &Message::SnapshotStatus { state: SourceState::Reading });
+        } else {
+            self.prepare_snapshot_for(from);
+        }
     }
 
-    /// The source sent blocks, or nothing if it has no usable checkpoint.
+    /// Arranges a snapshot for `peer` if that is possible, and reports the result to it.
+    fn prepare_snapshot_for(&mut self, peer: NodeId) {
+        let Parts { application, checkpoints, divergence, env, links, log, .. } = self.parts;
+        let mut state = SourceState::Unavailable;
+        if divergence.is_trusted() && !application.has_failed() {
+            checkpoints.on_nothing_to_send(peer, env.now());
+            // A checkpoint has to wait for the log (rule K9), but a durable snapshot does not.
+            let is_blocked = log.has_failed() && checkpoints.storage().is_none();
+            if !is_blocked && let Some(bytes) = checkpoints.prepared_bytes(env.now()) {
+                state = SourceState::Preparing { bytes };
+            }
+        }
+        links.post(peer, &Message::SnapshotStatus { state });
+    }
+
+    /// Sends the blocks that the worker has read for a peer.
+    pub(super) fn send_blocks(&mut self, to: NodeId, mut message: Message) {
+        let Message::SnapshotReply { slot, blocks, first, ballot, bytes, .. } = &mut message else {
+            return;
+        };
+        let Parts { checkpoints, env, links, .. } = self.parts;
+        if *blocks == 0 {
+            // If we expected blocks, the checkpoint has turned out to be unreadable or is gone.
+            if !checkpoints.is_waiting(to) {
+                links.post(to, &Message::SnapshotStatus { state: SourceState::Unavailable });
+            }
+            return;
+        }
+        let sent = *first + bytes.len().div_ceil(BLOCK_BYTES) as u64;
+        checkpoints.on_blocks_sent(to, *slot, sent, *blocks, env.now());
+        *ballot = self.core.snapshot_ballot();
+        links.post(to, &message);
+    }
+
+    /// The source sent blocks.
     pub(crate) fn on_snapshot_reply(
         &mut self,
         (slot, digest): (Slot, u64),
@@ -133,7 +202,7 @@ impl Running<'_> {
         let Some(need) = self.snapshot_needed() else { return };
         let fetch = self.parts.checkpoints.fetch_mut();
         if slot < need.at_least || bytes.is_empty() {
-            return fetch.on_useless_reply(now);
+            return fetch.ask_again_soon(now);
         }
 
         let id = CheckpointId { slot, digest, cluster: need.cluster };
