@@ -102,6 +102,9 @@ impl RowFlags {
     pub const PROBE_REQUESTED: u64 = 64;
     /// The sender's log is full, so it is not reading records for now.
     pub const FULL: u64 = 128;
+    /// The sender's state machine is blocked by a checkpoint or a snapshot, or is about to be (rule
+    /// K18). The protocol ignores it.
+    pub const CHECKPOINTING: u64 = 1 << 24;
     /// A completed write to the sender's ring counts as its vote under the ballot in `promised`
     /// (rule B1).
     pub const PASSIVE: u64 = 1 << 25;

@@ -3,6 +3,7 @@
 
 mod restarts;
 mod slow_backups;
+mod slow_snapshots;
 
 use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 use quorate::errors::NodeError;

@@ -223,9 +223,12 @@ pub struct Internals {
     pub describer: Option<Describer>,
     /// Recognizes the commands that remote clients may not propose.
     pub privileged: Option<CommandFilter>,
-    /// Replaces the 30 s after which a peer's snapshot counts as hung (rule K17), so that tests
-    /// don't have to wait that long.
+    /// Replaces the 30 s after which a peer's checkpoint or snapshot counts as hung (rules K17 and
+    /// K18), so that tests don't have to wait that long.
     pub hang_timeout: Option<Duration>,
+    /// Starts checkpoints without waiting for peers (rule K18), so that a short simulated run can
+    /// take many of them.
+    pub skips_staggering: bool,
     /// Fault injection; inactive outside the simulator.
     pub buggify: Buggify,
     /// Records the consensus core's steps; inactive outside the tests.

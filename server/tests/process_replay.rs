@@ -302,10 +302,11 @@ fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
     }
     // Peers are not served from the history, so this is where the log would begin without it.
     cluster.wait("a trim beyond the FLUSHALL", || {
-        cluster.report(1).filter(|report| report.checkpoints.log_first.0 > flushed_by as u64)
+        let checkpoints = cluster.report(1)?.checkpoints;
+        (checkpoints.log_first.0 > flushed_by as u64 && checkpoints.taken > 3).then_some(())
     });
     let checkpoints = cluster.report(1).expect("it answers").checkpoints;
-    assert!(checkpoints.taken > 3 && checkpoints.kept <= 5, "{checkpoints:?}");
+    assert!(checkpoints.kept <= 5, "{checkpoints:?}");
 
     // The replica and the load keep running.
     let directory = cluster.replica(1).config.replica.directory.to_string_lossy().into_owned();

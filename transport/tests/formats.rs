@@ -174,6 +174,7 @@ fn flags_of_rows_have_the_recorded_format() {
         RowFlags::STATE_MACHINE_FAILED,
         RowFlags::OCCUPIED,
         RowFlags::RECORDS_UNREAD,
+        RowFlags::CHECKPOINTING,
     ];
     assert_recorded("row-flags.hex", words.map(u64::to_le_bytes));
 }

@@ -128,6 +128,7 @@ impl Paxos {
                     next_heartbeat: now,
                     commit_notice_at: now,
                     app_tag: 0,
+                    is_checkpointing: false,
                 },
                 stall_monitor: StallMonitor::default(),
                 quiescence: Quiescence::default(),
@@ -546,12 +547,13 @@ impl Paxos {
         self.learner().after_apply();
     }
 
-    /// Frees the chosen values in memory. Call this when the state machine has failed, and will
-    /// never apply them.
-    pub fn release_chosen_values(&mut self) {
+    /// Frees the chosen values up to `through` in memory, although they aren't applied yet. The
+    /// state machine must have failed, or must be able to read them from the log.
+    pub fn release_chosen_values(&mut self, through: Slot) {
+        let through = through.min(self.state.commit_slot);
         let slots_max = self.state.settings.window_slots_max as usize;
         let bytes_max = self.state.settings.cache_bytes_max;
-        self.state.acceptor.window.shrink(self.state.commit_slot, bytes_max, slots_max);
+        self.state.acceptor.window.shrink(through, bytes_max, slots_max);
     }
 }
 

@@ -38,6 +38,14 @@ impl Paxos {
         }
     }
 
+    /// Sets [`RowFlags::CHECKPOINTING`], and sends a change to the peers at once.
+    pub fn set_checkpointing(&mut self, is_checkpointing: bool) {
+        if self.timers.own_row.is_checkpointing != is_checkpointing {
+            self.timers.own_row.is_checkpointing = is_checkpointing;
+            self.state.peers.mark_rows_due();
+        }
+    }
+
     /// The current row for `peer`.
     #[must_use]
     pub fn row(&self, peer: NodeId) -> Row {
@@ -80,6 +88,7 @@ impl Paxos {
             | flag(RowFlags::PASSIVE, self.is_passive_for(peer))
             | flag(RowFlags::COUNTING_WRITES, self.state.counts_writes_to(peer))
             | flag(RowFlags::FOLLOWING, self.state.other_leader().is_some())
+            | flag(RowFlags::CHECKPOINTING, self.timers.own_row.is_checkpointing)
             | flag(RowFlags::QUIESCENT, self.is_quiescent())
             | flag(RowFlags::PROBE_REQUESTED, self.timers.needs_probe(&self.state));
 

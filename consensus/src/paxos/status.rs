@@ -163,6 +163,12 @@ impl State {
         self.acceptor.log_commit_slot()
     }
 
+    /// The newest persist. Once it is durable, the log has every value that is chosen now.
+    #[must_use]
+    pub fn last_persist(&self) -> PersistNumber {
+        self.acceptor.emitted()
+    }
+
     /// The next chosen value to apply, if it is in memory. After a restart the first values are
     /// not, and the caller has to read them from its log.
     #[must_use]

@@ -250,6 +250,7 @@ pub(super) struct OwnRow {
     pub(super) commit_notice_at: Nanos,
     /// Set by the application.
     pub(super) app_tag: u32,
+    pub(super) is_checkpointing: bool,
 }
 
 #[cfg(test)]

@@ -126,6 +126,7 @@ impl Running<'_> {
         self.pursue_activation();
         self.preserve_space();
         self.consider_checkpoint();
+        self.release_backlog();
         self.parts.checkpoints.limit_log(&mut self.parts.log);
         self.trim_volatile_log();
         let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;

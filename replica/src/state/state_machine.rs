@@ -148,8 +148,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// Commands wait until this method returns, so share the data (with an `Arc` or a persistent
     /// data structure) rather than copying it. Another thread then serializes the view while
-    /// commands continue. The replica also calls this method once at startup, and drops the view
-    /// without serializing it.
+    /// commands continue. Replicas take turns to call this method, so that the others can still
+    /// reply. Each also calls it once at startup, and drops the view without serializing it.
     ///
     /// Return `None` to decline this checkpoint; a panic makes it fail. Either way, the replica
     /// asks again after 10 s, or when someone requests a checkpoint. Without checkpoints the log is
@@ -246,6 +246,9 @@ pub trait StateMachine: Send + 'static {
     /// Return `Some` to let the replicas compare their entire states whenever the leader takes a
     /// checkpoint or someone requests one. Without this, a divergence is only detected once it
     /// affects a reply. Called once, at startup.
+    ///
+    /// A comparison calls [`checkpoint`](Self::checkpoint) on all replicas at once, so it is
+    /// skipped, with a warning in the log, while that method takes 250 ms or more.
     ///
     /// By returning `Some`, you promise that **equal states serialize to equal bytes** on every
     /// replica that returns the same number, even after a `restore`. A replica whose bytes differ

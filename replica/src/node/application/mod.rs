@@ -11,6 +11,6 @@ mod task;
 #[cfg(test)]
 mod tests;
 
-pub(super) use state::Application;
+pub(super) use state::{Application, LONG_TASK};
 pub(super) use task::Frozen;
 pub use task::Task;

@@ -17,7 +17,7 @@ use crate::status::Problem;
 use quorate_consensus::batch::take_item;
 use quorate_consensus::buggify::{Buggify, Point};
 use quorate_consensus::session::SessionTable;
-use quorate_consensus::{Entry, Nanos, Paxos, Slot, Value, Versions};
+use quorate_consensus::{Entry, Nanos, Paxos, PersistNumber, Slot, Value, Versions};
 use quorate_pmem_log::LogError;
 use std::collections::VecDeque;
 use std::mem;
@@ -30,7 +30,7 @@ const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
 /// executed.
 const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
 /// How long a task may run before other requests' timeouts are paused (rule S17).
-const LONG_TASK: Nanos = Nanos::from_millis(250);
+pub(crate) const LONG_TASK: Nanos = Nanos::from_millis(250);
 /// Parts that arrive within this time of each other count as one long command. A longer gap
 /// indicates a fault.
 const PART_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);
@@ -80,6 +80,8 @@ pub(crate) struct Application {
     capabilities: Capabilities,
     /// Committed entries of the log that are applied next.
     replay: VecDeque<Entry>,
+    /// A commit slot, and the persist after which the log has all values up to that slot.
+    logged: (Slot, PersistNumber),
     /// Payload bytes that this iteration may still apply.
     bytes_left: usize,
     /// The value of the `commands_applied` counter at which this iteration stops applying.
@@ -117,6 +119,7 @@ impl Application {
             unattended_since: None,
             capabilities,
             replay: VecDeque::new(),
+            logged: (Slot::ZERO, PersistNumber(0)),
             bytes_left: 0,
             commands_end: 0,
             outdated: false,
@@ -300,6 +303,16 @@ impl Application {
             && (!self.is_idle() || divergence.agreement == Agreement::Rebuilding || is_applying())
     }
 
+    /// Frees chosen values that are waiting to be applied, so that they are read from the log
+    /// instead. Until a value is durable there, the log may hold an older one in its slot.
+    pub(crate) fn release_logged_values(&mut self, core: &mut Paxos) {
+        let (slot, persist) = self.logged;
+        if persist <= core.durable_through() {
+            core.release_chosen_values(slot);
+            self.logged = (core.commit_slot(), core.last_persist());
+        }
+    }
+
     /// Passes the application's tag and its decision about leadership to the core.
     pub(crate) fn report_to(
         &mut self,
@@ -312,7 +325,7 @@ impl Application {
         let execution_max = || EXECUTION_MAX.max(nanos(env.options.execution_grace));
         core.set_executing((!self.is_idle()).then(execution_max));
         if self.has_failed() {
-            core.release_chosen_values();
+            core.release_chosen_values(core.commit_slot());
         }
         let versions = self.versions();
         if let State::TooOld { at_least, .. } = &mut self.state

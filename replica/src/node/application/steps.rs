@@ -157,7 +157,8 @@ impl Running<'_> {
     /// Takes the state machine back after [`Task::run`], and replies to clients. Returns the result
     /// of a task that took a view or a snapshot.
     pub(crate) fn complete(&mut self, task: Task) -> Option<Frozen> {
-        let Parts { application, batcher, checkpoints, clients, env, metrics, .. } = self.parts;
+        let Parts { application, batcher, checkpoints, clients, env, log, metrics, .. } =
+            self.parts;
         let (work, started_at) = match application.finish(task, self.core, env.now()) {
             Ok(finished) => finished,
             Err(problem) => {
@@ -169,7 +170,14 @@ impl Running<'_> {
 
         let mut frozen = None;
         match work {
-            Work::Freeze(taken) => frozen = Some(taken),
+            Work::Freeze(taken) => {
+                if let Frozen::View(_) = taken {
+                    let backlog_bytes =
+                        log.get().bytes_between(self.core.applied_slot(), self.core.last_slot());
+                    checkpoints.on_view_returned(env.now().since(started_at), backlog_bytes);
+                }
+                frozen = Some(taken);
+            }
             Work::Commit { bytes, .. } => {
                 if let Some(storage) = checkpoints.storage_mut() {
                     storage.on_committed(self.core.applied_slot(), bytes);

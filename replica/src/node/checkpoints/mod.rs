@@ -10,6 +10,7 @@ mod readers;
 mod receivers;
 mod replay_time;
 mod space;
+mod stagger;
 mod state;
 mod steps;
 pub(super) mod storage;

@@ -10,12 +10,13 @@ use super::readers::Readers;
 use super::receivers::Receivers;
 use super::replay_time::ReplayTime;
 use super::space::Space;
+use super::stagger::{Situation, Stagger, Urgency};
 use super::storage::{MembershipSnapshot, Storage, answer};
 use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{CheckpointSteps, Contents, Head, Job, Preamble, Source};
 use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
-use crate::node::application::Application;
+use crate::node::application::{Application, LONG_TASK};
 use crate::node::log::ReplicaLog;
 use crate::options::CheckpointPolicy;
 use crate::status::{CheckpointStatus, CheckpointTaken};
@@ -34,7 +35,7 @@ const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 /// `AwaitingView` early, and `persist_position` goes straight to `Writing`.
 ///
 /// ```text
-/// Idle -schedule-> AwaitingView -begin-> AwaitingLog -poll_log-> Writing -finish-> Idle
+/// Idle -start-> AwaitingView -begin-> AwaitingLog -poll_log-> Writing -finish-> Idle
 /// ```
 #[derive(Default)]
 enum Phase {
@@ -76,7 +77,7 @@ enum Restore {
     Failed,
 }
 
-/// The input of [`Checkpoints::schedule`].
+/// The input of [`Checkpoints::due`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct Observation {
     pub(super) cluster: u64,
@@ -114,6 +115,11 @@ pub(crate) struct Checkpoints {
     /// Whether a peer is waiting for a newer checkpoint.
     is_wanted: bool,
     receivers: Receivers,
+    stagger: Stagger,
+    /// Whether the state machine blocked commands for a long time to return its last view.
+    was_view_slow: bool,
+    /// The bytes of log that were waiting to be applied when it returned that view.
+    view_backlog_bytes: u64,
     /// When a peer last requested blocks.
     requested_at: Option<Nanos>,
     readers: Readers,
@@ -166,6 +172,9 @@ impl Checkpoints {
             has_corruption: false,
             is_wanted: false,
             receivers: Receivers::default(),
+            stagger: Stagger::default(),
+            was_view_slow: false,
+            view_backlog_bytes: 0,
             requested_at: None,
             readers: Readers::default(),
             history,
@@ -269,6 +278,7 @@ impl Checkpoints {
             && !self.fetch.is_active()
             && self.requests.is_empty()
             && self.receivers.is_empty()
+            && self.stagger.is_idle()
             && self.storage.as_ref().is_none_or(|storage| storage.is_idle(applied))
     }
 
@@ -337,19 +347,19 @@ impl Checkpoints {
         self.has_corruption = true;
     }
 
-    /// Decides whether a checkpoint is due. If so, [`Self::needs_view`] becomes true.
-    pub(super) fn schedule(&mut self, now: Nanos, seen: Observation) {
+    /// Decides whether a checkpoint is due, and answers the requests that need none.
+    pub(super) fn due(&mut self, now: Nanos, seen: Observation) -> Option<Urgency> {
         let Observation { cluster, applied, log_bytes, .. } = seen;
-        if self.is_busy() {
-            return;
+        // A marker would only wait for the worker, and keep the peers waiting too.
+        let is_worker_taken = self.storage.as_ref().is_some_and(|it| it.is_opening());
+        if self.is_busy() || self.needs_view() || is_worker_taken {
+            return None;
         }
         if seen.precedes_recovery {
             let cause =
                 "this replica has not applied the cluster's recovery yet; try again shortly".into();
-            return answer(
-                &mut self.requests,
-                &Err(Failure::Rejected(Reason::CheckpointFailed(cause))),
-            );
+            answer(&mut self.requests, &Err(Failure::Rejected(Reason::CheckpointFailed(cause))));
+            return None;
         }
         self.has_corruption |= (self.newest_slot().next()..=applied).contains(&seen.corrupt_slot);
 
@@ -362,14 +372,57 @@ impl Checkpoints {
             if let Some(Checkpoint { bytes, .. }) = current {
                 answer(&mut self.requests, &Ok(CheckpointTaken { slot: applied, bytes }));
             }
-            return;
+            return None;
         }
 
         let is_due =
             self.newest_is_useless(cluster) || self.is_due_by_policy(now, applied, log_bytes);
-        if !self.requests.is_empty() || is_due && now >= self.retry_at {
-            self.phase = Phase::AwaitingView;
+        if self.requests.is_empty() && !(is_due && now >= self.retry_at) {
+            None
+        } else if self.space.needs_checkpoint() {
+            Some(Urgency::Immediate)
+        } else if !self.requests.is_empty() || self.is_wanted {
+            Some(Urgency::Requested)
+        } else {
+            Some(Urgency::Periodic)
         }
+    }
+
+    /// Starts the checkpoint that is due, so that [`Self::needs_view`] becomes true.
+    pub(super) fn start(&mut self) {
+        self.phase = Phase::AwaitingView;
+    }
+
+    pub(super) fn stagger(&self) -> &Stagger {
+        &self.stagger
+    }
+
+    /// See [`Stagger::update`].
+    pub(super) fn update_stagger(&mut self, now: Nanos, seen: &Situation<'_>) -> bool {
+        self.stagger.update(now, seen)
+    }
+
+    /// Whether a checkpoint or a snapshot is at a stage that can block commands. For a marker that
+    /// includes the sync, which may need the storage's write lock.
+    pub(super) fn may_block_commands(&self) -> bool {
+        self.needs_view()
+            || self.storage.as_ref().is_some_and(|it| it.is_snapshot_due() || self.is_taking())
+    }
+
+    /// Whether the state machine is yet to return a view that is due or was requested.
+    pub(crate) fn awaits_view(&self) -> bool {
+        self.needs_view() || !self.requests.is_empty()
+    }
+
+    pub(crate) fn was_view_slow(&self) -> bool {
+        self.was_view_slow
+    }
+
+    /// The state machine has blocked commands for this long to return a view, and `backlog_bytes`
+    /// of log are now waiting to be applied.
+    pub(crate) fn on_view_returned(&mut self, duration: Nanos, backlog_bytes: u64) {
+        self.view_backlog_bytes = backlog_bytes;
+        self.was_view_slow = duration >= LONG_TASK;
     }
 
     /// Whether peers and backups cannot use the newest checkpoint, because it predates a recovery

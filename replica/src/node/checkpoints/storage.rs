@@ -238,8 +238,22 @@ impl Storage {
         }
     }
 
-    /// Decides whether a snapshot of slot `applied` is due. Returns whether the worker must close
-    /// the previous one.
+    /// Whether a caller or a peer is waiting for a snapshot that could start now.
+    pub(super) fn needs_snapshot(&self, now: Nanos) -> bool {
+        let is_wanted = self.is_snapshot_wanted && now >= self.retry_at;
+        matches!(self.snapshot, SnapshotState::None) && (is_wanted || !self.requests.is_empty())
+    }
+
+    pub(super) fn start_snapshot(&mut self) {
+        self.snapshot = SnapshotState::Due;
+    }
+
+    pub(super) fn is_opening(&self) -> bool {
+        matches!(self.snapshot, SnapshotState::Opening(_))
+    }
+
+    /// Answers requests with the open snapshot if it is of slot `applied`. Returns whether the
+    /// worker must close that snapshot.
     pub(crate) fn consider_snapshot(
         &mut self,
         now: Nanos,
@@ -251,10 +265,7 @@ impl Storage {
         if self.is_snapshot_wanted {
             self.release_readers(now, |reader| !is_reachable(reader));
         }
-        let is_wanted =
-            !self.requests.is_empty() || self.is_snapshot_wanted && now >= self.retry_at;
         match &mut self.snapshot {
-            SnapshotState::None if is_wanted => self.snapshot = SnapshotState::Due,
             SnapshotState::Open(open)
                 if open.taken.slot == applied && !self.requests.is_empty() =>
             {

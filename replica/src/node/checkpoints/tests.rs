@@ -34,7 +34,9 @@ impl Fixture {
     /// Runs the periodic check, and returns whether it wants a checkpoint.
     fn is_due(&mut self, applied: u64, log_bytes: u64) -> bool {
         let seen = Observation { applied: Slot(applied), log_bytes, ..Observation::default() };
-        self.checkpoints.schedule(self.now, seen);
+        if self.checkpoints.due(self.now, seen).is_some() {
+            self.checkpoints.start();
+        }
         self.checkpoints.needs_view()
     }
 
@@ -187,4 +189,15 @@ fn the_log_is_kept_for_the_older_checkpoint_and_for_peers() {
     let trim_slot = |needed| test.checkpoints.trim_slot(test.leader.log.get(), needed);
     assert_eq!(trim_slot(None), Some(Slot(21)));
     assert_eq!(trim_slot(Some(Slot(15))), Some(Slot(15)));
+}
+
+// Rule K19.
+#[test]
+fn volatile_log_keeps_view_backlog() {
+    let mut test = Fixture::new();
+    let usual = test.checkpoints.volatile_log_bytes_max(test.now);
+    test.checkpoints.on_view_returned(seconds(8), 5_000);
+    assert_eq!(test.checkpoints.volatile_log_bytes_max(test.now), usual);
+    test.checkpoints.on_nothing_to_send(NodeId(2), test.now);
+    assert_eq!(test.checkpoints.volatile_log_bytes_max(test.now), usual + 5_000);
 }

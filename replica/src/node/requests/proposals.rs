@@ -63,9 +63,28 @@ impl Running<'_> {
     /// Sends the command that makes all replicas compare their states, if it is due (rule D4).
     pub(crate) fn request_comparison(&mut self) {
         let now = self.parts.env.now();
-        if self.parts.divergence.digests.states.is_request_due(now)
-            && self.send_control(CompareStates.to_group())
-        {
+        let Parts { checkpoints, divergence, .. } = self.parts;
+        let states = &mut divergence.digests.states;
+        if !states.is_request_due(now) {
+            return;
+        }
+
+        // Rule D4. All replicas take their views at once, so our own view must first show that this
+        // is quick. Only a replica that is out of service needs the comparison at any price.
+        if states.diverged_at().is_none() {
+            if checkpoints.awaits_view() {
+                return;
+            }
+            if checkpoints.was_view_slow() {
+                tracing::warn!(
+                    "not comparing the replicas' entire states, because that would block commands \
+                     on all of them at once. Make the state machine's `checkpoint` return in less \
+                     than 250 ms, by sharing the state instead of copying it"
+                );
+                return states.on_requested(now);
+            }
+        }
+        if self.send_control(CompareStates.to_group()) {
             self.parts.divergence.digests.states.on_requested(now);
         }
     }

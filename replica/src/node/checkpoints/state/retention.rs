@@ -88,7 +88,7 @@ impl Checkpoints {
     }
 
     /// Keeps the log out of the next checkpoint's disk space (rule K15). Call this after
-    /// [`Self::schedule`].
+    /// [`Self::start`].
     pub(crate) fn limit_log(&mut self, log: &mut ReplicaLog) {
         let stage = match self.phase {
             Phase::Idle => Stage::NotDue,
@@ -104,12 +104,20 @@ impl Checkpoints {
         }
     }
 
+    /// How much log may pile up while a checkpoint blocks the state machine. A log on disk is
+    /// limited by its free space instead (rule K15).
+    pub(in crate::node::checkpoints) fn unapplied_bytes_max(&self) -> u64 {
+        if self.policy.on_demand { self.policy.usual_log_bytes() } else { u64::MAX }
+    }
+
     /// Maximum size of a volatile log.
     pub(crate) fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
         let usual = self.policy.usual_log_bytes();
         match self.requested_at {
             Some(at) if now.since(at) < READER_TIMEOUT => {
-                usual.max(self.newest_bytes()).max(self.worker.summary().taken_bytes)
+                // The peer also needs what piled up during a slow view. We had to hold that anyway.
+                let state_bytes = self.newest_bytes().max(self.worker.summary().taken_bytes);
+                usual.max(state_bytes).saturating_add(self.view_backlog_bytes)
             }
             _ => usual,
         }

@@ -5,10 +5,12 @@ use crate::checkpoint::{Contents, Done, Job, Preamble};
 use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::Notification;
+use crate::node::checkpoints::stagger::{Peer, Situation, Urgency};
 use crate::node::checkpoints::state::{Attempt, Observation};
 use crate::node::checkpoints::storage::{MembershipSnapshot, answer};
 use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::{Parts, Running};
+use crate::node::turn::CHECK_INTERVAL;
 use crate::options::nanos;
 use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
@@ -16,7 +18,7 @@ use crate::state::guard::{Fault, discard};
 use crate::state::state_machine::AnyStateMachine;
 use crate::state::version::UnsupportedVersion;
 use crate::status::{CheckpointTaken, Problem};
-use quorate_consensus::Nanos;
+use quorate_consensus::{Nanos, RowFlags};
 use quorate_pmem_log::{Checkpoint, CheckpointError};
 use std::io;
 
@@ -29,19 +31,85 @@ impl Running<'_> {
         self.consider_checkpoint();
     }
 
-    /// Takes a checkpoint if one is due.
+    /// Takes a checkpoint or a snapshot if one is due, and no peer is taking one.
     pub(crate) fn consider_checkpoint(&mut self) {
-        self.parts.checkpoints.expire_receivers(self.parts.env.now());
-        self.consider_storage();
-        self.parts.checkpoints.check_progress(self.parts.env.now());
+        let now = self.parts.env.now();
+        self.parts.checkpoints.expire_receivers(now);
+        self.parts.checkpoints.check_progress(now);
+        let snapshot = self.consider_storage();
+        let checkpoint = self.checkpoint_due();
+
+        if self.wait_for_peers(snapshot.max(checkpoint)) {
+            let checkpoints = &mut self.parts.checkpoints;
+            if checkpoint.is_some() {
+                checkpoints.start();
+            }
+            if let Some(storage) = checkpoints.storage_mut()
+                && snapshot.is_some()
+            {
+                storage.start_snapshot();
+            }
+        }
+    }
+
+    /// Returns whether the work that is `due` may start now (rule K18).
+    fn wait_for_peers(&mut self, due: Option<Urgency>) -> bool {
+        let Parts { application, checkpoints, env, links, .. } = self.parts;
+        let core = &*self.core;
+        let within = Nanos(2 * nanos(env.options.election_timeout_max()).0);
+        let peer = |node| {
+            let (row, _) = core.peer_row(node)?;
+            core.is_peer_reachable(node, within).then_some(Peer {
+                node,
+                is_checkpointing: row.flags.has(RowFlags::CHECKPOINTING),
+                can_apply: row.applied_slot.next() >= core.log_first()
+                    && !row.flags.has(RowFlags::STATE_MACHINE_FAILED),
+            })
+        };
+        let mut peers: Vec<Peer> = links.peers().filter_map(peer).collect();
+        if env.options.internal.skips_staggering {
+            peers.clear();
+        }
+
+        // Peers must not wait for a state machine that gets no tasks (rule K11).
+        let has_tasks = !application.has_failed()
+            && !checkpoints.is_restoring()
+            && core.applied_slot() >= checkpoints.stored_slot();
+        let seen = Situation {
+            node: core.node(),
+            peers: &peers,
+            due: due.filter(|_| has_tasks),
+            is_working: has_tasks && checkpoints.may_block_commands(),
+            round_trip: nanos(env.options.heartbeat_interval).max(CHECK_INTERVAL),
+            hang_timeout: env.options.internal.hang_timeout(),
+        };
+        let may_start = checkpoints.update_stagger(env.now(), &seen);
+        self.core.set_checkpointing(checkpoints.stagger().is_flag_set() && !peers.is_empty());
+        may_start
+    }
+
+    /// Lets a replica keep voting while a checkpoint blocks its state machine, because the quorum
+    /// may need it (rule K19). Chosen values would otherwise fill its memory until it had to stop.
+    pub(crate) fn release_backlog(&mut self) {
+        let Parts { application, checkpoints, env, log, .. } = self.parts;
+        let unapplied = || log.get().bytes_between(self.core.applied_slot(), self.core.last_slot());
+        if checkpoints.stagger().is_working()
+            && application.is_occupied(env.now())
+            && unapplied() <= checkpoints.unapplied_bytes_max()
+        {
+            application.release_logged_values(self.core);
+        }
+    }
+
+    fn checkpoint_due(&mut self) -> Option<Urgency> {
         if self.parts.checkpoints.is_busy()
             || self.parts.divergence.agreement == Agreement::Rebuilding
         {
-            return;
+            return None;
         }
         self.restore_membership_history();
         if self.consider_position() {
-            return;
+            return None;
         }
 
         let Parts { checkpoints, env, log, scrub, .. } = self.parts;
@@ -53,7 +121,7 @@ impl Running<'_> {
             corrupt_slot: scrub.corrupt_slot(),
             precedes_recovery: self.record.recovered_from.is_some_and(|lost| applied <= lost.last),
         };
-        checkpoints.schedule(env.now(), seen);
+        checkpoints.due(env.now(), seen)
     }
 
     /// A durable state machine may already be past a gap in the log, in which case it does not need
@@ -68,11 +136,12 @@ impl Running<'_> {
         }
     }
 
-    /// Decides whether a durable state machine commits, and takes or drops a snapshot.
-    fn consider_storage(&mut self) {
+    /// Decides whether a durable state machine commits or drops its snapshot, and whether a new
+    /// snapshot is due.
+    fn consider_storage(&mut self) -> Option<Urgency> {
         // The membership as of earlier slots is not known.
         let is_behind = self.core.applied_slot() < self.parts.checkpoints.newest_slot();
-        let Some(storage) = self.parts.checkpoints.storage_mut() else { return };
+        let storage = self.parts.checkpoints.storage_mut()?;
         let now = self.parts.env.now();
         let slot = self.core.applied_slot();
         if self.parts.application.has_failed() {
@@ -85,9 +154,14 @@ impl Running<'_> {
         }
         let within = Nanos(2 * nanos(self.parts.env.options.election_timeout_max()).0);
         let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
-        if !is_behind && storage.consider_snapshot(now, slot, is_reachable) {
+        if is_behind {
+            return None;
+        }
+        let is_due = storage.needs_snapshot(now);
+        if storage.consider_snapshot(now, slot, is_reachable) {
             self.parts.checkpoints.worker().submit(Job::CloseSnapshot);
         }
+        is_due.then_some(Urgency::Requested)
     }
 
     /// If the stored position is above the commit slot and the cluster might otherwise never commit

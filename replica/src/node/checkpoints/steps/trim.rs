@@ -17,7 +17,7 @@
 //! We keep the log for peers that are in contact, up to `keep` × `log_bytes` plus `log_tail_bytes`.
 //! While a peer is fetching a checkpoint, the limit is the state's size if that is larger. State,
 //! checkpoint and log together therefore stay within three times the state's size plus the
-//! configured log size.
+//! configured log size, plus any commands that piled up while the state machine took its view.
 //!
 //! This has two costs. A replica whose state machine has panicked can't produce a checkpoint, so it
 //! can only serve peers from its log. And the leader throttles writes during a transfer, so that
