@@ -17,7 +17,7 @@ use crate::status::{Availability, Problem};
 use bytes::Bytes;
 use quorate_consensus::{
     Address, Change, Configuration, Member, MemberChange, Message, NodeId, ReconfigurationError,
-    Slot,
+    RowFlags, Slot,
 };
 use tokio::sync::oneshot;
 
@@ -330,7 +330,7 @@ impl Running<'_> {
             clients.sessions.local.expect_answer(env.now());
         }
         let leads = self.core.own_ballot();
-        DiskTest::check(latest, next, |node| match self.core.peer_row(node) {
+        let tested = DiskTest::check(latest, next, |node| match self.core.peer_row(node) {
             // The peer may have caught up to the slot without voting for it. But a value that it
             // accepted from an earlier leader does not count as a new write.
             Some((row, _)) => {
@@ -338,7 +338,19 @@ impl Running<'_> {
                 is_new && row.accepted_slot >= slot
             }
             None => node == self.core.node() && self.core.durable_slot() >= slot,
-        })
+        });
+
+        // A replica that is catching up cannot store the slot yet, even if it lacks only a few.
+        // That is no fault, so the request must keep waiting.
+        if let Err(ReconfigurationError::NotReady { node }) = tested
+            && let Some((row, _)) = self.core.peer_row(node)
+            && (row.flags.has(RowFlags::CATCHING_UP)
+                || row.commit_slot.next() < self.core.log_first())
+        {
+            let behind = self.core.commit_slot().0.saturating_sub(row.commit_slot.0);
+            return Err(ReconfigurationError::NotCaughtUp { node, behind });
+        }
+        tested
     }
 
     /// Whether `member` is this replica or a connected peer, and still has the disk that `member`
