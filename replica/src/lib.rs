@@ -67,6 +67,7 @@ pub use options::{
     SPIN, UnstableOptions,
 };
 pub use random::random;
+pub use state::callback::Callback;
 pub use state::durable::{Durable, DurableStateMachine, Snapshot, Syncer};
 pub use state::files::{ReceivedFiles, SnapshotFile, pack_files, unpack_files};
 pub use state::guard::{Fault, guard};

@@ -34,6 +34,7 @@ mod worker;
 use crate::checkpoint::view::CheckpointView;
 use crate::client::deadlines::TimedReply;
 use crate::client::outcome::{Failure, Reason};
+use crate::state::callback::Callback;
 use crate::state::durable::Snapshot;
 use crate::state::state_digests::StateSample;
 use crate::state::state_machine::AnyStateMachine;
@@ -255,6 +256,13 @@ impl CheckpointSteps {
     /// the number of bytes moved.
     pub fn step(&self) -> u64 {
         self.worker.lock().step()
+    }
+
+    /// The callback that the next [`CheckpointSteps::step`] will call, for the simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_callback(&self) -> Option<Callback> {
+        self.worker.lock().next_callback()
     }
 
     /// Runs the worker on a thread whenever it has work, with this bandwidth limit (0 for none).

@@ -5,6 +5,7 @@ use super::snapshot::OpenSnapshot;
 use super::{Contents, Done, Head, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
 use crate::checkpoint::view::Pieces;
 use crate::client::outcome::{Failure, Reason};
+use crate::state::callback::Callback;
 use crate::state::durable::Snapshot;
 use crate::state::guard::{discard, guard_io};
 use crate::state::state_digests::StateSample;
@@ -91,8 +92,7 @@ impl Worker {
 
     /// Does one piece of work. Returns the number of bytes moved.
     pub(super) fn step(&mut self) -> u64 {
-        let is_piece_next = self.has_view() && self.job_was_last;
-        let job = if is_piece_next { None } else { self.shared.queue().jobs.pop_front() };
+        let job = if self.is_piece_next() { None } else { self.shared.queue().jobs.pop_front() };
         self.job_was_last = job.is_some();
         let moved = match job {
             Some(job) => self.run(job),
@@ -105,6 +105,26 @@ impl Worker {
         };
         self.publish_summary();
         moved
+    }
+
+    fn is_piece_next(&self) -> bool {
+        self.has_view() && self.job_was_last
+    }
+
+    pub(super) fn next_callback(&self) -> Option<Callback> {
+        let queue = self.shared.queue();
+        let job = if self.is_piece_next() { None } else { queue.jobs.front() };
+        match job {
+            None if !self.has_view() => None,
+            None if self.purpose == Purpose::Restarts => Some(Callback::Sync),
+            None => Some(Callback::Serialize),
+            Some(Job::OpenSnapshot { .. }) => Some(Callback::Files),
+            Some(Job::Read { .. } | Job::Export { .. }) if self.snapshot.is_some() => {
+                Some(Callback::ReadFile)
+            }
+            Some(Job::Restore { .. }) => Some(Callback::Restore),
+            Some(_) => None,
+        }
     }
 
     pub(super) fn read_heads(&self) -> Vec<Head> {

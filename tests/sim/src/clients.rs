@@ -377,6 +377,13 @@ impl Clients {
         number
     }
 
+    /// Like [`Self::write_fresh`], with a value of about this size.
+    pub(crate) fn write_padded(&mut self, client: usize, handle: &Handle, bytes: usize) {
+        let number = self.next_number();
+        let action = Action::Set(format!("fresh {number:bytes$}").into_bytes());
+        self.write(client, handle, vec![Command { number, key: self.fresh_key(), action }]);
+    }
+
     /// Takes the lock for some milliseconds and returns the command number.
     pub(crate) fn take_lock(&mut self, client: usize, handle: &Handle, milliseconds: u64) -> u32 {
         let number = self.next_number();

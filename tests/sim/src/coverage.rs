@@ -1,7 +1,7 @@
 //! The fault catalogue, with counts of how often a run injected each fault and observed a reaction
 //! to it.
 //!
-//! Rows F01 to F125 come from the project's reliability catalogue. FW rows cover kinds of one-sided
+//! Rows F01 to F127 come from the project's reliability catalogue. FW rows cover kinds of one-sided
 //! writes, FP rows cover passive followers, and FL rows cover the low-latency paths. With
 //! `--covered`, a search over many seeds fails unless every simulated row was both injected and
 //! observed. Each of the other rows lists the test that covers it, or explains why there is none.
@@ -201,6 +201,8 @@ rows! {
     F123 Simulated "a file is rolled back to an older version",
     F124 Simulated "every replica's log is corrupt, each in different slots",
     F125 Simulated "a state machine with its own storage gets a storage error",
+    F126 Simulated "callbacks are slow during a disk replacement or a backup",
+    F127 Simulated "the source of a snapshot crashes, is suspended or hangs",
     FW1 Simulated "one-sided writes are torn at any byte",
     FW8 Simulated "one-sided writes are torn at 8-byte boundaries",
     FW64 Simulated "one-sided writes are torn at cache line boundaries",
@@ -396,6 +398,6 @@ mod tests {
     #[test]
     fn the_catalogue_has_all_numbered_faults() {
         let faults = Row::ALL.iter().filter(|row| format!("{row:?}")[1..].parse::<u8>().is_ok());
-        assert_eq!(faults.count(), 125);
+        assert_eq!(faults.count(), 127);
     }
 }

@@ -48,6 +48,8 @@ pub struct Focus {
     volatile: bool,
     /// Rolling upgrades, rollbacks and activations.
     upgrades: bool,
+    /// Slow callbacks, and maintenance on the healed cluster.
+    maintenance: bool,
 }
 
 /// When the partition begins: after the bootstrap.
@@ -55,7 +57,7 @@ pub(crate) const PARTITION_AT: u64 = 2_000 * MS;
 
 /// Subject names on the command line.
 type Subject = (&'static str, fn(&mut Focus) -> &mut bool);
-const SUBJECTS: [Subject; 16] = [
+const SUBJECTS: [Subject; 17] = [
     ("members", |focus| &mut focus.members),
     ("sessions", |focus| &mut focus.sessions),
     ("leases", |focus| &mut focus.leases),
@@ -72,6 +74,7 @@ const SUBJECTS: [Subject; 16] = [
     ("storage", |focus| &mut focus.storage),
     ("volatile", |focus| &mut focus.volatile),
     ("upgrades", |focus| &mut focus.upgrades),
+    ("maintenance", |focus| &mut focus.maintenance),
 ];
 
 impl std::str::FromStr for Focus {
@@ -103,6 +106,7 @@ impl Focus {
     /// Changes `shape` so that the run exercises the subjects.
     pub(crate) fn apply(self, shape: &mut Shape) {
         shape.has_upgrades |= self.upgrades;
+        shape.has_maintenance |= self.maintenance;
         if self.leases && shape.lease == 0 {
             shape.lease = shape.election_min;
         }

@@ -34,6 +34,8 @@
 //!   (`store.rs`).
 //! - In a fifth of the runs, some state machine tasks span several turns, as they do when the
 //!   standby thread takes over (`tasks.rs`).
+//! - In a fifth of the runs, the state machine's callbacks are slow (`callbacks.rs`), and the
+//!   operator does routine maintenance on the healed cluster (`maintenance.rs`).
 //! - [`RunKind::Overload`] limits the throughput of disks, links and state machines, and offers
 //!   more load than they can handle (`overload.rs`).
 //! - [`RunKind::Shards`] runs three hosts with many shards each, in a simpler world (`shards`).
@@ -48,6 +50,7 @@
 mod application;
 mod backup;
 mod budget;
+mod callbacks;
 mod checks;
 mod clients;
 mod cluster;
@@ -62,6 +65,7 @@ mod healing;
 mod init;
 mod limits;
 mod machine;
+mod maintenance;
 mod medium;
 mod members;
 mod network;

@@ -33,6 +33,8 @@ struct ControlState {
     dead: bool,
     crashes_after: Option<u64>,
     full: bool,
+    /// The free space that the disk reports unless it is full. By default it is unknown.
+    free_bytes: Option<u64>,
     fail_sync: bool,
     fail_read: bool,
     /// Number of changes before one fails.
@@ -85,6 +87,10 @@ impl Control {
     /// Makes writes fail for lack of space.
     pub(crate) fn set_full(&self, full: bool) {
         self.lock().full = full;
+    }
+
+    pub(crate) fn report_free_bytes(&self, bytes: u64) {
+        self.lock().free_bytes = Some(bytes);
     }
 
     /// Cancels all planned failures.
@@ -566,7 +572,8 @@ impl Medium for SimMedium {
 
     /// A simulated disk has no size. It is either full or has unlimited space.
     fn free_bytes(&self) -> Option<u64> {
-        self.control().is_full().then_some(0)
+        let state = self.control().lock();
+        if state.full { Some(0) } else { state.free_bytes }
     }
 
     fn names(&self) -> io::Result<Vec<String>> {

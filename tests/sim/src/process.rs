@@ -1,5 +1,6 @@
 //! A simulated replica, which consists of a disk and, while it is running, a process.
 
+use crate::callbacks::{Callbacks, hang_timeout};
 use crate::checks::{Seen, Subject};
 use crate::coverage::Row;
 use crate::front_end::FrontEnd;
@@ -57,6 +58,7 @@ pub(crate) struct Replica {
     /// The disk of a durable state machine.
     pub(crate) storage: Storage,
     pub(crate) storage_error: Arc<Mutex<StorageError>>,
+    pub(crate) callbacks: Callbacks,
     /// An earlier state of the disk.
     pub(crate) older: Arc<SimMedium>,
     pub(crate) process: Option<Process>,
@@ -128,6 +130,7 @@ impl Replica {
             medium: SimMedium::new(shape.profile),
             storage: Storage::default(),
             storage_error: Arc::default(),
+            callbacks: Callbacks::default(),
             process: None,
             paused: false,
             slow: 1,
@@ -269,6 +272,10 @@ pub(crate) fn options(
     // Some volatile logs are trimmed without checkpoints (rule K8).
     let on_demand = shape.profile.kind == StorageBackend::Memory && shape.checkpoints_kept == 1;
     options.checkpoint_log_bytes = u64::from(on_demand);
+    if on_demand && shape.has_maintenance {
+        // The log must hold what is written while a snapshot is prepared and restored.
+        options.checkpoint_log_bytes = 4 << 20;
+    }
     options.unstable.checkpoint_slots = if on_demand { 0 } else { shape.checkpoint_slots };
     options.unstable.checkpoint_interval = Duration::ZERO;
     if shape.checkpoint_slots == 0 {
@@ -277,6 +284,9 @@ pub(crate) fn options(
     options.unstable.scrub_interval = Duration::from_millis(200);
     options.checkpoints_kept = shape.checkpoints_kept;
     options.unstable.log_tail_bytes = shape.log_tail_bytes;
+
+    options.internal.hang_timeout = Some(Duration::from_nanos(hang_timeout(shape)));
+    options.internal.skips_staggering = !shape.has_maintenance;
 
     if shape.is_unequal {
         crate::limits::vary_options(&mut options, shape, seed);

@@ -12,7 +12,7 @@ use crate::shape::{MS, Shape};
 #[cfg(feature = "store")]
 use crate::store::KeyValueStore;
 use crate::world::World;
-use crate::{disaster, expiry, overload, shards};
+use crate::{disaster, expiry, maintenance, overload, shards};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, RowFlags};
@@ -235,6 +235,9 @@ fn run_world(mut world: World) -> Outcome {
     if world.violation.is_none() {
         end_faults(&mut world);
     }
+    if world.violation.is_none() && shape.has_maintenance {
+        maintenance::run(&mut world);
+    }
     if world.violation.is_none() {
         expiry::check_lock(&mut world);
     }
@@ -349,7 +352,7 @@ fn end_faults(world: &mut World) {
 }
 
 /// Time in which service must return after the last fault.
-fn liveness_bound(world: &World) -> u64 {
+pub(crate) fn liveness_bound(world: &World) -> u64 {
     match world.shape.focus.partitions {
         true => HEALED_NANOS,
         false => LIVENESS_NANOS + 60 * world.shape.election_max,

@@ -23,6 +23,8 @@ pub(crate) struct Shape {
     pub(crate) slow_tasks_ppm: u64,
     /// Selects these tasks.
     pub(crate) slow_tasks_seed: u64,
+    /// Whether checkpoints are staggered, and the run ends with maintenance: see `maintenance.rs`.
+    pub(crate) has_maintenance: bool,
     /// Whether the key-value store runs alongside the simulator's own state machine.
     pub(crate) with_store: bool,
     /// Whether the replicas are used as a storage service uses them: see `service.rs`.
@@ -190,6 +192,9 @@ const UNEQUAL_STREAM: u64 = 458_043;
 
 /// Random stream for rolling upgrades.
 const UPGRADES_STREAM: u64 = 8_114;
+
+/// Random stream for maintenance, chosen like [`MEMBERS_STREAM`].
+const MAINTENANCE_STREAM: u64 = 24_282_858;
 
 /// Random stream for the budget of replies.
 const BUDGET_STREAM: u64 = 7_007;
@@ -386,6 +391,7 @@ impl Shape {
             initial_members: nodes,
             slow_tasks_ppm: if has_slow_tasks { tasks.pick(&[2_000, 10_000, 50_000]) } else { 0 },
             slow_tasks_seed: tasks.word(),
+            has_maintenance: Random::split(seed, MAINTENANCE_STREAM).chance(200_000),
             with_store: Random::split(seed, STORE_STREAM).chance(100_000),
             is_service: Random::split(seed, SERVICE_STREAM).chance(200_000),
             is_unequal: Random::split(seed, UNEQUAL_STREAM).chance(200_000),

@@ -5,6 +5,7 @@
 //! can lose its leadership without access to its state machine. This module makes the same calls as
 //! those two threads, in the same order.
 
+use crate::callbacks::Callbacks;
 use crate::random::Random;
 use crate::shape::Shape;
 use quorate_consensus::Nanos;
@@ -16,6 +17,8 @@ pub(crate) struct Tasks {
     random: Random,
     /// The task that the state machine is working on, and the time of its end.
     running: Option<(Task, u64)>,
+    /// Whether that task has already called the state machine, and is only waiting for its end.
+    has_run: bool,
     /// [`Turn::next`] of the last turn.
     next: Nanos,
     /// Whether the last turn has gone to the front end without its housekeeping.
@@ -35,12 +38,19 @@ pub(crate) enum SlowTask {
 
 impl Tasks {
     pub(crate) fn new(random: Random) -> Self {
-        Self { random, running: None, next: Nanos(0), has_skipped_end: false }
+        Self { random, running: None, has_run: false, next: Nanos(0), has_skipped_end: false }
     }
 
     /// When the running task ends, in the time of the world.
     pub(crate) fn end(&self) -> Option<u64> {
         self.running.as_ref().map(|(_, end)| *end)
+    }
+
+    /// Lets the running task return at the next turn.
+    pub(crate) fn hurry(&mut self) {
+        if let Some((_, end)) = &mut self.running {
+            *end = 0;
+        }
     }
 
     /// Returns the result of a turn that can be skipped, using the same test as the main thread
@@ -58,8 +68,9 @@ impl Tasks {
         clock: Clock,
         now: u64,
         shape: &Shape,
+        callbacks: &mut Callbacks,
     ) -> (Turn, SlowTask) {
-        let (turn, slow_task) = self.run_turn(node, clock, now, shape);
+        let (turn, slow_task) = self.run_turn(node, clock, now, shape, callbacks);
         self.next = turn.next;
         (turn, slow_task)
     }
@@ -70,11 +81,14 @@ impl Tasks {
         clock: Clock,
         now: u64,
         shape: &Shape,
+        callbacks: &mut Callbacks,
     ) -> (Turn, SlowTask) {
         // The main thread resumes the turn in which its task began, without reading the clock
         // again.
         if let Some((mut task, _)) = self.running.take_if(|(_, end)| *end <= now) {
-            task.run();
+            if !std::mem::take(&mut self.has_run) {
+                task.run();
+            }
             node.complete(task);
             return (node.end_turn(true), SlowTask::Ended);
         }
@@ -92,6 +106,12 @@ impl Tasks {
                 return (Turn { busy: true, next: clock.now }, SlowTask::Began);
             }
             task.run();
+            let end = callbacks.begin_task(task.callback(), now);
+            if end > now {
+                self.running = Some((task, end));
+                self.has_run = true;
+                return (Turn { busy: true, next: clock.now }, SlowTask::Began);
+            }
             node.complete(task);
             busy = true;
         }
@@ -100,6 +120,12 @@ impl Tasks {
             return (Turn { busy: true, next: clock.now }, SlowTask::None);
         }
         (node.end_turn(busy), SlowTask::None)
+    }
+
+    /// The end of a callback on the checkpoint worker. Some are slow while faults are active.
+    pub(crate) fn draw_worker_end(&mut self, now: u64, shape: &Shape) -> u64 {
+        let end = now + self.random.between(1, 6 * shape.election_max);
+        if self.random.chance(100_000) && end < shape.safety_nanos { end } else { now }
     }
 
     /// The end of a task, if it is slow. All slow tasks end within the safety phase.

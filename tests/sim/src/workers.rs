@@ -1,5 +1,7 @@
 //! Runs a process's sync thread and checkpoint worker one step at a time.
 
+use crate::callbacks::NEVER;
+use crate::process::Replica;
 use crate::world::{World, WorldEvent};
 
 impl World {
@@ -58,13 +60,25 @@ impl World {
     pub(crate) fn schedule_checkpoint(&mut self, node: usize) {
         let wait = self.random.exponential(2 * self.shape.sync_mean) + self.replicas[node].stall;
         let now = self.now;
-        let Some(process) = &mut self.replicas[node].process else { return };
+        let Replica { process: Some(process), callbacks, .. } = &mut self.replicas[node] else {
+            return;
+        };
         if process.checkpointing || !process.checkpoints.is_due() {
             return;
         }
         process.checkpointing = true;
         let epoch = process.epoch;
-        self.schedule(now + wait, WorldEvent::Checkpoint(node, epoch));
+
+        let mut end = now + wait;
+        if let Some(callback) = process.checkpoints.next_callback() {
+            end = callbacks.begin_step(callback, now).saturating_add(wait);
+            if self.shape.has_maintenance {
+                end = end.max(process.tasks.draw_worker_end(now, &self.shape));
+            }
+        }
+        if end != NEVER {
+            self.schedule(end, WorldEvent::Checkpoint(node, epoch));
+        }
     }
 
     pub(crate) fn checkpoint(&mut self, node: usize, epoch: u64) {

@@ -334,13 +334,17 @@ impl World {
         }
         let clock = stale.unwrap_or(clock);
 
-        let Some(process) = &mut self.replicas[node].process else { return };
+        let Replica { process: Some(process), callbacks, .. } = &mut self.replicas[node] else {
+            return;
+        };
         self.net.lock().now = self.now;
         // A stale clock reading means that the turn has already begun, so it cannot be skipped.
         let skipped = process.tasks.skip(&mut process.node, clock).filter(|_| stale.is_none());
         let turn = match skipped {
             Some(turn) => Ok((turn, SlowTask::None)),
-            None => attempt(|| process.tasks.turn(&mut process.node, clock, self.now, &self.shape)),
+            None => attempt(|| {
+                process.tasks.turn(&mut process.node, clock, self.now, &self.shape, callbacks)
+            }),
         };
         let task_end = process.tasks.end().unwrap_or(u64::MAX);
         self.with_net(|_| {});

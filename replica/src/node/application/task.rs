@@ -6,6 +6,7 @@ use crate::client::outcome::Reason;
 use crate::clock;
 use crate::node::requests::reads::ReadTask;
 use crate::node::requests::sessions::Outcome;
+use crate::state::callback::Callback;
 use crate::state::durable::Snapshot;
 use crate::state::guard::{Fault, discard, guard, guard_io};
 use crate::state::replicated_state::ReplicatedState;
@@ -121,6 +122,21 @@ impl Task {
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         if let Work::Apply(_) = self.work { self.machine.value.bytes.len() } else { 0 }
+    }
+
+    /// The callback that dominated [`Task::run`], for the simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn callback(&self) -> Option<Callback> {
+        match self.work {
+            Work::Apply(_) if self.machine.compared.is_some() => Some(Callback::Checkpoint),
+            Work::Apply(_) | Work::Resolve(_) => Some(Callback::Apply),
+            Work::Read { .. } => Some(Callback::Query),
+            Work::Commit { .. } => Some(Callback::Commit),
+            Work::Freeze(Frozen::View(_)) if self.machine.is_durable => None,
+            Work::Freeze(Frozen::View(_)) => Some(Callback::Checkpoint),
+            Work::Freeze(Frozen::Snapshot(_)) => Some(Callback::Snapshot),
+        }
     }
 
     /// Runs the state machine. If it panics, the task fails but the thread continues.

@@ -19,6 +19,12 @@ impl Net {
         }
     }
 
+    /// Whether both channels between `a` and `b` work, and both ends know that.
+    pub(crate) fn is_connected(&self, a: usize, b: usize) -> bool {
+        let channels = &self.channels[a.min(b) * self.nodes() + a.max(b)];
+        channels.iter().all(|channel| channel.up && channel.believed == [Some(channel.epoch); 2])
+    }
+
     /// State of every channel, for the trace of a failed run.
     #[must_use]
     pub(crate) fn describe(&self) -> Vec<String> {
