@@ -178,6 +178,9 @@ impl World {
             return;
         }
         self.check_versions();
+        // A request that was still queued when its process crashed never gets an outcome.
+        self.upgrades.possible = self.upgrades.version_max();
+        self.upgrades.request = None;
         self.upgrades.target = FINAL_RELEASE;
         self.replace_releases_below(self.upgrades.version_max());
     }
