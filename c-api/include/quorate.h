@@ -361,6 +361,7 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // checkpoint_replay_time      5s      Roughly how long a restart may spend replaying the log.
 // checkpoint_bytes_per_second 64MiB   The bandwidth for checkpoints, or 0 for no limit.
 // checkpoints_kept            2       The log is kept back to the oldest of these.
+// log_tail_bytes              64MiB   Additional log to keep on disk for replicas that lag.
 //
 // Any release may change or remove these expert options:
 //
@@ -369,7 +370,6 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // unstable.batch_bytes_max    128KiB  The size at which a batch of commands is full.
 // unstable.window_bytes_max   64MiB   How many bytes may be proposed but not yet committed.
 // unstable.cache_bytes_max    64MiB   Applied commands to keep in memory for replicas that lag.
-// unstable.log_tail_bytes     64MiB   Additional log to keep on disk for replicas that lag.
 quorate_code quorate_options_set(quorate_options *options, const char *name, const char *value);
 
 // Frees the options. A running replica does not need them.

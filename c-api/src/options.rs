@@ -112,13 +112,13 @@ impl Options {
             "checkpoint_replay_time" => node.checkpoint_replay_time = duration()?,
             "checkpoint_bytes_per_second" => node.checkpoint_bytes_per_second = size()?,
             "checkpoints_kept" => node.checkpoints_kept = number(value)?,
+            "log_tail_bytes" => node.log_tail_bytes = size()?,
 
             "unstable.spin" => node.unstable.spin = duration()?,
             "unstable.passive" => node.unstable.passive = value.parse()?,
             "unstable.batch_bytes_max" => node.unstable.batch_bytes_max = size()?.try_into()?,
             "unstable.window_bytes_max" => node.unstable.window_bytes_max = size()?.try_into()?,
             "unstable.cache_bytes_max" => node.unstable.cache_bytes_max = size()?.try_into()?,
-            "unstable.log_tail_bytes" => node.unstable.log_tail_bytes = size()?,
             _ => {
                 return Err(
                     "there is no such option; see quorate_options_set() in quorate.h for the list"
@@ -278,6 +278,7 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// checkpoint_replay_time      5s      Roughly how long a restart may spend replaying the log.
 /// checkpoint_bytes_per_second 64MiB   The bandwidth for checkpoints, or 0 for no limit.
 /// checkpoints_kept            2       The log is kept back to the oldest of these.
+/// log_tail_bytes              64MiB   Additional log to keep on disk for replicas that lag.
 ///
 /// Any release may change or remove these expert options:
 ///
@@ -286,7 +287,6 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// unstable.batch_bytes_max    128KiB  The size at which a batch of commands is full.
 /// unstable.window_bytes_max   64MiB   How many bytes may be proposed but not yet committed.
 /// unstable.cache_bytes_max    64MiB   Applied commands to keep in memory for replicas that lag.
-/// unstable.log_tail_bytes     64MiB   Additional log to keep on disk for replicas that lag.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn quorate_options_set(
     options: Option<&mut Options>,

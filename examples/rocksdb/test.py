@@ -21,7 +21,7 @@ RDMA = "--rdma" in sys.argv
 HOST = os.environ["QUORATE_ADDRESSES"] if RDMA else f"127.76.{os.getpid() % 250}.1"
 MEMBERS = ",".join(f"{HOST}:{7100 + number}" for number in (1, 2, 3))
 # Keep the log short, so that a replica that has lost its disk has to fetch a snapshot.
-OPTIONS = ["segment_bytes=1MiB", "checkpoint_log_bytes=256KiB", "unstable.log_tail_bytes=0"]
+OPTIONS = ["segment_bytes=1MiB", "checkpoint_log_bytes=256KiB", "log_tail_bytes=0"]
 if RDMA:
     OPTIONS += ["transport=rdma", "secret=only for this one test", "election_timeout=2s"]
     OPTIONS += ["heartbeat_interval=200ms", "request_timeout=30s", "unstable.spin=0s"]

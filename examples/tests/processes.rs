@@ -122,11 +122,14 @@ fn tutorials_show_code_of_their_examples() {
     let etcd = files.flat_map(|file| std::fs::read_to_string(file.unwrap().path())).collect();
     let counter = include_str!("../c/counter.c").to_owned();
     let rocksdb = [include_str!("../rocksdb/store.hpp"), include_str!("../rocksdb/main.cpp")];
+    let upgrade = include_str!("../../docs/operating/upgrade.md");
     for (tutorial, fence, source) in [
         (include_str!("../../docs/library/sqlite.md"), "```rust\n", sqlite),
         (include_str!("../../docs/library/etcd.md"), "```rust\n", etcd),
         (include_str!("../../docs/start/c.md"), "```c\n", counter),
         (include_str!("../../docs/library/rocksdb.md"), "```cpp\n", rocksdb.concat()),
+        (upgrade, "```cpp\n", rocksdb.concat()),
+        (upgrade, "```rust\n", include_str!("../../quorate/tests/upgrade.rs").to_owned()),
     ] {
         assert!(tutorial.contains(fence), "this tutorial has no code to compare:\n{tutorial}");
         for block in tutorial.split(fence).skip(1) {

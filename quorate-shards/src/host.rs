@@ -27,7 +27,7 @@ fn shard_options(options: &mut NodeOptions) {
     options.window_slots_max = 1024;
     options.unstable.cache_bytes_max = 1 << 20;
     options.checkpoint_log_bytes = 8 << 20;
-    options.unstable.log_tail_bytes = 2 << 20;
+    options.log_tail_bytes = 2 << 20;
 
     // When all shards are active, a heartbeat waits for every other shard to run, on both hosts.
     options.heartbeat_interval = Duration::from_millis(100);

@@ -67,7 +67,7 @@ fn run(host: &HostRunner, node: u16, shard: u16, members: &[u16], join: bool) ->
     options.unstable.batch_bytes_max = 16 << 10;
     options.ring_bytes = 64 << 10;
     options.unstable.cache_bytes_max = 32 << 10;
-    options.unstable.log_tail_bytes = 0;
+    options.log_tail_bytes = 0;
     options.checkpoints_kept = 1;
     host.run(ShardId(shard), start.node(transport, List::default()))
 }

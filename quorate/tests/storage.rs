@@ -163,7 +163,7 @@ impl Site {
                 options.command_bytes_max = 16 << 10;
                 options.unstable.batch_bytes_max = 16 << 10;
                 options.checkpoint_log_bytes = 32 << 10;
-                options.unstable.log_tail_bytes = 0;
+                options.log_tail_bytes = 0;
                 options.unstable.cache_bytes_max = 1;
             });
         match usize::from(node) > self.size {

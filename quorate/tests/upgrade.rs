@@ -117,7 +117,7 @@ impl Service {
             .directory(self.directory.path().join(node.to_string()))
             .segment_bytes(1 << 20)
             .adjust(|options| options.unstable.checkpoint_slots = 20)
-            .adjust(|options| options.unstable.log_tail_bytes = 0)
+            .adjust(|options| options.log_tail_bytes = 0)
             .start(Typed::new(M::default()))?;
         Ok(place.insert(replica).handle())
     }

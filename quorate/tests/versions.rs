@@ -180,7 +180,7 @@ fn old_release_cannot_join() {
     drop(from_log);
     let leader = {
         drop(leader);
-        let builder = site.builder(1).adjust(|options| options.unstable.log_tail_bytes = 0);
+        let builder = site.builder(1).adjust(|options| options.log_tail_bytes = 0);
         builder.start(Release(1..=2)).unwrap()
     };
     leader.ready().wait().unwrap();

@@ -99,7 +99,7 @@ pub struct NodeOptions {
     /// Default: 256 MiB.
     ///
     /// An in-memory log is trimmed without checkpoints. It holds at most this size times
-    /// `checkpoints_kept`, plus [`UnstableOptions::log_tail_bytes`].
+    /// `checkpoints_kept`, plus `log_tail_bytes`.
     pub checkpoint_log_bytes: u64,
     /// Limits how long a restart spends replaying the log. The replica takes a checkpoint once the
     /// entries since the last one took about this long to apply, plus one second per 10 MB of the
@@ -109,6 +109,9 @@ pub struct NodeOptions {
     /// How many checkpoints to keep, at least 1. The log is kept back to the oldest checkpoint, so
     /// the replica can fall back to it if a newer one is corrupt. Default: 2.
     pub checkpoints_kept: usize,
+    /// How many bytes of log to keep for lagging replicas, in addition to what the checkpoints
+    /// need. Default: 64 MiB.
+    pub log_tail_bytes: u64,
     /// How far back in time an offline replay should be able to go. The replica keeps an older
     /// checkpoint and the log after it for this long, as far as `history_bytes` and the free disk
     /// space allow. Has no effect with a durable state machine or an in-memory log. Default: zero.
@@ -183,9 +186,6 @@ pub struct UnstableOptions {
     /// Take a checkpoint after this much time, if any entries were applied; zero disables this
     /// trigger. Default: one hour.
     pub checkpoint_interval: Duration,
-    /// How many bytes of log to keep for lagging replicas, in addition to what the checkpoints
-    /// need. Default: 64 MiB.
-    pub log_tail_bytes: u64,
     /// Whether the leader throttles writes while a replica catches up. After a grace period of 2 s,
     /// writes are limited to about half the rate at which that replica reads the log. Without
     /// throttling, a replica that is slower than the incoming writes never catches up. Default:
@@ -370,6 +370,7 @@ impl Default for NodeOptions {
             checkpoint_log_bytes: 256 << 20,
             checkpoint_replay_time: Duration::from_secs(5),
             checkpoints_kept: 2,
+            log_tail_bytes: 64 << 20,
             history: Duration::ZERO,
             history_bytes: 4 << 30,
             retain_log_from: None,
@@ -396,7 +397,6 @@ impl Default for UnstableOptions {
             batch_bytes_max: 128 << 10,
             checkpoint_slots: 0,
             checkpoint_interval: Duration::from_secs(3600),
-            log_tail_bytes: 64 << 20,
             slow_writes_for_catch_up: true,
             scrub_interval: Duration::from_secs(30),
             spin: SPIN,
@@ -549,7 +549,7 @@ impl NodeOptions {
             interval: nanos(self.unstable.checkpoint_interval),
             replay_time: nanos(self.checkpoint_replay_time),
             kept: self.checkpoints_kept,
-            log_tail_bytes: self.unstable.log_tail_bytes,
+            log_tail_bytes: self.log_tail_bytes,
             history: if durability == Durability::Volatile {
                 Nanos(0)
             } else {

@@ -39,7 +39,7 @@ impl Cluster {
         options.unstable.batch_bytes_max = 8 << 10;
         options.unstable.cache_bytes_max = 16 << 10;
         options.checkpoint_log_bytes = 0;
-        options.unstable.log_tail_bytes = 0;
+        options.log_tail_bytes = 0;
         options.checkpoint_bytes_per_second = 0;
         (self.adjust)(options);
         start.node_in(&self.network, machine)

@@ -43,7 +43,8 @@ const PLAINTEXT: [&str; 1] = ["docs/server/locks.md"];
 
 /// The pages whose Rust code `.ci/tutorial` executes, or a test of the library compares with code
 /// that runs.
-const RUST: [&str; 6] = [
+const RUST: [&str; 7] = [
+    "docs/operating/upgrade.md",
     "docs/library/reads.md",
     "docs/library/etcd.md",
     "docs/start/library.md",
@@ -133,6 +134,8 @@ fn steps(blocks: &[Block]) -> String {
             // `process_clients.rs` runs the scripts.
             "lua" => {}
             "rust,no_run" | "cpp" if place.starts_with("README.md") => {}
+            // An excerpt from the RocksDB example.
+            "cpp" if place.starts_with("docs/operating/upgrade.md") => {}
             "rust" | "rust,no_run" => assert!(
                 RUST.iter().any(|page| place.starts_with(page)),
                 "{place}: no test compiles this"

@@ -433,8 +433,7 @@ impl CheckpointConfig {
         replace(&mut options.history, self.history);
         replace(&mut options.history_bytes, self.history_bytes);
         if options.checkpoint_log_bytes > 0 {
-            options.unstable.log_tail_bytes =
-                options.unstable.log_tail_bytes.min(options.checkpoint_log_bytes / 4);
+            options.log_tail_bytes = options.log_tail_bytes.min(options.checkpoint_log_bytes / 4);
         }
         replace(&mut options.checkpoint_bytes_per_second, self.bytes_per_second);
     }
@@ -714,7 +713,7 @@ impl Config {
         self.unstable.apply(&mut options);
         // The cache and the log tail both serve lagging followers, the cache being the faster tier.
         options.unstable.cache_bytes_max =
-            options.unstable.window_bytes_max.min(options.unstable.log_tail_bytes as usize);
+            options.unstable.window_bytes_max.min(options.log_tail_bytes as usize);
         replace(&mut options.request_timeout, self.client.request_timeout);
         options.readmit = self.replica.readmit;
         replace(&mut options.priority, self.replica.priority);

@@ -27,7 +27,7 @@ pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) 
     options.unstable.batch_bytes_max = random.pick(&[64, 2048, COMMAND_BYTES_MAX]);
     options.ring_bytes = random.pick(&[2048, 6400, 128 << 10]);
     options.checkpoints_kept = options.checkpoints_kept.max(random.pick(&[1, 2]));
-    options.unstable.log_tail_bytes = random.pick(&[0, 64 << 10]);
+    options.log_tail_bytes = random.pick(&[0, 64 << 10]);
 
     options.window_slots_max = random.pick(&[1, 16, 1024]);
     options.unstable.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);

@@ -283,7 +283,7 @@ pub(crate) fn options(
     }
     options.unstable.scrub_interval = Duration::from_millis(200);
     options.checkpoints_kept = shape.checkpoints_kept;
-    options.unstable.log_tail_bytes = shape.log_tail_bytes;
+    options.log_tail_bytes = shape.log_tail_bytes;
 
     options.internal.hang_timeout = Some(Duration::from_nanos(hang_timeout(shape)));
     options.internal.skips_staggering = !shape.has_maintenance;

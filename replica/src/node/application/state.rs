@@ -56,9 +56,9 @@ enum State {
     Running { slot: Option<Slot>, since: Nanos },
     /// It was dropped after a panic or a storage error. Only a restart leaves this state.
     Failed(Box<Problem>),
-    /// Its state is older than any version that it supports. That counts as a failure until a peer's
-    /// snapshot has arrived (rule V5). `at_least` is a slot with a supported version, once we know
-    /// one.
+    /// Its state is older than any version that it supports. That counts as a failure until a
+    /// peer's snapshot has arrived (rule V5). `at_least` is a slot with a supported version, once
+    /// we know one.
     TooOld { machine: Box<Machine>, problem: Box<Problem>, at_least: Option<Slot> },
 }
 
