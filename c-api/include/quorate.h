@@ -236,7 +236,8 @@ typedef struct {
     int (*position)(void *state, quorate_writer *out);
     // On disk: creates `directory` with a copy of the last commit, including its position.
     // Unless you provide `freeze`, commands are blocked while it runs. The files must not change
-    // until the library deletes the directory, so only use hard links to immutable files.
+    // until the library deletes the directory, so only use hard links to immutable files. If the
+    // directory doesn't grow for 30 s, the receiver suspects a hang and asks another replica too.
     //
     // Only names, contents and holes are sent, not owners, modes, times or extended attributes.
     // Hard links arrive as separate files, and a symbolic link or a special file is an error.

@@ -19,6 +19,7 @@ use quorate::{Builder, BytesMut, CheckpointView, StateMachine};
 use std::ffi::{c_char, c_int, c_void};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
 
 /// Where and when a command or query runs.
@@ -141,7 +142,8 @@ pub struct Machine {
     pub position: Option<unsafe extern "C" fn(state: *mut c_void, out: &mut Writer) -> c_int>,
     /// On disk: creates `directory` with a copy of the last commit, including its position.
     /// Unless you provide `freeze`, commands are blocked while it runs. The files must not change
-    /// until the library deletes the directory, so only use hard links to immutable files.
+    /// until the library deletes the directory, so only use hard links to immutable files. If the
+    /// directory doesn't grow for 30 s, the receiver suspects a hang and asks another replica too.
     ///
     /// Only names, contents and holes are sent, not owners, modes, times or extended attributes.
     /// Hard links arrive as separate files, and a symbolic link or a special file is an error.
@@ -259,7 +261,9 @@ pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> 
     }
     // SAFETY: the pointer is not NULL, and the table has our size.
     let table = unsafe { *machine };
-    let callbacks = Arc::new(Callbacks { table, installing: Mutex::new(()), _in_use: in_use });
+    let progress = Arc::default();
+    let callbacks =
+        Arc::new(Callbacks { table, installing: Mutex::new(()), progress, _in_use: in_use });
     if !table.check()? {
         return Ok(Loaded::InMemory(InMemory { callbacks }));
     }
@@ -268,7 +272,8 @@ pub(crate) unsafe fn load(machine: *const Machine, in_use: mpsc::Sender<()>) -> 
     let scratch = Scratch::create(scratch).map_err(|error| {
         Error::file(&format!("cannot create the `scratch_directory` {scratch}"), error)
     })?;
-    Ok(Loaded::OnDisk(Durable::new(OnDisk { callbacks, scratch })))
+    let progress = Arc::clone(&callbacks.progress);
+    Ok(Loaded::OnDisk(Durable::new(OnDisk { callbacks, scratch }).with_progress(progress)))
 }
 
 /// A validated callback table. Everything that can call into it holds a reference.
@@ -276,6 +281,8 @@ struct Callbacks {
     table: Machine,
     /// Keeps `sync` from running while `install` replaces the database.
     installing: Mutex<()>,
+    /// How many bytes a running `snapshot` has written.
+    progress: Arc<AtomicU64>,
     _in_use: mpsc::Sender<()>,
 }
 
@@ -430,11 +437,11 @@ impl Frozen {
     }
 
     fn snapshot(&self, directory: &Directory) -> io::Result<()> {
+        let Callbacks { table, progress, .. } = &*self.callbacks;
         let path = directory.c_path()?;
         // SAFETY: the table's contract. The copy is not released before `self` is dropped.
-        fallible("snapshot", || unsafe {
-            checked(self.callbacks.table.snapshot)(self.copy, path.as_ptr())
-        })
+        let call = || unsafe { checked(table.snapshot)(self.copy, path.as_ptr()) };
+        directory.watch(progress, || fallible("snapshot", call))
     }
 
     fn save(self, out: &mut dyn Write, version: u32) -> io::Result<()> {
@@ -527,7 +534,8 @@ impl DurableStateMachine for OnDisk {
         if frozen.is_none() {
             let path = directory.c_path()?;
             // SAFETY: the table's contract.
-            fallible("snapshot", || unsafe { checked(snapshot)(state, path.as_ptr()) })?;
+            let call = || unsafe { checked(snapshot)(state, path.as_ptr()) };
+            directory.watch(&self.callbacks.progress, || fallible("snapshot", call))?;
         }
         Ok(Box::new(OutgoingSnapshot { directory, frozen }))
     }

@@ -4,8 +4,13 @@ use std::ffi::CString;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Scratch(PathBuf);
 
@@ -50,9 +55,38 @@ impl Directory {
         &self.0
     }
 
+    /// Runs `fill`, and meanwhile keeps the directory's size in `progress`. A callback cannot
+    /// report progress itself, and a receiver takes a long silence for a hang.
+    pub(crate) fn watch<T>(&self, progress: &AtomicU64, fill: impl FnOnce() -> T) -> T {
+        std::thread::scope(|scope| {
+            let (running, ended) = mpsc::channel::<()>();
+            let measure = move || {
+                while ended.recv_timeout(WATCH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    progress.store(used_bytes(&self.0), Ordering::Relaxed);
+                }
+                progress.store(0, Ordering::Relaxed);
+            };
+            // The thread inherits our signal mask and CPU affinity. The snapshot works without it.
+            let thread = std::thread::Builder::new().name("quorate-measure".into());
+            let _ = thread.spawn_scoped(scope, measure);
+            let _running = running;
+            fill()
+        })
+    }
+
     pub(crate) fn c_path(&self) -> io::Result<CString> {
         Ok(CString::new(self.0.as_os_str().as_bytes())?)
     }
+}
+
+/// The disk space of everything below `directory`, ignoring whatever cannot be read.
+fn used_bytes(directory: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => used_bytes(&entry.path()),
+        Ok(found) => found.blocks() * 512,
+        Err(_) => 0,
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }
 
 impl Drop for Directory {

@@ -329,8 +329,7 @@ impl CheckpointStore {
             return Ok(());
         };
         let what = format!(
-            "the peer's snapshot needs {} MiB in the data directory, but only {} MiB are free. \
-             Free some space, and the transfer starts by itself",
+            "the peer's snapshot needs {} MiB in the data directory, but only {} MiB are free",
             needed.div_ceil(1 << 20),
             free >> 20
         );

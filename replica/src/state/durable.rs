@@ -26,6 +26,7 @@ use bytes::BytesMut;
 use std::cell::OnceCell;
 use std::io::{self, Read};
 use std::ops::RangeInclusive;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 /// A replicated state machine that keeps its state in its own storage, such as a database. Wrap it
@@ -191,6 +192,7 @@ struct Adapter {
     syncer: OnceCell<Option<Syncer>>,
     /// The error of a sync on another thread. It fails the next task.
     sync_error: Arc<OnceLock<io::Error>>,
+    progress: Arc<AtomicU64>,
 }
 
 impl Durable {
@@ -198,6 +200,18 @@ impl Durable {
     /// directory.
     pub fn new(machine: impl DurableStateMachine) -> Self {
         Self::from(Box::new(machine) as Box<dyn DurableStateMachine>)
+    }
+
+    /// Lets the C API report how many bytes of its next snapshot are written, so that the receiver
+    /// can tell a slow callback from a hung one (rule K17).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_progress(self, progress: Arc<AtomicU64>) -> Self {
+        Self(Adapter { progress, ..self.0 })
+    }
+
+    pub(crate) fn progress(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.0.progress)
     }
 
     pub(crate) fn machine(&mut self) -> &mut dyn DurableStateMachine {
@@ -233,6 +247,7 @@ impl From<Box<dyn DurableStateMachine>> for Durable {
             error: OnceCell::new(),
             syncer: OnceCell::new(),
             sync_error: Arc::default(),
+            progress: Arc::default(),
         })
     }
 }

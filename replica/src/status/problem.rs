@@ -141,6 +141,11 @@ pub enum Problem {
          state machine's checkpoint code"
     )]
     CheckpointFailed { cause: String },
+    #[error(
+        "this replica needs a peer's snapshot to catch up, but cannot store it: {cause}. It \
+         retries automatically"
+    )]
+    SnapshotNotStored { cause: String },
 
     #[error(
         "this replica has not joined a cluster yet{}. If it is a member that has lost its data, do \

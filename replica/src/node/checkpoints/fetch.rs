@@ -25,6 +25,10 @@ const PATIENCE_FACTOR: u64 = 4;
 const PAUSE_MIN: Nanos = Nanos::from_millis(1_000);
 const PAUSE_MAX: Nanos = Nanos::from_millis(10_000);
 
+/// While the disk is too small for the last snapshot, we ask this rarely whether the state has
+/// shrunk. Every request makes the source keep a snapshot, which delays its backups and trimming.
+const NO_SPACE_PAUSE: Nanos = Nanos::from_millis(600_000);
+
 /// The range for the number of bytes that are requested but not yet written. We aim for as many as
 /// can be transferred in [`WINDOW_TIME`]. This is all the memory that a transfer needs at either
 /// end.
@@ -45,6 +49,17 @@ pub(crate) struct Fetch {
     retry_at: Nanos,
     /// The last backoff after a local failure, or 0 if there was none.
     pause: Nanos,
+    /// That failure, until a block has been written.
+    failure: Option<Failure>,
+}
+
+/// Why a transfer has failed on this replica.
+#[derive(Debug)]
+struct Failure {
+    cause: String,
+    at: Nanos,
+    /// The size of the blocks that were still missing.
+    missing_bytes: u64,
 }
 
 /// The checkpoint that this replica needs.
@@ -129,6 +144,18 @@ struct Progress {
 impl Fetch {
     pub(crate) fn is_active(&self) -> bool {
         self.transfer.is_some()
+    }
+
+    /// Why the last transfer could not be stored.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.as_ref().map(|failure| failure.cause.as_str())
+    }
+
+    /// Whether the last transfer has failed for lack of disk space, and would do so again.
+    pub(crate) fn lacks_space(&self, now: Nanos, free_bytes: impl FnOnce() -> Option<u64>) -> bool {
+        let recent = self.failure.as_ref().filter(|it| now.since(it.at) < NO_SPACE_PAUSE);
+        !self.is_active()
+            && recent.is_some_and(|it| free_bytes().is_some_and(|free| free < it.missing_bytes))
     }
 
     /// Whether the worker has replies to write.
@@ -312,6 +339,7 @@ impl Fetch {
         transfer.timeout_at = now;
         if is_valid {
             transfer.source.progressed_at = now;
+            self.failure = None;
         } else {
             // Another source may have an intact copy of the block.
             transfer.source.state = None;
@@ -341,13 +369,16 @@ impl Fetch {
         self.transfer = None;
         self.choosing_since = None;
         self.pause = Nanos(0);
+        self.failure = None;
     }
 
     /// Called when the transfer has failed locally, so switching to another source right away would
     /// not help.
-    pub(crate) fn fail(&mut self, now: Nanos) {
+    pub(crate) fn fail(&mut self, cause: String, now: Nanos) {
         // The worker may have more replies from the same transfer, which will fail in the same way.
-        if self.transfer.take().is_some() {
+        if let Some(Transfer { progress, .. }) = self.transfer.take() {
+            let missing = progress.map_or(0, |it| it.blocks.saturating_sub(it.next));
+            self.failure = Some(Failure { cause, at: now, missing_bytes: bytes_in(missing) });
             self.pause = (self.pause + self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
             self.retry_at = now + self.pause;
         }
@@ -554,13 +585,23 @@ mod tests {
     fn the_pause_after_a_failed_write_begins_short() {
         let mut fetch = begun();
         let is_due = |fetch: &mut Fetch, now| fetch.next_source(now, TIMEOUTS, |_| true, sources);
-        fetch.fail(NOW);
-        fetch.fail(NOW);
+        fetch.fail("full".into(), NOW);
+        fetch.fail("full".into(), NOW);
         assert!(is_due(&mut fetch, NOW).is_none() && is_due(&mut fetch, PAUSE_MIN).is_some());
 
         fetch.begin(NodeId(2), NEED, None, TIMEOUTS, NOW);
-        fetch.fail(NOW);
+        fetch.fail("full".into(), NOW);
         assert!(is_due(&mut fetch, PAUSE_MIN).is_none());
+    }
+
+    #[test]
+    fn full_disk_asks_for_nothing() {
+        let mut fetch = begun();
+        fetch.fail("full".into(), NOW);
+        let missing = bytes_in(BLOCKS - 1);
+        assert!(fetch.lacks_space(PAUSE_MAX, || Some(missing - 1)));
+        assert!(!fetch.lacks_space(PAUSE_MAX, || Some(missing)));
+        assert!(!fetch.lacks_space(NO_SPACE_PAUSE, || Some(0)));
     }
 
     #[test]

@@ -13,6 +13,10 @@ use crate::node::turn::CHECK_INTERVAL;
 use quorate_consensus::{Nanos, NodeId};
 use std::collections::BTreeMap;
 
+/// How long to wait after a peer that seemed to hang has finished. A receiver that had turned to us
+/// takes that peer's snapshot instead, and its request to us expires within this time (rule K17).
+const LATE_FINISH_DELAY: Nanos = Nanos::from_millis(3_000);
+
 /// Why a checkpoint or a snapshot is due, least urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Urgency {
@@ -62,6 +66,8 @@ pub(super) struct Stagger {
     flagged_since: BTreeMap<NodeId, Nanos>,
     /// No periodic checkpoint is announced before this time.
     yields_until: Nanos,
+    /// Nor is any other work before this time.
+    holds_until: Nanos,
     /// Whether work was due at the last update and didn't start.
     is_waiting: bool,
 }
@@ -83,7 +89,13 @@ impl Stagger {
     /// Runs at each periodic check. Returns whether the work that is due may start now.
     pub(super) fn update(&mut self, now: Nanos, seen: &Situation<'_>) -> bool {
         let flagged = || seen.peers.iter().filter(|peer| peer.is_checkpointing).map(|it| it.node);
-        self.flagged_since.retain(|node, _| flagged().any(|other| other == *node));
+        self.flagged_since.retain(|node, since| {
+            let is_flagged = flagged().any(|other| other == *node);
+            if !is_flagged && now.since(*since) >= seen.hang_timeout {
+                self.holds_until = now + LATE_FINISH_DELAY;
+            }
+            is_flagged
+        });
         for node in flagged() {
             self.flagged_since.entry(node).or_insert(now);
         }
@@ -115,7 +127,8 @@ impl Stagger {
 
         let rival = self.first_rival(now, seen);
         let State::Announced(since) = self.state else {
-            if rival.is_none() && (urgency == Urgency::Requested || now >= self.yields_until) {
+            let is_our_turn = urgency == Urgency::Requested || now >= self.yields_until;
+            if rival.is_none() && is_our_turn && now >= self.holds_until {
                 self.state = State::Announced(now);
             }
             return false;
@@ -212,6 +225,12 @@ mod tests {
     #[test]
     fn hung_peer_is_ignored() {
         assert_eq!(starts(&[u64::MAX, 0, 0], 31)[..3], [(1, 0), (2, 30), (3, 30)]);
+    }
+
+    // Rule K18.
+    #[test]
+    fn late_finish_delays_the_next() {
+        assert_eq!(starts(&[40_000; 2], 50), [(1, 0), (2, 43)]);
     }
 
     // Rule K18.

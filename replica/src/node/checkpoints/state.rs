@@ -134,6 +134,8 @@ pub(crate) struct Checkpoints {
     totals: Totals,
     /// Why the last checkpoint failed, if it did.
     error: Option<String>,
+    /// When and why a durable state machine's snapshot last failed. A marker doesn't clear this.
+    snapshot_error: Option<(Nanos, String)>,
 }
 
 /// Checkpoints since startup.
@@ -185,6 +187,7 @@ impl Checkpoints {
             fetch: Fetch::default(),
             totals: Totals::default(),
             error: None,
+            snapshot_error: None,
         }
     }
 
@@ -225,7 +228,8 @@ impl Checkpoints {
     }
 
     pub(crate) fn error(&self) -> Option<&str> {
-        self.error.as_deref()
+        let snapshot_error = self.snapshot_error.as_ref().map(|(_, error)| error.as_str());
+        self.fetch.failure().or(self.error.as_deref()).or(snapshot_error)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -305,7 +309,7 @@ impl Checkpoints {
             history_slot,
             history_time_ms: history_slot.and_then(|slot| self.history.time_ms(slot)),
             log_disk_bytes: log.disk_bytes(),
-            error: self.error.clone().unwrap_or_default(),
+            error: self.error().unwrap_or_default().into(),
         }
     }
 }
@@ -636,7 +640,7 @@ impl Checkpoints {
                 self.totals.failed += 1;
             }
         }
-        self.error = opened.as_ref().err().map(ToString::to_string);
+        self.snapshot_error = opened.as_ref().err().map(|error| (now, error.to_string()));
         if let Some(storage) = &mut self.storage {
             let reject =
                 |error: io::Error| Failure::Rejected(Reason::CheckpointFailed(error.to_string()));

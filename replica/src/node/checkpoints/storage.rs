@@ -7,6 +7,8 @@ use crate::client::outcome::Failure;
 use crate::node::checkpoints::RETRY_DELAY;
 use crate::status::CheckpointTaken;
 use quorate_consensus::{Ballot, Configurations, Nanos, NodeId, Paxos, Slot};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// How long changes stay in the open transaction. A restart has to apply them again.
 const COMMIT_INTERVAL: Nanos = Nanos::from_millis(200);
@@ -42,6 +44,8 @@ pub(crate) struct Storage {
     /// Requests for the next snapshot.
     requests: Vec<TimedReply<CheckpointTaken>>,
     retry_at: Nanos,
+    /// See [`crate::Durable::with_progress`].
+    pub(crate) progress: Arc<AtomicU64>,
 }
 
 /// The membership as of a committed slot.
@@ -117,6 +121,11 @@ impl Storage {
     pub(super) fn on_restored(&mut self, slot: Slot) {
         self.ahead = None;
         self.on_committed(slot, 0);
+    }
+
+    /// How much of the next snapshot is written, or 0 if the state machine cannot tell.
+    pub(super) fn prepared_bytes(&self) -> u64 {
+        self.progress.load(Ordering::Relaxed)
     }
 
     /// The last slot that the state machine has made durable.

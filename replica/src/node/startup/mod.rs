@@ -603,6 +603,9 @@ fn open_checkpoints(
     // the host.
     let position =
         machine.as_durable().map(|durable| guard_io(|| StoredPosition::stored_in(durable)));
-    let storage = position.transpose().map_err(NodeError::Storage)?.map(Storage::new);
+    let mut storage = position.transpose().map_err(NodeError::Storage)?.map(Storage::new);
+    if let Some((storage, durable)) = storage.as_mut().zip(machine.as_durable()) {
+        storage.progress = durable.progress();
+    }
     Ok(Checkpoints::new(steps, policy, supported, log_from, head, storage))
 }

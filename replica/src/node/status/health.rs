@@ -24,6 +24,10 @@ impl Parts {
         let local = self
             .log_problem()
             .or_else(|| self.application.failure().cloned())
+            .or_else(|| {
+                let cause = self.checkpoints.fetch().failure()?.into();
+                Some(Problem::SnapshotNotStored { cause })
+            })
             .or_else(|| self.divergence())
             .or_else(|| self.application.problem(phase.core(), self.env.now()));
         local.or_else(|| match phase {

@@ -7,6 +7,9 @@ use crate::node::checkpoints::receivers::Stage;
 use quorate_consensus::{Nanos, NodeId, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId};
 
+/// How long the status reports a failed snapshot. A peer that still needs one asks again sooner.
+const SNAPSHOT_ERROR_TIME: Nanos = Nanos::from_millis(60_000);
+
 impl Checkpoints {
     /// The oldest slot at which a checkpoint is still useful to a peer. The log, which starts at
     /// `log_first`, may have been trimmed past a checkpoint that was taken on demand.
@@ -54,7 +57,7 @@ impl Checkpoints {
             return None;
         }
         match &self.storage {
-            Some(storage) => storage.can_prepare(now).then_some(0),
+            Some(storage) => storage.can_prepare(now).then(|| storage.prepared_bytes()),
             None if self.is_taking() => Some(self.worker.summary().taken_bytes),
             None => (now >= self.retry_at).then_some(0),
         }
@@ -63,6 +66,7 @@ impl Checkpoints {
     /// Forgets the peers that have stopped asking, so that no snapshot is taken for them later.
     pub(in crate::node::checkpoints) fn expire_receivers(&mut self, now: Nanos) {
         self.receivers.expire(now);
+        self.snapshot_error.take_if(|(at, _)| now.since(*at) >= SNAPSHOT_ERROR_TIME);
         if !self.receivers.is_any_waiting() {
             self.is_wanted = false;
             if let Some(storage) = &mut self.storage {
@@ -130,8 +134,7 @@ impl Checkpoints {
                     "cannot write the checkpoint fetched from a peer; retrying later. Check the \
                      disk"
                 );
-                self.error = Some(error.to_string());
-                self.fetch.fail(now);
+                self.fetch.fail(error.to_string(), now);
             }
         }
     }

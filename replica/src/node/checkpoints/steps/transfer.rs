@@ -65,6 +65,9 @@ impl Running<'_> {
         }
         // A peer's log is now enough to catch up, or the peers are gone.
         let Some(need) = need else { return checkpoints.fetch_mut().end() };
+        if checkpoints.fetch().lacks_space(env.now(), || log.get().shared_medium().free_bytes()) {
+            return;
+        }
 
         let timeouts = Timeouts {
             reply: Nanos(2 * nanos(env.options.election_timeout_max()).0),
