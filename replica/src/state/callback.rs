@@ -12,6 +12,8 @@ pub enum Callback {
     Commit,
     /// [`crate::StateMachine::checkpoint`].
     Checkpoint,
+    /// The same method, as a part of applying the command that compares the states.
+    Compare,
     /// [`crate::DurableStateMachine::snapshot`].
     Snapshot,
     /// Writing a piece of a [`crate::CheckpointView`].

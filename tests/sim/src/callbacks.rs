@@ -46,7 +46,7 @@ impl Latencies {
             Callback::Apply => self.apply,
             Callback::Query => self.query,
             Callback::Commit => self.commit,
-            Callback::Checkpoint => self.checkpoint,
+            Callback::Checkpoint | Callback::Compare => self.checkpoint,
             Callback::Snapshot => self.snapshot,
             Callback::Serialize => self.serialize,
             Callback::Sync => self.sync,
@@ -98,7 +98,8 @@ impl Callbacks {
         let Some(callback) = callback else { return start };
         self.snapshots += u64::from(callback == Callback::Snapshot);
         let end = self.end(callback, start);
-        if matches!(callback, Callback::Checkpoint | Callback::Snapshot) && end > now {
+        let blocks = [Callback::Checkpoint, Callback::Compare, Callback::Snapshot];
+        if blocks.contains(&callback) && end > now {
             self.blocked_until = end;
         }
         end

@@ -129,7 +129,7 @@ impl Task {
     #[must_use]
     pub fn callback(&self) -> Option<Callback> {
         match self.work {
-            Work::Apply(_) if self.machine.compared.is_some() => Some(Callback::Checkpoint),
+            Work::Apply(_) if self.machine.compared.is_some() => Some(Callback::Compare),
             Work::Apply(_) | Work::Resolve(_) => Some(Callback::Apply),
             Work::Read { .. } => Some(Callback::Query),
             Work::Commit { .. } => Some(Callback::Commit),
