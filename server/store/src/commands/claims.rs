@@ -76,7 +76,7 @@ impl<'a> Claim<'a> {
         }
         call.array(self.claimed.len());
         self.claimed.iter().try_for_each(|id| match find(stream, *id) {
-            Some(entry) if !self.has_only_ids => put_entry(call, entry),
+            Some(entry) if !self.has_only_ids => put_entry(call, &entry),
             _ => put_id(call, *id),
         })
     }

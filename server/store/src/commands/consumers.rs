@@ -257,9 +257,9 @@ fn deliver_new(
     let ranks = ranks.clone().take(fitting(call, stream, ranks, (count, shares)));
     call.array(ranks.len());
     for rank in ranks {
-        let entry = stream.elements().get(rank).expect("a rank of the stream");
-        let id = id_of(entry);
-        put_entry(call, entry)?;
+        let entry = stream.get(rank).expect("a rank of the stream");
+        let id = id_of(&entry);
+        put_entry(call, &entry)?;
         *group = stream.advanced(*group, id);
         if !options.skips_pending {
             put_pending(call, stream, *group, (id, consumer), (call.now_ms, 1))?;
@@ -288,7 +288,7 @@ fn deliver_again(
     call.array(found.len());
     for (id, deliveries) in found {
         if let Some(entry) = find(stream, id) {
-            put_entry(call, entry)?;
+            put_entry(call, &entry)?;
             put_pending(call, stream, group, (id, consumer), (call.now_ms, deliveries))?;
         } else {
             call.array(2);

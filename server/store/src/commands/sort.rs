@@ -11,7 +11,7 @@ use super::call::{Call, Outcome, SYNTAX, WRONG_TYPE, integer, is};
 use crate::data::collection::{Collection, Kind, score_order};
 use crate::data::database::Database;
 use crate::data::tree::Element;
-use crate::data::view::Member;
+use crate::data::view::{Member, Text, View};
 use crate::number::parse_double;
 use crate::store::Store;
 
@@ -87,8 +87,8 @@ fn ordered<'a>(
     call: &mut Call<'_>,
     collection: &'a Collection,
     options: &Options<'_>,
-) -> Outcome<Vec<&'a [u8]>> {
-    let tree = collection.by_rank();
+) -> Outcome<Vec<Text<'a>>> {
+    let tree = View::Tree(collection);
     let count = options.count.unwrap_or(usize::MAX);
     // A pattern without a star, such as `BY nosort`, keeps the order of the collection. As in
     // Redis, a set is still sorted by its bytes if the result is stored.
@@ -96,14 +96,14 @@ fn ordered<'a>(
     if is_constant && (collection.kind != Kind::Set || options.store.is_none()) {
         call.spend_changes(tree.len().min(options.offset.saturating_add(count)) / 8)?;
         let elements = tree.range(0..tree.len(), options.is_reversed);
-        return Ok(elements.skip(options.offset).take(count).map(Element::name).collect());
+        return Ok(elements.skip(options.offset).take(count).map(Member::into_name).collect());
     }
 
     call.spend_changes(2 * tree.len())?;
     let mut keyed = Vec::with_capacity(tree.len());
-    for name in tree.iter().map(Element::name) {
+    for name in tree.iter().map(Member::into_name) {
         let weight = match options.by {
-            Some(pattern) if !is_constant => look_up(store, call, pattern, name)?,
+            Some(pattern) if !is_constant => look_up(store, call, pattern, &name)?,
             _ => call.budget.hold(COPY_BYTES + name.len()).map(|()| Some(name.to_vec()))?,
         };
         // Sorting cannot be interrupted, so we charge for comparing long names and weights up
@@ -118,7 +118,7 @@ fn ordered<'a>(
             keyed.push((score_order(score), None, name));
         }
     }
-    keyed.sort_unstable();
+    keyed.sort_unstable_by(|a, b| (a.0, &a.1, &*a.2).cmp(&(b.0, &b.1, &*b.2)));
     if options.is_reversed {
         keyed.reverse();
     }
@@ -143,7 +143,7 @@ fn sorted(
     let mut values = Vec::new();
     for element in ordered(store, call, &collection, options)? {
         for pattern in patterns {
-            values.push(look_up(store, call, pattern, element)?);
+            values.push(look_up(store, call, pattern, &element)?);
         }
     }
     Ok(values)

@@ -154,8 +154,8 @@ fn put_stream(call: &mut Call<'_>, stream: &Collection) -> Outcome {
     call.field("groups", Some(stream.all_groups().0 as u64))?;
     for (name, is_last) in [("first-entry", false), ("last-entry", true)] {
         call.bulk(name.as_bytes())?;
-        match stream.elements().range(0..stream.len(), is_last).next() {
-            Some(entry) => put_entry(call, entry)?,
+        match stream.blocks().elements(0..stream.len(), is_last).next() {
+            Some(entry) => put_entry(call, &entry)?,
             None => call.put(Token::Nil),
         }
     }

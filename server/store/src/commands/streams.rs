@@ -15,6 +15,7 @@ use crate::data::tree::Element;
 use crate::formats::reply::Token;
 use crate::number::parse_integer;
 use crate::store::Store;
+use std::borrow::Cow;
 use std::ops::Range;
 
 const INVALID_ID: &str = "ERR Invalid stream ID specified as stream command argument";
@@ -62,9 +63,13 @@ pub(super) fn parse_limit(text: &[u8], is_upper: bool) -> Outcome<StreamId> {
 
 /// The ranks of the entries from `first` to `last`.
 pub(super) fn ranks(stream: &Collection, first: StreamId, last: StreamId) -> Range<usize> {
-    let start = stream.elements().rank(first.0, &first.1.to_be_bytes());
-    let found = stream.elements().search(last.0, &last.1.to_be_bytes());
-    start..found.map_or_else(|rank| rank, |rank| rank + 1).max(start)
+    let start = rank(stream, first);
+    start..step(last, 1).map_or(stream.len(), |next| rank(stream, next)).max(start)
+}
+
+/// The number of entries before this ID.
+fn rank(stream: &Collection, (time, sequence): StreamId) -> usize {
+    stream.blocks().rank(time, &sequence.to_be_bytes())
 }
 
 pub(super) fn put_id(call: &mut Call<'_>, (time, sequence): StreamId) -> Outcome {
@@ -79,8 +84,8 @@ pub(super) fn put_entries(
     (count, is_reversed): (usize, bool),
 ) -> Outcome {
     call.array(ranks.len().min(count));
-    let mut entries = stream.elements().range(ranks, is_reversed).take(count);
-    entries.try_for_each(|entry| put_entry(call, entry))
+    let mut entries = stream.blocks().elements(ranks, is_reversed).take(count);
+    entries.try_for_each(|entry| put_entry(call, &entry))
 }
 
 /// How many of these entries to return from one of `shares` streams. The result is at least one and
@@ -93,8 +98,8 @@ pub(super) fn fitting(
     (count, shares): (usize, usize),
 ) -> usize {
     let mut bytes_left = call.budget.reply_bytes / 4 / shares;
-    let entries = stream.elements().range(ranks, false).take(count);
-    let fits = |entry: &&Element| {
+    let entries = stream.blocks().elements(ranks, false).take(count);
+    let fits = |entry: &Cow<'_, Element>| {
         bytes_left = bytes_left.saturating_sub(ENTRY_REPLY_BYTES + entry.bytes());
         bytes_left > 0
     };
@@ -110,8 +115,8 @@ pub(super) fn put_entry(call: &mut Call<'_>, entry: &Element) -> Outcome {
 }
 
 /// The entry with this ID.
-pub(super) fn find(stream: &Collection, id: StreamId) -> Option<&Element> {
-    stream.elements().get(stream.elements().search(id.0, &id.1.to_be_bytes()).ok()?)
+pub(super) fn find(stream: &Collection, id: StreamId) -> Option<Cow<'_, Element>> {
+    stream.get(rank(stream, id)).filter(|entry| id_of(entry) == id)
 }
 
 /// The options of `XADD` and `XTRIM`.

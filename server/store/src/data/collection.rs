@@ -13,19 +13,29 @@
 //! Unlike the table's hash function, this one needs no secret key. A tree breaks ties between equal
 //! hashes by name, so searches stay O(log n) even if a client picks colliding names.
 //!
+//! Lists and streams pack their elements into blocks (`block.rs`), and decode them when read.
+//!
 //! Small collections are stored in a compact encoding instead (`packed.rs`). Commands use `View`
 //! and `Editor`, which work on both.
 
+use crate::data::block::Block;
 use crate::data::tree::{Element, Tree};
 use crate::formats::frame::{frames, put_bytes};
 use bytes::BytesMut;
 use siphasher::sip::SipHasher13;
+use std::borrow::Cow;
 use std::hash::Hasher;
 use std::ops::Range;
 
 /// The per-element overhead that we count on top of its bytes, for its leaf slot and its
 /// allocation.
-pub(crate) const ELEMENT_OVERHEAD_BYTES: usize = 64;
+const ELEMENT_OVERHEAD_BYTES: usize = 64;
+/// The same for an element in a block. These also cover its framing in a checkpoint, because the
+/// disk limits are based on the accounted size.
+pub(crate) const LIST_OVERHEAD_BYTES: usize = 8;
+const STREAM_OVERHEAD_BYTES: usize = 16;
+/// An element also counts an eighth of its length for its share of a block, up to this much.
+const BLOCK_SHARE_BYTES_MAX: usize = 256;
 /// The per-collection overhead that we count on top of its elements.
 const OVERHEAD_BYTES: usize = 256;
 
@@ -62,7 +72,10 @@ pub(crate) type StreamId = (u64, u64);
 #[derive(Clone, Debug)]
 pub struct Collection {
     pub(crate) kind: Kind,
+    /// The elements of a hash, set or sorted set.
     elements: Tree,
+    /// The elements of a list or stream.
+    blocks: Tree<Block>,
     /// The members of a sorted set by score.
     ranked: Tree,
     /// The consumer groups of a stream (`groups.rs`).
@@ -70,6 +83,8 @@ pub struct Collection {
     /// The accounted size of the elements and the consumer group records.
     element_bytes: usize,
     group_bytes: usize,
+    /// The total length of the elements' names and values.
+    content_bytes: usize,
     /// The highest ID that a stream has ever had.
     pub(crate) last_id: StreamId,
     /// The highest ID that `XDEL` has removed.
@@ -82,7 +97,7 @@ impl PartialEq for Collection {
     fn eq(&self, other: &Self) -> bool {
         (self.kind, self.counters()) == (other.kind, other.counters())
             && self.groups.iter().eq(other.groups.iter())
-            && self.elements.iter().eq(other.elements.iter())
+            && self.iter().eq(other.iter())
     }
 }
 
@@ -93,9 +108,11 @@ impl Collection {
         Self {
             kind,
             elements: Tree::default(),
+            blocks: Tree::default(),
             ranked: Tree::default(),
             groups: Tree::default(),
             element_bytes: 0,
+            content_bytes: 0,
             group_bytes: 0,
             last_id: (0, 0),
             deleted_id: (0, 0),
@@ -117,15 +134,15 @@ impl Collection {
     /// member and score for a sorted set, the ID followed by fields and values for a stream, and
     /// just the element otherwise.
     pub fn export(&self) -> impl Iterator<Item = Vec<Vec<u8>>> {
-        self.elements.iter().map(|element| match self.kind {
+        self.iter().map(|element| match self.kind {
             Kind::Hash => vec![element.name().into(), element.value().into()],
             Kind::SortedSet => {
-                vec![element.name().into(), crate::format_double(score_of(element), 17).into()]
+                vec![element.name().into(), crate::format_double(score_of(&element), 17).into()]
             }
             Kind::Stream => {
-                let (time, sequence) = id_of(element);
+                let (time, sequence) = id_of(&element);
                 let id = format!("{time}-{sequence}").into();
-                std::iter::once(id).chain(fields_of(element).map(Into::into)).collect()
+                std::iter::once(id).chain(fields_of(&element).map(Into::into)).collect()
             }
             _ => vec![element.name().into()],
         })
@@ -135,7 +152,7 @@ impl Collection {
     pub(crate) fn digest(&self, hasher: &mut SipHasher13) {
         hasher.write(&[self.kind as u8]);
         hasher.write(self.counters().map(u64::to_le_bytes).as_flattened());
-        for element in self.elements.iter().chain(self.groups.iter()) {
+        for element in self.iter().chain(self.groups.iter().map(Cow::Borrowed)) {
             let numbers = [element.order, element.name().len() as u64, element.bytes() as u64];
             hasher.write(numbers.map(u64::to_le_bytes).as_flattened());
             hasher.write(element.name());
@@ -144,7 +161,7 @@ impl Collection {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.elements.len()
+        self.elements.len() + self.blocks.len()
     }
 
     /// The collection's contribution to [`crate::Store::memory_bytes`].
@@ -152,18 +169,50 @@ impl Collection {
         OVERHEAD_BYTES + self.element_bytes + self.group_bytes
     }
 
+    fn has_blocks(&self) -> bool {
+        matches!(self.kind, Kind::List | Kind::Stream)
+    }
+
+    /// The elements of a hash, set or sorted set, by hash.
     pub(crate) fn elements(&self) -> &Tree {
+        debug_assert!(!self.has_blocks());
         &self.elements
     }
 
-    /// The elements in rank order, which for a sorted set means by score.
+    /// The elements of a hash, set or sorted set in rank order, which for a sorted set means by
+    /// score.
     pub(crate) fn by_rank(&self) -> &Tree {
-        if self.kind == Kind::SortedSet { &self.ranked } else { &self.elements }
+        if self.kind == Kind::SortedSet { &self.ranked } else { self.elements() }
+    }
+
+    /// The elements of a list or stream.
+    pub(crate) fn blocks(&self) -> &Tree<Block> {
+        debug_assert!(self.has_blocks());
+        &self.blocks
+    }
+
+    /// The elements of any kind of collection at these positions, in the order of a checkpoint.
+    pub(crate) fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Cow<'_, Element>> {
+        let elements = self.elements.range(ranks.clone(), false).map(Cow::Borrowed);
+        elements.chain(self.blocks.elements(ranks, false))
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Cow<'_, Element>> {
+        self.range(0..self.len())
+    }
+
+    /// The element at this position of [`Collection::range`].
+    pub(crate) fn get(&self, rank: usize) -> Option<Cow<'_, Element>> {
+        self.range(rank..rank + 1).next()
+    }
+
+    pub(crate) fn last(&self) -> Option<Cow<'_, Element>> {
+        self.get(self.len().checked_sub(1)?)
     }
 
     /// The total length of the names and values.
     pub(crate) fn content_bytes(&self) -> usize {
-        self.element_bytes - self.len() * self.element_overhead()
+        self.content_bytes
     }
 
     pub(crate) fn groups(&self) -> &Tree {
@@ -176,13 +225,13 @@ impl Collection {
         if let Ok(rank) = found {
             self.remove_record(rank);
         }
-        self.group_bytes += self.bytes_of(&record);
+        self.group_bytes += ELEMENT_OVERHEAD_BYTES + record.bytes();
         self.groups.insert(found.unwrap_or_else(|rank| rank), record);
     }
 
     pub(crate) fn remove_record(&mut self, rank: usize) -> Element {
         let record = self.groups.remove(rank);
-        self.group_bytes -= self.bytes_of(&record);
+        self.group_bytes -= ELEMENT_OVERHEAD_BYTES + record.bytes();
         record
     }
 
@@ -213,7 +262,11 @@ impl Collection {
     }
 
     pub(crate) fn insert_at(&mut self, rank: usize, element: Element) {
-        self.element_bytes += self.bytes_of(&element);
+        self.element_bytes += self.accounted(element.bytes());
+        self.content_bytes += element.bytes();
+        if self.has_blocks() {
+            return self.blocks.insert(rank, element);
+        }
         if self.kind == Kind::SortedSet {
             let order = number(element.value());
             let place = self.ranked.rank(order, element.name());
@@ -222,9 +275,18 @@ impl Collection {
         self.elements.insert(rank, element);
     }
 
-    pub(crate) fn remove_at(&mut self, rank: usize) -> Element {
+    pub(crate) fn remove_at(&mut self, rank: usize) {
+        let bytes = if self.has_blocks() {
+            self.blocks.remove(rank)
+        } else {
+            self.remove_member(rank).bytes()
+        };
+        self.element_bytes -= self.accounted(bytes);
+        self.content_bytes -= bytes;
+    }
+
+    fn remove_member(&mut self, rank: usize) -> Element {
         let element = self.elements.remove(rank);
-        self.element_bytes -= self.bytes_of(&element);
         if self.kind == Kind::SortedSet {
             let place = self.ranked.search(number(element.value()), element.name());
             self.ranked.remove(place.expect("both trees have each member"));
@@ -250,16 +312,20 @@ impl Collection {
     pub(crate) fn with_ranges(&self, ranges: &[Range<usize>]) -> Self {
         let mut rest = Self {
             elements: Tree::default(),
+            blocks: Tree::default(),
             ranked: Tree::default(),
             element_bytes: 0,
+            content_bytes: 0,
             ..self.clone()
         };
-        for element in ranges.iter().flat_map(|ranks| self.by_rank().range(ranks.clone(), false)) {
+        for ranks in ranges.iter().cloned() {
             if self.kind == Kind::SortedSet {
-                let member = element.with_order(hash(element.name()));
-                rest.insert_at(rest.elements.rank(member.order, member.name()), member);
+                for element in self.ranked.range(ranks, false) {
+                    let member = element.with_order(hash(element.name()));
+                    rest.insert_at(rest.elements.rank(member.order, member.name()), member);
+                }
             } else {
-                rest.insert_at(rest.len(), element.clone());
+                self.range(ranks).for_each(|it| rest.insert_at(rest.len(), it.into_owned()));
             }
         }
         rest
@@ -268,22 +334,21 @@ impl Collection {
     /// Appends an element read from a checkpoint. Returns `false` if it is not valid at that
     /// position.
     pub(crate) fn restore(&mut self, element: Element) -> bool {
-        let is_hashed = !matches!(self.kind, Kind::List | Kind::Stream);
-        (!is_hashed || element.order == hash(element.name())) && self.push(element)
+        (self.has_blocks() || element.order == hash(element.name())) && self.push(element)
     }
 
     /// Appends an element whose `order` is already correct. Returns `false` if it is not valid at
     /// that position.
     fn push(&mut self, element: Element) -> bool {
         let (name, value) = (element.name(), element.value());
-        let last = self.len().checked_sub(1).and_then(|rank| self.elements.get(rank));
-        let is_sorted = last.is_none_or(|last| last.is_before(element.order, name));
+        let is_sorted = || self.last().is_none_or(|last| last.is_before(element.order, name));
         let is_valid = match self.kind {
             Kind::String => false,
-            Kind::List => true,
-            Kind::Stream => is_sorted && name.len() == 8 && id_of(&element) <= self.last_id,
+            Kind::List => element.order == 0 && value.is_empty(),
+            Kind::Stream if value.is_empty() => false,
+            Kind::Stream => is_sorted() && name.len() == 8 && id_of(&element) <= self.last_id,
             Kind::SortedSet if value.len() != 8 || score_of(&element).is_nan() => false,
-            _ => is_sorted,
+            _ => is_sorted(),
         };
         if is_valid {
             self.insert_at(self.len(), element);
@@ -291,14 +356,18 @@ impl Collection {
         is_valid
     }
 
-    fn bytes_of(&self, element: &Element) -> usize {
-        self.element_overhead() + element.bytes()
-    }
-
-    fn element_overhead(&self) -> usize {
-        // A member of a sorted set also has a place in `ranked`, which shares its bytes.
-        let second_place = if self.kind == Kind::SortedSet { size_of::<[u64; 5]>() } else { 0 };
-        ELEMENT_OVERHEAD_BYTES + second_place
+    /// The accounted size of an element whose name and value have this length. It ignores how well
+    /// the element packs, which depends on its neighbours and on the key's history.
+    fn accounted(&self, bytes: usize) -> usize {
+        let block_share = (bytes / 8).min(BLOCK_SHARE_BYTES_MAX);
+        let overhead = match self.kind {
+            Kind::List => LIST_OVERHEAD_BYTES + block_share,
+            Kind::Stream => STREAM_OVERHEAD_BYTES + block_share,
+            // A member also has a place in `ranked`, which shares its bytes.
+            Kind::SortedSet => ELEMENT_OVERHEAD_BYTES + size_of::<[u64; 5]>(),
+            Kind::String | Kind::Hash | Kind::Set => ELEMENT_OVERHEAD_BYTES,
+        };
+        bytes + overhead
     }
 }
 

@@ -226,7 +226,7 @@ impl Collection {
 
     /// The ID of the oldest entry; 0-0 without entries.
     pub(crate) fn first_id(&self) -> StreamId {
-        self.elements().get(0).map_or((0, 0), id_of)
+        self.get(0).as_deref().map_or((0, 0), id_of)
     }
 
     /// Whether `XDEL` may have removed an entry that is at or after `id`, and after the oldest

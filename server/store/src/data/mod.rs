@@ -1,5 +1,6 @@
 //! The store's data structures: databases, their hash table, and the collection encodings.
 
+pub(crate) mod block;
 pub(crate) mod collection;
 pub(crate) mod database;
 pub(crate) mod deadlines;

@@ -20,7 +20,7 @@
 
 use crate::data::collection::{Collection, Kind, decode_score, hash, score_order};
 use crate::data::tree::Element;
-use crate::data::view::{Member, Text};
+use crate::data::view::{Member, Text, View};
 use crate::number::parse_integer;
 use std::ops::Range;
 
@@ -214,7 +214,14 @@ impl<'a> Packed<'a> {
         out
     }
 
-    /// Builds the tree, with one allocation per element.
+    /// A copy with the elements of `other` appended.
+    pub(crate) fn concat(&self, other: Self) -> Vec<u8> {
+        let headers = [self.headers.as_flattened(), other.headers.as_flattened()];
+        let prefix = prefix(self.kind, self.len + other.len);
+        [&prefix, headers[0], headers[1], self.payloads, other.payloads].concat()
+    }
+
+    /// Builds the tree.
     pub(crate) fn unpack(mut self) -> Collection {
         let mut collection = Collection::new(self.kind);
         while let Some(member) = self.pop(false) {
@@ -237,7 +244,7 @@ pub(crate) fn pack(collection: &Collection) -> Option<Vec<u8>> {
     let mut headers = Vec::with_capacity(len * width(kind));
     let mut payloads = Vec::new();
     let mut longest = 0;
-    for element in collection.by_rank().iter() {
+    for element in View::Tree(collection).iter() {
         if element.bytes() > ITEM_BYTES_MAX {
             return None;
         }

@@ -2,18 +2,20 @@
 //!
 //! Clones share all nodes, and a change copies only the path to its leaf. A change therefore costs
 //! O(log n) even while a checkpoint holds an older version. A tree's shape depends on its history,
-//! so no method exposes it.
+//! so it must not affect any result.
+//!
+//! A leaf is a vector of [`Element`]s, except in lists and streams, which pack theirs (`block.rs`).
 //!
 //! We can't use the maintained persistent collection crates, because the maps in `rpds` and `imbl`
 //! have no access by rank, which `ZRANK` and `ZRANGE` need.
 
-use Content::{Branch, Leaf};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The maximum number of children or elements per node. Two neighbours merge once they would fill
-/// at most three quarters of a node.
+/// The maximum number of children or elements per node.
 const WIDTH: usize = 32;
+/// Two neighbours merge once they would fill at most this much of a node.
+const MERGED_WIDTH: usize = WIDTH * 3 / 4;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// An element of a collection. Sorted trees compare `order`, and then the name.
@@ -27,12 +29,22 @@ pub(crate) struct Element {
 
 impl Element {
     pub(crate) fn new(order: u64, name: &[u8], value: &[u8]) -> Self {
+        Self::build(order, name, value.len(), |out| out.copy_from_slice(value))
+    }
+
+    /// An element whose value `fill` writes in place.
+    pub(crate) fn build(
+        order: u64,
+        name: &[u8],
+        value_bytes: usize,
+        fill: impl FnOnce(&mut [u8]),
+    ) -> Self {
         let end = LENGTH_BYTES + name.len();
-        let mut data: Arc<[u8]> = std::iter::repeat_n(0, end + value.len()).collect();
+        let mut data: Arc<[u8]> = std::iter::repeat_n(0, end + value_bytes).collect();
         let bytes = Arc::make_mut(&mut data);
         bytes[..LENGTH_BYTES].copy_from_slice(&(name.len() as u32).to_le_bytes());
         bytes[LENGTH_BYTES..end].copy_from_slice(name);
-        bytes[end..].copy_from_slice(value);
+        fill(&mut bytes[end..]);
         Self { order, data }
     }
 
@@ -66,56 +78,116 @@ impl Element {
     }
 }
 
+/// Consecutive elements at the bottom of a tree. A leaf is never empty.
+pub(crate) trait Leaf: Clone {
+    type Removed;
+
+    fn of(element: Element) -> Self;
+
+    fn len(&self) -> usize;
+
+    fn first_order(&self) -> u64;
+
+    /// Whether the first element's name sorts before `name`.
+    fn starts_before(&self, name: &[u8]) -> bool;
+
+    /// The number of elements of a sorted leaf that precede this order and name.
+    fn rank(&self, order: u64, name: &[u8]) -> usize;
+
+    /// Inserts an element. If that splits this leaf, returns the new leaves that follow it.
+    fn insert(&mut self, index: usize, element: Element) -> Vec<Self>;
+
+    /// Removes an element. If it was the only one, the leaf must not be used again.
+    fn remove(&mut self, index: usize) -> Self::Removed;
+
+    /// Whether the two leaves are small enough to merge.
+    fn can_append(&self, other: &Self) -> bool;
+
+    fn append(&mut self, other: Self);
+}
+
+impl Leaf for Vec<Element> {
+    type Removed = Element;
+
+    fn of(element: Element) -> Self {
+        vec![element]
+    }
+
+    fn len(&self) -> usize {
+        self.len()
+    }
+
+    fn first_order(&self) -> u64 {
+        self[0].order
+    }
+
+    fn starts_before(&self, name: &[u8]) -> bool {
+        self[0].name() < name
+    }
+
+    fn rank(&self, order: u64, name: &[u8]) -> usize {
+        count_before(self, order, |it| it.order, |it| it.name() < name)
+    }
+
+    fn insert(&mut self, index: usize, element: Element) -> Vec<Self> {
+        if self.len() < WIDTH {
+            self.insert(index, element);
+            return Vec::new();
+        }
+        let cut = split_point(index);
+        let mut half = self.split_off(cut);
+        match index.checked_sub(cut) {
+            Some(index) => half.insert(index, element),
+            None => self.insert(index, element),
+        }
+        vec![half]
+    }
+
+    fn remove(&mut self, index: usize) -> Element {
+        self.remove(index)
+    }
+
+    fn can_append(&self, other: &Self) -> bool {
+        self.len() + other.len() <= MERGED_WIDTH
+    }
+
+    fn append(&mut self, other: Self) {
+        self.extend(other);
+    }
+}
+
 /// A sequence of elements.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Tree {
-    root: Option<Node>,
+#[derive(Clone, Debug)]
+pub(crate) struct Tree<L = Vec<Element>> {
+    root: Option<Node<L>>,
 }
 
 /// A subtree. Its length and first order are stored inline in the parent, so that a search can skip
 /// it without following its pointer, which would be a cache miss in a large tree.
 #[derive(Clone, Debug)]
-struct Node {
+struct Node<L> {
     /// The number of elements.
     len: usize,
     /// The order of the first element.
     order: u64,
-    content: Content,
+    content: Content<L>,
 }
 
 #[derive(Clone, Debug)]
-enum Content {
-    Leaf(Arc<Vec<Element>>),
-    Branch(Arc<Vec<Node>>),
+enum Content<L> {
+    Leaf(Arc<L>),
+    Branch(Arc<Vec<Node<L>>>),
+}
+
+impl<L> Default for Tree<L> {
+    fn default() -> Self {
+        Self { root: None }
+    }
 }
 
 impl Tree {
-    pub(crate) fn len(&self) -> usize {
-        self.root.as_ref().map_or(0, |root| root.len)
-    }
-
     pub(crate) fn get(&self, rank: usize) -> Option<&Element> {
-        (rank < self.len()).then(|| self.leaf(rank)).and_then(|(leaf, at)| leaf.get(at))
-    }
-
-    /// The number of elements of a sorted tree that precede this order and name.
-    pub(crate) fn rank(&self, order: u64, name: &[u8]) -> usize {
-        let Some(mut node) = self.root.as_ref() else { return 0 };
-        let mut rank = 0;
-        loop {
-            match &node.content {
-                Leaf(elements) => {
-                    let is_before = |element: &Element| element.name() < name;
-                    return rank + count_before(elements, order, |it| it.order, is_before);
-                }
-                Branch(children) => {
-                    let starts_before = |child: &Node| child.first().name() < name;
-                    let index = count_before(&children[1..], order, |it| it.order, starts_before);
-                    rank += total_len(&children[..index]);
-                    node = &children[index];
-                }
-            }
-        }
+        self.leaf(rank).map(|(leaf, index)| &leaf[index])
     }
 
     /// The rank of an element in a sorted tree, or else the rank at which it belongs.
@@ -131,138 +203,218 @@ impl Tree {
         ranks: Range<usize>,
         is_reversed: bool,
     ) -> impl Iterator<Item = &Element> {
-        let mut ranks = ranks.start..ranks.end.min(self.len());
-        let mut leaf = [].iter();
+        let mut leaves = self.leaves(ranks, is_reversed);
+        let mut elements = [].iter();
         std::iter::from_fn(move || {
-            let rank = if is_reversed { ranks.next_back() } else { ranks.next() }?;
-            if leaf.as_slice().is_empty() {
-                let (elements, at) = self.leaf(rank);
-                leaf = if is_reversed { elements[..=at].iter() } else { elements[at..].iter() };
+            if elements.as_slice().is_empty() {
+                let (leaf, indexes) = leaves.next()?;
+                elements = leaf[indexes].iter();
             }
-            if is_reversed { leaf.next_back() } else { leaf.next() }
+            if is_reversed { elements.next_back() } else { elements.next() }
         })
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Element> {
         self.range(0..self.len(), false)
     }
+}
+
+impl<L: Leaf> Tree<L> {
+    pub(crate) fn len(&self) -> usize {
+        self.root.as_ref().map_or(0, |root| root.len)
+    }
+
+    /// The number of elements of a sorted tree that precede this order and name.
+    pub(crate) fn rank(&self, order: u64, name: &[u8]) -> usize {
+        let Some(mut node) = self.root.as_ref() else { return 0 };
+        let mut rank = 0;
+        loop {
+            match &node.content {
+                Content::Leaf(leaf) => return rank + leaf.rank(order, name),
+                Content::Branch(children) => {
+                    let starts_before = |child: &Node<L>| child.first_leaf().starts_before(name);
+                    let index = count_before(&children[1..], order, |it| it.order, starts_before);
+                    rank += total_len(&children[..index]);
+                    node = &children[index];
+                }
+            }
+        }
+    }
+
+    /// The leaves that hold these ranks, from the front or from the back. Each comes with the
+    /// indexes that the ranks have in it.
+    pub(crate) fn leaves(
+        &self,
+        ranks: Range<usize>,
+        is_reversed: bool,
+    ) -> impl Iterator<Item = (&L, Range<usize>)> {
+        let mut ranks = ranks.start..ranks.end.min(self.len());
+        std::iter::from_fn(move || {
+            if ranks.is_empty() {
+                return None;
+            }
+            if is_reversed {
+                let (leaf, last) = self.leaf(ranks.end - 1)?;
+                let count = ranks.len().min(last + 1);
+                ranks.end -= count;
+                Some((leaf, last + 1 - count..last + 1))
+            } else {
+                let (leaf, first) = self.leaf(ranks.start)?;
+                let count = ranks.len().min(leaf.len() - first);
+                ranks.start += count;
+                Some((leaf, first..first + count))
+            }
+        })
+    }
 
     /// Inserts an element at a rank up to the length.
     pub(crate) fn insert(&mut self, rank: usize, element: Element) {
-        let Some(mut root) = self.root.take() else {
-            self.root = Some(Node::leaf(vec![element]));
+        let Some(root) = &mut self.root else {
+            self.root = Some(Node::leaf(L::of(element)));
             return;
         };
-        self.root = Some(match root.insert(rank, element) {
-            Some(sibling) => Node::branch(vec![root, sibling]),
-            None => root,
-        });
+        let mut nodes = root.insert(rank, element);
+        if !nodes.is_empty() {
+            nodes.insert(0, root.clone());
+            *root = Node::branch(nodes);
+        }
     }
 
     /// Removes the element at a rank below the length.
-    pub(crate) fn remove(&mut self, rank: usize) -> Element {
+    pub(crate) fn remove(&mut self, rank: usize) -> L::Removed {
         let mut root = self.root.take().expect("the rank is below the length");
-        let element = root.remove(rank);
-        while let Branch(children) = &root.content
+        let removed = root.remove(rank);
+        while let Content::Branch(children) = &root.content
             && let [only] = &children[..]
         {
             root = only.clone();
         }
         self.root = Some(root).filter(|root| root.len > 0);
-        element
+        removed
     }
 
     /// The leaf with the element at this rank, and the index in it.
-    fn leaf(&self, mut rank: usize) -> (&[Element], usize) {
-        let Some(mut node) = self.root.as_ref() else { return (&[], 0) };
+    fn leaf(&self, mut rank: usize) -> Option<(&L, usize)> {
+        let mut node = self.root.as_ref().filter(|root| rank < root.len)?;
         loop {
             match &node.content {
-                Leaf(elements) => return (elements, rank),
-                Branch(children) => node = &children[descend(children, &mut rank)],
+                Content::Leaf(leaf) => return Some((leaf, rank)),
+                Content::Branch(children) => node = &children[descend(children, &mut rank)],
             }
         }
     }
 }
 
-impl Node {
-    fn leaf(elements: Vec<Element>) -> Self {
-        Self { len: elements.len(), order: elements[0].order, content: Leaf(Arc::new(elements)) }
+impl<L: Leaf> Node<L> {
+    fn leaf(leaf: L) -> Self {
+        Self { len: leaf.len(), order: leaf.first_order(), content: Content::Leaf(Arc::new(leaf)) }
     }
 
-    fn branch(children: Vec<Node>) -> Self {
+    fn branch(children: Vec<Self>) -> Self {
         let len = total_len(&children);
-        Self { len, order: children[0].order, content: Branch(Arc::new(children)) }
+        Self { len, order: children[0].order, content: Content::Branch(Arc::new(children)) }
     }
 
-    fn width(&self) -> usize {
+    /// No node of a tree is empty.
+    fn first_leaf(&self) -> &L {
         match &self.content {
-            Leaf(_) => self.len,
-            Branch(children) => children.len(),
+            Content::Leaf(leaf) => leaf,
+            Content::Branch(children) => children[0].first_leaf(),
         }
     }
 
-    /// The first element. No node of a tree is empty.
-    fn first(&self) -> &Element {
-        match &self.content {
-            Leaf(elements) => &elements[0],
-            Branch(children) => children[0].first(),
-        }
-    }
-
-    /// Inserts an element. If this node was full, splits it and returns the second half.
-    fn insert(&mut self, mut rank: usize, element: Element) -> Option<Node> {
+    /// Inserts an element. If that splits this node, returns the new nodes that follow it.
+    fn insert(&mut self, mut rank: usize, element: Element) -> Vec<Self> {
         if rank == 0 {
             self.order = element.order;
         }
-        let half = match &mut self.content {
-            Leaf(elements) => {
-                insert_or_split(Arc::make_mut(elements), rank, element).map(Node::leaf)
+        self.len += 1;
+        let siblings = match &mut self.content {
+            Content::Leaf(leaf) => {
+                let leaves = Arc::make_mut(leaf).insert(rank, element);
+                if leaves.is_empty() {
+                    return Vec::new();
+                }
+                leaves.into_iter().map(Self::leaf).collect()
             }
-            Branch(children) => {
+            Content::Branch(children) => {
                 let children = Arc::make_mut(children);
                 let index = descend(children, &mut rank);
-                let sibling = children[index].insert(rank, element);
-                sibling.and_then(|it| insert_or_split(children, index + 1, it)).map(Node::branch)
+                let new = children[index].insert(rank, element);
+                if new.is_empty() {
+                    return new;
+                }
+
+                // A split can leave a tiny block at either end, which may fit into its neighbour.
+                let last = index + new.len();
+                children.splice(index + 1..index + 1, new);
+                for right in (index..=last + 1).rev() {
+                    try_merge(children, right);
+                }
+                if children.len() <= WIDTH {
+                    return Vec::new();
+                }
+                let half = children.split_off(split_point(last));
+                children.shrink_to(WIDTH);
+                vec![Self::branch(half)]
             }
         };
-        self.len = self.len + 1 - half.as_ref().map_or(0, |half| half.len);
-        half
+        self.len -= total_len(&siblings);
+        siblings
     }
 
-    fn remove(&mut self, mut rank: usize) -> Element {
+    fn remove(&mut self, mut rank: usize) -> L::Removed {
         self.len -= 1;
         let children = match &mut self.content {
-            Leaf(elements) => {
-                let element = Arc::make_mut(elements).remove(rank);
-                self.order = elements.first().map_or(0, |first| first.order);
-                return element;
+            Content::Leaf(leaf) => {
+                let removed = Arc::make_mut(leaf).remove(rank);
+                if rank == 0 && self.len > 0 {
+                    self.order = leaf.first_order();
+                }
+                return removed;
             }
-            Branch(children) => Arc::make_mut(children),
+            Content::Branch(children) => Arc::make_mut(children),
         };
         let index = descend(children, &mut rank);
-        let element = children[index].remove(rank);
+        let removed = children[index].remove(rank);
 
-        let fits = |right: &usize| {
-            (1..children.len()).contains(right)
-                && children[right - 1].width() + children[*right].width() <= WIDTH * 3 / 4
-        };
         if children[index].len == 0 {
             children.remove(index);
-        } else if let Some(right) = [index, index + 1].into_iter().find(fits) {
-            let merged = children.remove(right);
-            children[right - 1].append(merged);
+        } else {
+            try_merge(children, index + 1);
         }
+        try_merge(children, index);
         self.order = children.first().map_or(0, |first| first.order);
-        element
+        removed
     }
 
-    fn append(&mut self, other: Node) {
-        self.len += other.len;
-        match (&mut self.content, other.content) {
-            (Leaf(own), Leaf(more)) => Arc::make_mut(own).extend(Arc::unwrap_or_clone(more)),
-            (Branch(own), Branch(more)) => Arc::make_mut(own).extend(Arc::unwrap_or_clone(more)),
+    fn can_append(&self, other: &Self) -> bool {
+        match (&self.content, &other.content) {
+            (Content::Leaf(own), Content::Leaf(more)) => own.can_append(more),
+            (Content::Branch(own), Content::Branch(more)) => own.len() + more.len() <= MERGED_WIDTH,
             _ => unreachable!("all leaves have the same depth"),
         }
+    }
+
+    fn append(&mut self, other: Self) {
+        self.len += other.len;
+        match (&mut self.content, other.content) {
+            (Content::Leaf(own), Content::Leaf(more)) => {
+                Arc::make_mut(own).append(Arc::unwrap_or_clone(more));
+            }
+            (Content::Branch(own), Content::Branch(more)) => {
+                Arc::make_mut(own).extend(Arc::unwrap_or_clone(more));
+            }
+            _ => unreachable!("all leaves have the same depth"),
+        }
+    }
+}
+
+/// Merges the child at `right` into its left neighbour, if both exist and are small enough.
+fn try_merge<L: Leaf>(children: &mut Vec<Node<L>>, right: usize) {
+    if (1..children.len()).contains(&right) && children[right - 1].can_append(&children[right]) {
+        let merged = children.remove(right);
+        children[right - 1].append(merged);
     }
 }
 
@@ -284,13 +436,13 @@ fn count_before<T>(
     lower + items[lower..lower + equal].partition_point(is_before)
 }
 
-fn total_len(nodes: &[Node]) -> usize {
+fn total_len<L>(nodes: &[Node<L>]) -> usize {
     nodes.iter().map(|node| node.len).sum()
 }
 
 /// Returns the child that holds the element at `rank`, and makes `rank` relative to that child. A
 /// rank past the end belongs to the last child.
-fn descend(children: &[Node], rank: &mut usize) -> usize {
+fn descend<L>(children: &[Node<L>], rank: &mut usize) -> usize {
     let mut index = 0;
     while index + 1 < children.len() && *rank >= children[index].len {
         *rank -= children[index].len;
@@ -299,21 +451,10 @@ fn descend(children: &[Node], rank: &mut usize) -> usize {
     index
 }
 
-/// Inserts into a node. If the node is full, splits it first and returns the second half.
-fn insert_or_split<T>(node: &mut Vec<T>, index: usize, new: T) -> Option<Vec<T>> {
-    if node.len() < WIDTH {
-        node.insert(index, new);
-        return None;
-    }
-    // Queues and restores only append. A split in the middle would leave all their nodes half
-    // empty, so an append splits at the end.
-    let cut = if index == node.len() { WIDTH - 1 } else { WIDTH / 2 };
-    let mut half = node.split_off(cut);
-    match index.checked_sub(cut) {
-        Some(index) => half.insert(index, new),
-        None => node.insert(index, new),
-    }
-    Some(half)
+/// Where to split a full node for an insertion at `index`. Queues and restores only append. A split
+/// in the middle would leave all their nodes half empty, so an append splits at the end.
+fn split_point(index: usize) -> usize {
+    if index >= WIDTH { WIDTH - 1 } else { WIDTH / 2 }
 }
 
 #[cfg(test)]
@@ -324,7 +465,7 @@ mod tests {
     #[test]
     fn tree_behaves_as_a_sorted_vector_and_clones_do_not_change() {
         let mut random = Prng::new(1);
-        let mut tree = Tree::default();
+        let mut tree: Tree = Tree::default();
         let mut model: Vec<u64> = Vec::new();
         let mut clones = Vec::new();
         for step in 0..60_000 {

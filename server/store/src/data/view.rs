@@ -3,6 +3,7 @@
 use crate::data::collection::{Collection, Kind, decode_score};
 use crate::data::packed::Packed;
 use crate::data::tree::Element;
+use std::borrow::Cow;
 use std::ops::{Deref, Range};
 
 /// The length of `i64::MIN` in decimal.
@@ -68,6 +69,10 @@ impl<'a> Member<'a> {
         &self.value
     }
 
+    pub(crate) fn into_name(self) -> Text<'a> {
+        self.name
+    }
+
     pub(crate) fn into_value(self) -> Text<'a> {
         self.value
     }
@@ -114,6 +119,9 @@ impl<'a> View<'a> {
     pub(crate) fn get(self, rank: usize) -> Option<Member<'a>> {
         match self {
             Self::Packed(packed) => packed.get(rank),
+            Self::Tree(list) if list.kind == Kind::List => {
+                list.blocks().members(rank..rank + 1, false).next()
+            }
             Self::Tree(tree) => tree.by_rank().get(rank).map(Member::from),
         }
     }
@@ -122,7 +130,7 @@ impl<'a> View<'a> {
     pub(crate) fn list_element(self, rank: usize) -> Option<Element> {
         match self {
             Self::Packed(packed) => packed.get(rank).map(|it| Element::new(0, it.name(), b"")),
-            Self::Tree(tree) => tree.elements().get(rank).cloned(),
+            Self::Tree(tree) => tree.get(rank).map(Cow::into_owned),
         }
     }
 
@@ -148,13 +156,18 @@ impl<'a> View<'a> {
         ranks: Range<usize>,
         is_reversed: bool,
     ) -> impl Iterator<Item = Member<'a>> {
-        let (mut packed, mut tree) = match self {
-            Self::Packed(all) => (Some(all.split_at(ranks.end).0.split_at(ranks.start).1), None),
-            Self::Tree(tree) => (None, Some(tree.by_rank().range(ranks, is_reversed))),
-        };
-        std::iter::from_fn(move || match &mut packed {
-            Some(packed) => packed.pop(is_reversed),
-            None => tree.as_mut()?.next().map(Member::from),
+        let (mut packed, mut list, mut tree) = (None, None, None);
+        match self {
+            Self::Packed(all) => packed = Some(all.split_at(ranks.end).0.split_at(ranks.start).1),
+            Self::Tree(all) if all.kind == Kind::List => {
+                list = Some(all.blocks().members(ranks, is_reversed));
+            }
+            Self::Tree(all) => tree = Some(all.by_rank().range(ranks, is_reversed)),
+        }
+        std::iter::from_fn(move || match (&mut packed, &mut list) {
+            (Some(packed), _) => packed.pop(is_reversed),
+            (_, Some(list)) => list.next(),
+            _ => tree.as_mut()?.next().map(Member::from),
         })
     }
 

@@ -24,6 +24,7 @@ use crate::limits::disks::Disks;
 use crate::store::{Settings, Store};
 use crate::subscriptions::Subscriptions;
 use bytes::{BufMut, BytesMut};
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -154,11 +155,10 @@ impl Unwritten {
             numbers.for_each(|number| put_varint(&mut value, number));
         }
 
-        let (tree, first) = match is_groups {
-            true => (groups, *next - collection.len()),
-            false => (collection.elements(), *next),
-        };
-        for element in tree.range(first..tree.len(), false) {
+        // A piece holds either elements or records.
+        let records = if is_groups { *next - collection.len()..groups.len() } else { 0..0 };
+        let records = groups.range(records, false).map(Cow::Borrowed);
+        for element in collection.range(*next..collection.len()).chain(records) {
             put_varint(&mut value, element.order);
             put_bytes(&mut value, element.name());
             put_bytes(&mut value, element.value());

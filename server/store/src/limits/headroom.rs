@@ -37,7 +37,7 @@ use super::budget::Budget;
 use super::disks::DISK_LOW;
 use crate::commands::category::{HASH, LIST, SET, SORTEDSET};
 use crate::commands::{Failure, Outcome};
-use crate::data::collection::ELEMENT_OVERHEAD_BYTES;
+use crate::data::collection::LIST_OVERHEAD_BYTES;
 use crate::data::packed;
 use crate::formats::command::Command;
 use crate::store::Store;
@@ -62,7 +62,7 @@ const ARGUMENT_BYTES: u64 = 384;
 const WRITE_BYTES: u64 = 16 << 10;
 /// Most bytes added by converting a packed collection to a tree, which a write does at most once.
 /// The worst case is a full list of integers such as -10000, which become six bytes of text.
-const UNPACK_BYTES: u64 = (packed::LEN_MAX * (ELEMENT_OVERHEAD_BYTES + 6)) as u64;
+const UNPACK_BYTES: u64 = (packed::LEN_MAX * (LIST_OVERHEAD_BYTES + 6)) as u64;
 
 /// The working memory that a command gets when there is no headroom left.
 const WORKING_BYTES_MIN: u64 = 16 << 20;

@@ -124,8 +124,8 @@ fn an_import_accepts_a_transfer_mark_notes_an_append_only_base_and_is_limited_in
     assert!(base.is_ok_and(|it| it.is_append_only_base));
 
     let list = [&b"\x01\x01l\x3f"[..], &b"\x01x".repeat(63)].concat();
-    assert!(import(&[&list], b"", 5_000).is_ok());
-    assert!(matches!(import(&[&list], b"", 3_000), Err(Error::TooLarge)));
+    assert!(import(&[&list], b"", 1_000).is_ok());
+    assert!(matches!(import(&[&list], b"", 500), Err(Error::TooLarge)));
 }
 
 #[test]

@@ -92,6 +92,22 @@ fn packed_collections_reply_as_trees_do() {
 }
 
 #[test]
+fn long_queues_count_little() {
+    let mut store = Store::default();
+    run(&mut store, &format!("rpush l{}", repeat(" #", 100_000..105_000)));
+    assert!(store.memory_bytes() < 5_000 * 15);
+
+    // The disk limits rely on the accounted size, even for the longest IDs.
+    for sequence in 0..1_000 {
+        run(&mut store, &format!("xadd s {}-{sequence} f v", u64::MAX));
+    }
+    assert!(store.memory_bytes() < 5_000 * 15 + 1_000 * 30);
+    assert_eq!(restored(&store).memory_bytes(), store.memory_bytes());
+    run(&mut store, "del l");
+    assert!(image(&store.freeze()).len() <= store.memory_bytes());
+}
+
+#[test]
 fn tree_just_below_the_threshold_survives_a_rollback_and_a_restore() {
     let mut store = Store::default();
     run(&mut store, &format!("zadd z{}", repeat(" # m#", 0..129)));
@@ -123,7 +139,7 @@ fn largest_conversion_is_charged_and_respects_the_hard_limit() {
         let mut budget = crate::limits::budget::Budget::new(1 << 20, store.limits, 1_000);
         store.write_within_hard_limits(&command, encoded.len(), &mut budget, &mut BytesMut::new())
     };
-    assert_eq!(write(&mut store, 270_000, "rpush l x"), Err(NO_MEMORY));
+    assert_eq!(write(&mut store, 48_000, "rpush l x"), Err(NO_MEMORY));
     for command in ["rpop l", "lrem l 100 -10000", "lpop l 100", "ltrim l 0 9"] {
         assert_eq!(write(&mut store, 0, command), Ok(()));
         assert!(is_packed(&store, "l"));

@@ -339,7 +339,7 @@ impl<R: Read> Decoder<R> {
             stream.deleted_id = self.id()?;
             stream.added = self.length()?.min(i64::MAX as u64);
         }
-        let newest = stream.elements().range(0..stream.len(), true).next().map(id_of);
+        let newest = stream.last().as_deref().map(id_of);
         if len != stream.len() as u64 || newest > Some(stream.last_id) {
             return Err(INVALID_STREAM);
         }

@@ -61,11 +61,11 @@ impl<W: Write> Encoder<W> {
         }
 
         self.length(collection.len() as u64)?;
-        for element in collection.elements().iter() {
+        for element in collection.iter() {
             self.string(element.name())?;
             match collection.kind {
                 Kind::Hash => self.string(element.value())?,
-                Kind::SortedSet => self.0.write_all(&score_of(element).to_le_bytes())?,
+                Kind::SortedSet => self.0.write_all(&score_of(&element).to_le_bytes())?,
                 _ => {}
             }
         }
@@ -75,13 +75,13 @@ impl<W: Write> Encoder<W> {
     fn stream(&mut self, stream: &Collection) -> Result<()> {
         self.length(stream.len().div_ceil(NODE_LEN) as u64)?;
         for first in (0..stream.len()).step_by(NODE_LEN) {
-            let entries: Vec<_> = stream.elements().range(first..first + NODE_LEN, false).collect();
-            let base = id_of(entries[0]);
+            let entries: Vec<_> = stream.range(first..first + NODE_LEN).collect();
+            let base = id_of(&entries[0]);
             let mut node = Listpack::default();
             // The node header holds the counts of entries, deleted entries and shared fields, and
             // then the 0 that terminates the shared fields.
             [entries.len() as u64, 0, 0, 0].into_iter().for_each(|it| node.push_integer(it));
-            for entry in entries {
+            for entry in &entries {
                 let (time, sequence) = id_of(entry);
                 let texts = fields_of(entry).count() as u64;
                 // The flags, the ID relative to the node's ID, and the field count.
