@@ -1,7 +1,7 @@
 //! Tests how a replica copes with its environment: supervisors, broken log output and process
 //! limits.
 
-use crate::process::client::{Client, Outcome, Reply};
+use crate::process::client::{Client, Reply};
 use crate::process::{self, Cluster, Directory, QUORATE, quorate, wait};
 use quorate::status::RoleName;
 use quorate_cli::admin;
@@ -226,6 +226,8 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     // The log needs several segments while clients would take all descriptors.
     let mut writer = Client::new(&cluster.address(1)).timeout(process::PATIENCE);
     writer.insist("PING");
+    let mut observer = Client::new(&cluster.address(1)).timeout(process::PATIENCE);
+    observer.insist("PING");
     let idle: Vec<_> = (0..200).map(|_| TcpStream::connect(cluster.address(1))).collect();
     let value = vec![b'v'; 50_000];
     for _ in 0..80 {
@@ -235,13 +237,13 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     // Setting the limit below the number of open files simulates other processes using up all
     // descriptors.
     limit(10);
-    let rejected = cluster.wait("a log without descriptors", || {
-        match writer.call(&[b"SET", b"large", &value]) {
-            Outcome::Rejected(reason) => Some(reason).filter(|it| it.contains("cannot grow")),
-            _ => None,
-        }
+    let status = cluster.wait("a log without descriptors", || {
+        writer.call(&[b"SET", b"large", &value]);
+        let Reply::Bulk(Some(status)) = observer.reply("QUORATE STATUS") else { panic!() };
+        let status = String::from_utf8_lossy(&status).to_lowercase();
+        status.contains("cannot grow").then_some(status)
     });
-    assert!(rejected.contains("Too many open files"), "{rejected}");
+    assert!(status.contains("too many open files"), "{status}");
     // Give the periodic checks of the log and the secret time to run into the shortage.
     std::thread::sleep(Duration::from_millis(2_500));
 

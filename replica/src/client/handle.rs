@@ -67,6 +67,17 @@ impl Handle {
         Self { terms: Terms { is_relayed: true, ..self.terms }, ..self.clone() }
     }
 
+    /// Like [`for_relay`](Self::for_relay), but a command that has been sent waits for its outcome
+    /// for up to `total`. Its timeout is renewed for as long as its [`Pending`] exists, and it
+    /// still takes effect at most once. This is for the server.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_patient_relay(&self, total: Duration) -> Self {
+        let renewable = nanos(total).since(self.terms.timeout);
+        let renewable_ms = u32::try_from(renewable.0 / 1_000_000).unwrap_or(u32::MAX);
+        Self { terms: Terms { is_relayed: true, renewable_ms, ..self.terms }, ..self.clone() }
+    }
+
     /// All of a handle's requests go through here.
     #[inline]
     pub(super) fn submit<T>(&self, body: impl FnOnce(ReplySender<T>) -> Body) -> Pending<T> {

@@ -102,8 +102,10 @@ pub(crate) struct Terms {
     pub(crate) arrived_at: Nanos,
     pub(crate) timeout: Nanos,
     /// How much of the time since then does not count, because a long command was running (rule
-    /// S17).
+    /// S17) or the timeout was renewed.
     pub(crate) paused: Nanos,
+    /// By how much a sent command's timeout may still be renewed (rule S15).
+    pub(crate) renewable_ms: u32,
     /// See [`crate::Handle::for_relay`].
     pub(crate) is_relayed: bool,
     /// Whether the caller has chosen the timeout with [`crate::Handle::with_timeout`].
@@ -184,6 +186,7 @@ impl Terms {
             arrived_at: Nanos(0),
             timeout,
             paused: Nanos(0),
+            renewable_ms: 0,
             is_relayed: false,
             is_explicit: false,
         }
@@ -202,6 +205,16 @@ impl Terms {
 
     pub(crate) fn pause(&mut self, time: Nanos) {
         self.paused = self.paused + time;
+    }
+
+    /// Moves an expired deadline by one timeout, as far as that is allowed. Copies expire at the
+    /// deadline, so short steps keep them from outliving a caller that leaves.
+    pub(crate) fn renew(&mut self, now: Nanos) {
+        while self.renewable_ms > 0 && now >= self.deadline() {
+            let step_ms = (self.timeout.0 / 1_000_000).clamp(1, self.renewable_ms.into());
+            self.renewable_ms -= step_ms as u32;
+            self.pause(Nanos::from_millis(step_ms));
+        }
     }
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct Parts {
     pub(crate) was_member: bool,
     /// Time of the last periodic checks.
     pub(crate) checked_at: Nanos,
+    /// Time of the last [`Parts::check_requests`], which also runs between those checks.
+    pub(crate) requests_checked_at: Nanos,
 }
 
 /// Borrows a replica that has joined a cluster, for the duration of one call. Its methods are the

@@ -28,6 +28,8 @@ use std::sync::atomic::Ordering;
 /// The interval for checks that don't need precise timing: request timeouts, lost commands and
 /// checkpoints.
 pub(crate) const CHECK_INTERVAL: Nanos = Nanos::from_millis(20);
+/// A longer time between two checks means that the process was paused.
+const PROCESS_PAUSE_MIN: Nanos = Nanos::from_millis(2_000);
 /// The check interval for a quiescent replica without requests.
 const IDLE_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
@@ -424,7 +426,12 @@ impl Parts {
     pub(crate) fn check_requests(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
         self.pause_while_occupied(core);
-        self.clients.sessions.local.skip_process_pause(now);
+        let gap = now.since(std::mem::replace(&mut self.requests_checked_at, now));
+        if gap >= PROCESS_PAUSE_MIN {
+            self.clients.sessions.local.skip_process_pause(gap, now);
+            self.clients.sessions.proxy.skip_process_pause(now);
+            self.log.skip_process_pause(now);
+        }
         let seen = self.observe(core);
         let before = self.monitor.availability();
         if self.monitor.update(now, &seen) {

@@ -193,6 +193,9 @@ pub struct ClientConfig {
     /// Request timeout.
     #[serde(with = "units::duration")]
     pub request_timeout: Option<Duration>,
+    /// How long commands wait for an outage to end before their connections are closed.
+    #[serde(with = "units::duration")]
+    pub outage_timeout: Option<Duration>,
     /// Disconnect a client after this long without a request; 0 for never.
     #[serde(with = "units::duration")]
     pub idle_timeout: Option<Duration>,
@@ -375,6 +378,9 @@ impl Default for UnstableConfig {
     }
 }
 
+/// The default for `client.outage_timeout`: a 10 s freeze, and the election that follows it.
+pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(13);
+
 impl Default for ClientConfig {
     fn default() -> Self {
         Self {
@@ -386,6 +392,7 @@ impl Default for ClientConfig {
             value_bytes_max: None,
             threads: 0,
             request_timeout: None,
+            outage_timeout: None,
             idle_timeout: None,
             scripts: true,
             sentinel_name: "mymaster".into(),

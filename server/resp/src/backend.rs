@@ -3,8 +3,8 @@
 //! Connections talk to the replica only through the `Backend` trait. The server implements it in
 //! `server/src/node/backend.rs`, and this crate's tests implement it with an in-process store.
 //!
-//! When a call fails, the `SubmitError`'s message is sent to the client as is. Every variant except
-//! `Unknown` guarantees that the command was not executed.
+//! When a call fails, the `SubmitError`'s `Remedy` decides what the client sees. Every variant
+//! except `Unknown` guarantees that the command was not executed.
 
 use crate::pubsub::Broker;
 use crate::settings::SizeLimits;
@@ -60,9 +60,20 @@ pub trait Backend: Clone + Send + Sync + 'static {
         freshness: Freshness,
     ) -> impl Future<Output = Result<Bytes, SubmitError>> + Send;
 
-    /// Whether this replica has concluded that it cannot commit writes, in which case its clients
-    /// should move to another replica.
+    /// Whether this replica has concluded that it cannot commit writes right now.
     fn is_unavailable(&self) -> bool {
+        false
+    }
+
+    /// How long a command waits for an outage to end. A write that is in flight waits this long
+    /// inside [`Backend::write`], and the connection retries any command that was rejected.
+    fn outage_timeout(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Whether the outage has already lasted that long or cannot end by itself, so that clients
+    /// should move to another replica at once.
+    fn has_given_up(&self) -> bool {
         false
     }
 
@@ -252,9 +263,15 @@ pub enum SubmitError {
         "TRYAGAIN the server is overloaded, so nothing was executed. Retry after a short delay"
     )]
     Busy,
-    /// Rejected; nothing was executed.
+    /// The commands could not be sent or confirmed in time; nothing was executed.
+    #[error("TRYAGAIN the request timed out, and nothing was executed. Retry after a short delay")]
+    TimedOut,
+    /// Any replica would reject the commands; nothing was executed.
     #[error("ERR rejected, nothing was executed: {0}")]
     Rejected(String),
+    /// This replica needs an operator, but another one may work; nothing was executed.
+    #[error("ERR rejected, nothing was executed: {0}")]
+    ReplicaFailed(String),
     /// The outcome is unknown: the commands may have been executed, or may be executed later.
     #[error(
         "UNKNOWN outcome, the command may or may not take effect: {0}. Only retry it if running \
@@ -350,20 +367,33 @@ pub enum AdminError {
     Submit(#[from] SubmitError),
 }
 
+/// What an established connection does about a [`SubmitError`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Remedy {
+    /// Submit the commands again, and close the connection if the outage lasts.
+    Wait,
+    /// Close the connection, as a crashed Redis would.
+    Close,
+    /// Send the error, because it concerns the command or Redis has it too.
+    Reply,
+}
+
 impl SubmitError {
-    /// Whether nothing was executed and the same commands could succeed on a new connection.
-    /// `is_outage` says whether this replica is unavailable. `-LOADING` does not count as
-    /// temporary, because Redis sends it too and client libraries already handle it.
-    pub(crate) fn is_temporary(&self, is_outage: bool) -> bool {
+    pub(crate) fn remedy(&self) -> Remedy {
         match self {
-            Self::Busy | Self::NoLeader | Self::Unavailable | Self::ShuttingDown => true,
-            Self::NotLeader { leader } => leader.is_none(),
-            Self::Rejected(_) => is_outage,
-            Self::Unknown(_)
-            | Self::NoCluster
+            Self::Busy
+            | Self::TimedOut
+            | Self::NoLeader
+            | Self::Unavailable
+            | Self::NotLeader { leader: None } => Remedy::Wait,
+            Self::Unknown(_) | Self::ReplicaFailed(_) | Self::NoCluster | Self::ShuttingDown => {
+                Remedy::Close
+            }
+            Self::Rejected(_)
             | Self::Loading
+            | Self::NotLeader { leader: Some(_) }
             | Self::TooLarge { .. }
-            | Self::DiskLow => false,
+            | Self::DiskLow => Remedy::Reply,
         }
     }
 }

@@ -20,6 +20,8 @@ pub struct Settings {
     /// A connection's batches only keep growing while each one replicates within this time, so that
     /// they don't time out on a slow link.
     pub batch_time: Duration,
+    /// After this time, the replica renews the deadline of a write that is still in flight.
+    pub request_timeout: Duration,
     /// Close a connection after this time without progress in sending a reply.
     pub write_timeout: Duration,
     /// Close a connection after this time without a request; `None` disables the timeout.
@@ -43,6 +45,7 @@ impl Default for Settings {
             max_batch_commands: 8_192,
             max_batch_bytes: 4 << 20,
             batch_time: Duration::from_secs(1),
+            request_timeout: Duration::from_secs(5),
             write_timeout: Duration::from_secs(30),
             idle_timeout: None,
             users: Arc::default(),

@@ -70,7 +70,7 @@ impl ReplicaBackend {
         Self {
             node: health.replica.status().node,
             handle: health.replica.clone(),
-            relay: health.replica.for_relay(),
+            relay: health.replica.for_patient_relay(health.checked.outage_timeout),
             on_follower,
             members: members.into(),
             health,
@@ -252,18 +252,40 @@ impl ReplicaBackend {
                 SubmitError::Unknown("this replica lost track of it while it was in flight".into())
             }
             Failure::Unknown(reason) => SubmitError::Unknown(reason.to_string()),
-            Failure::Rejected(Reason::Busy) => SubmitError::Busy,
-            Failure::Rejected(Reason::NoCluster) => SubmitError::NoCluster,
-            Failure::Rejected(Reason::NoLeader) => SubmitError::NoLeader,
-            Failure::Rejected(Reason::Unavailable | Reason::Restoring | Reason::SessionClosed) => {
-                SubmitError::Unavailable
-            }
-            Failure::Rejected(Reason::Stopped) => SubmitError::ShuttingDown,
-            Failure::Rejected(Reason::TooLarge { length, limit }) => {
-                SubmitError::TooLarge { bytes: length, limit }
-            }
-            Failure::Rejected(reason) => SubmitError::Rejected(reason.to_string()),
+            Failure::Rejected(reason) => rejection(reason),
         }
+    }
+}
+
+/// Classifies every reason, so that a new one can't reach clients as an error by accident.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn rejection(reason: Reason) -> SubmitError {
+    use Reason::*;
+    match reason {
+        Busy => SubmitError::Busy,
+        TimedOut => SubmitError::TimedOut,
+        NoCluster => SubmitError::NoCluster,
+        NoLeader | LeadershipEnded => SubmitError::NoLeader,
+        Unavailable | Restoring | SessionClosed => SubmitError::Unavailable,
+        Stopped => SubmitError::ShuttingDown,
+        TooLarge { length, limit } => SubmitError::TooLarge { bytes: length, limit },
+
+        LogFull(_) | LogFailed | LogUnreadable(_) | StateMachineFailed | Diverged
+        | NotMember(_) | UnsupportedVersion(_) => SubmitError::ReplicaFailed(reason.to_string()),
+
+        // These concern the request itself.
+        NotApplied(_) | QueryFailed(_) | ReplyDropped | Malformed | Undecodable | Privileged
+        | InsideStateMachine
+        // These only come from administrative requests and remote clients.
+        | Members(_) | InProgress | AlreadyVoter(_) | VoterAbsent(_) | NotInitialized(_)
+        | QuorumAtRisk { .. } | TimeNotReset | NotTransferred(_) | Trimmed { .. } | NotDiverged
+        | NoCheckpoints | CheckpointFailed(_) | CheckpointUnreadable(_) | NotUpgraded { .. }
+        | VersionsUnknown(_) | NewerVersionActive(_) | WrongCluster { .. } | Remote(_) => {
+            SubmitError::Rejected(reason.to_string())
+        }
+
+        // `Reason` is non-exhaustive. The lint above fails if this arm matches any of its variants.
+        _ => SubmitError::ReplicaFailed(reason.to_string()),
     }
 }
 
@@ -304,7 +326,7 @@ impl Backend for ReplicaBackend {
             let reason = "this replica's log files were deleted and too few other replicas are \
                           healthy, so the write would not be durable. Do not restart any replica; \
                           run `quorate status`";
-            return Err(SubmitError::Rejected(reason.into()));
+            return Err(SubmitError::ReplicaFailed(reason.into()));
         }
         if commands.len() > call_bytes_max(self.health.disk_limit.load(Ordering::Relaxed)) {
             return Err(SubmitError::DiskLow);
@@ -346,6 +368,14 @@ impl Backend for ReplicaBackend {
 
     fn is_unavailable(&self) -> bool {
         self.handle.availability() == Availability::Unavailable
+    }
+
+    fn outage_timeout(&self) -> Duration {
+        self.health.checked.outage_timeout
+    }
+
+    fn has_given_up(&self) -> bool {
+        self.is_unavailable() && self.health.has_given_up.load(Ordering::Relaxed)
     }
 
     fn was_paused(&self) -> bool {

@@ -7,7 +7,7 @@ use super::pause::Pauses;
 use super::verdict::{Checks, connected_peer, other_voters};
 use parking_lot::Mutex;
 use quorate::options::StorageBackend;
-use quorate::status::{Availability, Status};
+use quorate::status::{Availability, Problem, Status};
 use quorate::{Handle, NodeId};
 use quorate_cli::hint::Hint;
 use quorate_cli::problem::{ServerInfo, ServerProblem, ServerStatus};
@@ -27,6 +27,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a replica that is starting or unhealthy checks whether it has recovered.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A replica only reports that it is unavailable after at least this long (rule S16).
+const OUTAGE_NOTICED_AFTER: Duration = Duration::from_secs(3);
 
 /// Application tag bit: the server has no problem worse than a warning.
 pub const SOUND: u32 = 1;
@@ -48,6 +51,8 @@ pub struct Checked {
     pub statistics: Arc<Statistics>,
     /// What the configuration file says about the cluster.
     pub drift: Drift,
+    /// How long clients wait for an outage to end (`client.outage_timeout`).
+    pub outage_timeout: Duration,
 }
 
 /// The health of one server.
@@ -62,6 +67,8 @@ pub struct Health {
     /// Whether this replica's log was deleted, and the healthy voters are not a majority. A write
     /// could then commit without being durable, because writes to a deleted file still succeed.
     pub(super) lacks_durable_majority: AtomicBool,
+    /// Whether the current outage has outlasted the clients' timeout, or needs an operator.
+    pub(super) has_given_up: AtomicBool,
     pub(super) checks: Mutex<Checks>,
     /// The loop's iteration count in the newest status, and when that status was first seen.
     newest_status: Mutex<(u64, Instant)>,
@@ -84,6 +91,7 @@ impl Health {
             directory_id,
             was_log_gone: AtomicBool::new(false),
             lacks_durable_majority: AtomicBool::new(false),
+            has_given_up: AtomicBool::new(false),
             checks: Mutex::default(),
             newest_status: Mutex::new((0, Instant::now())),
             limit_settings: Mutex::default(),
@@ -226,12 +234,13 @@ impl Health {
         problems
     }
 
-    /// Logs each server problem when it first appears. While the replica is unavailable, this also
-    /// disconnects subscribers and fails blocked commands. Otherwise those clients would wait
+    /// Logs each server problem when it first appears. When the replica gives up on an outage, this
+    /// also disconnects subscribers and fails blocked commands. Otherwise those clients would wait
     /// forever, assuming that nothing has happened.
     pub(super) async fn watch(&self, broker: &Broker) {
         let mut logged = Vec::new();
         let mut was_sound = false;
+        let mut unavailable_since = None;
         while !self.replica.is_stopped() {
             self.pauses.tick();
             let next = Instant::now() + WATCH_INTERVAL;
@@ -257,11 +266,34 @@ impl Health {
             }
             logged = problems.iter().map(kind).collect();
 
-            if self.replica.availability() == Availability::Unavailable {
+            let is_unavailable = self.replica.availability() == Availability::Unavailable;
+            unavailable_since = is_unavailable.then(|| unavailable_since.unwrap_or(next));
+            let has_given_up = unavailable_since.is_some_and(|since| {
+                OUTAGE_NOTICED_AFTER + (next - since) >= self.checked.outage_timeout
+                    || status.problem.as_ref().is_some_and(needs_operator)
+            });
+            self.has_given_up.store(has_given_up, Ordering::Relaxed);
+            if has_given_up {
                 broker.disconnect_all();
             }
         }
     }
+}
+
+/// Whether clients would wait in vain for this replica.
+fn needs_operator(problem: &Problem) -> bool {
+    use Problem::*;
+    matches!(
+        problem,
+        Removed
+            | NotMember
+            | LogFailed { .. }
+            | StateMachineFailed { .. }
+            | RestoreFailed { .. }
+            | Diverged { .. }
+            | UnsupportedVersion(_)
+            | Outdated
+    )
 }
 
 /// The flags that tell the peers whether this server could take over if another one is stopped.

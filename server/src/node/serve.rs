@@ -237,6 +237,7 @@ async fn start(
         users: Arc::clone(&settings.users),
         statistics: Arc::clone(statistics),
         drift: Drift::new(config),
+        outage_timeout: config.client.outage_timeout.unwrap_or(quorate_cli::config::OUTAGE_TIMEOUT),
     };
     checked.certificates.ports.extend(client_certificates);
     let secret = config.replica.secret_file.as_deref().map(read_secret).transpose()?;
@@ -585,6 +586,7 @@ fn front_end_settings(
     let ports = 1 + u64::from(config.client.sentinel_port_offset.is_some());
     Ok(resp::Settings {
         max_clients: connections_max(connections, descriptors_for_clients() / ports),
+        request_timeout: config.node_options().request_timeout,
         batch_time: config.node_options().request_timeout / 5,
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
         users,

@@ -10,7 +10,7 @@
 //! applying a log entry that is too expensive, and they must all stop at the same command.
 
 use crate::atomic::scripts::is_script;
-use crate::commands::{Failure, Outcome, Run};
+use crate::commands::{Failure, Outcome, Run, Timeout};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
 use crate::formats::command::{Command, Malformed, Setting, first_argument, split_database};
@@ -222,7 +222,15 @@ impl Store {
                 operation.call((seed, now_ms), args, budget, reply, |call| match operation.run {
                     Run::Read(run) => run(keys, call),
                     Run::ReadStore(run) => run(self, call),
-                    Run::Write(_) => Err(NOT_A_READ.into()),
+                    // A blocking pop that would change nothing can run as a read.
+                    Run::Write(_) if !operation.finds_nothing(keys, call.args) => {
+                        Err(NOT_A_READ.into())
+                    }
+                    Run::Write(_) if operation.timeout == Some(Timeout::Block) => {
+                        call.finish(Token::NilArray)
+                    }
+                    // An empty store checks the other arguments, and gives the right kind of nil.
+                    Run::Write(run) => run(&mut Store::new(self.limits), call),
                 })
             }
             Command::Transaction { writes: false, watches, commands } => {

@@ -65,7 +65,9 @@ impl Server {
         // The port of a client address is the index of its replica.
         let address = |index: usize| (NodeId(index as u16 + 1), format!("host:{index}"));
         let members = (0..Cluster::REPLICAS).map(address).collect();
-        let health = Health::new(handle, parts.keyspace, Checked::default());
+        let checked =
+            Checked { outage_timeout: crate::world::OUTAGE_TIMEOUT, ..Checked::default() };
+        let health = Health::new(handle, parts.keyspace, checked);
         let backend = ReplicaBackend::new(health, OnFollower::Forward, members, parts.broker);
 
         let mut initialize = BytesMut::new();

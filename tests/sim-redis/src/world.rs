@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 /// If a majority is available, a client must be served again within this time.
 pub(crate) const RESUMED_WITHIN: Duration = Duration::from_secs(10);
+/// Shorter than the default, so that the simulated outages end both before and after it.
+pub(crate) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// An outage, in time since the start of the run.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ fn clients_get_through_outages_and_a_seed_repeats_its_run() {
     };
     let printed = run();
     for reached in [
-        "rejections",
+        "clients that gave up a request",
         "large scripts",
         "aborted scripts",
         "jobs of idle workers",

@@ -187,6 +187,11 @@ impl ReplicaLog {
         self.log.flush()
     }
 
+    /// Keeps a pause of the process from being mistaken for a slow disk.
+    pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
+        self.window.begin(now);
+    }
+
     /// The last durable record, or `None` if the log has already failed.
     pub(crate) fn durable(&mut self, env: &Environment) -> Result<Option<Lsn>, LogError> {
         if self.has_failed() || env.buggify(Point::LateDurable) {

@@ -105,6 +105,7 @@ impl Parts {
             metrics,
             was_member: false,
             checked_at: Nanos(0),
+            requests_checked_at: Nanos(0),
         })
     }
 

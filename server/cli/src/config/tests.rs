@@ -225,6 +225,7 @@ fn documented_example_parses() {
     defaults.client.request_timeout = None;
     defaults.unstable = UnstableConfig::default();
     defaults.client.idle_timeout = None;
+    assert_eq!(defaults.client.outage_timeout.take(), Some(OUTAGE_TIMEOUT));
     defaults.replica.priority = None;
     assert_eq!(config.replica.readmit, Some(false), "the default with a durable log");
     let options = |config: &Config| format!("{:?}", config.node_options());

@@ -168,15 +168,16 @@ impl Session {
     }
 }
 
-/// Performs a linearizable read, retrying while this replica is recovering from a restart or its
-/// queue is full.
+/// Performs a linearizable read, retrying while this replica is recovering from a restart, is
+/// overloaded or waits for an outage to end.
 async fn read_with_retries<B: Backend>(backend: B, query: Bytes) -> Option<Bytes> {
     let started = tokio::time::Instant::now();
+    let patience = RETRY_TIME.max(backend.outage_timeout());
     loop {
         match backend.read(1, query.clone(), Freshness::Linearizable).await {
             Ok(replies) => return Some(replies),
             Err(SubmitError::ShuttingDown) => return None,
-            Err(_) if backend.is_unavailable() || started.elapsed() >= RETRY_TIME => return None,
+            Err(_) if backend.has_given_up() || started.elapsed() >= patience => return None,
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }

@@ -2,10 +2,10 @@
 //! until the reply is not nil.
 //!
 //! Between attempts, a blocked command exists only in its connection, so a failover cannot lose it.
-//! If the replica becomes unavailable, it wakes all waiters and rejects their next attempt.
+//! If the replica gives up on an outage, it wakes all waiters and rejects their next attempt.
 
 use super::Connection;
-use super::calls::{Call, Outcome};
+use super::calls::{Call, Outcome, WATCH_INTERVAL};
 use crate::backend::{Backend, SubmitError};
 use crate::next_action::Blocking;
 use crate::pubsub::{Competitors, Waiter};
@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_store::OwnedArgs;
 use quorate_store::frame::{put_framed, take_bytes};
 use quorate_store::{Command, Items, Timeout, Token};
+use std::future::ready;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,16 +111,38 @@ where
             self.encode(&Command::Call { operation, seed: 0, args: Items::Args(words.args()) });
         drop(words);
         let call = if operation.is_write() { Call::Pop } else { Call::Reads };
-        loop {
-            // The next waiter is woken only after this attempt is queued, so the oldest waiter is
-            // served first.
-            let attempt = self.call(call, 1, &command);
-            let outcome = tokio::join!(biased; attempt, async { waiter.pass_on() }).0?;
-            if !outcome.is_nil() {
+        // The store answers a pop as a read if there is nothing to pop, which keeps idle workers
+        // from filling the log. A busy worker saves that round trip.
+        let mut is_empty = false;
+        if call == Call::Pop && !self.is_queue_busy {
+            let started = Instant::now();
+            let outcome = self.call(Call::Reads, 1, &command).await?;
+            if outcome.error.is_some() {
                 return Ok(outcome);
             }
-            drop(outcome);
-            self.resend.on_blocked();
+            is_empty = outcome.is_nil();
+
+            // The worker may have left during a slow read, and must not take a job with it.
+            if started.elapsed() >= WATCH_INTERVAL
+                && let Some(outcome) = self.wait(ready(()), started + TIMEOUT_MAX, bytes).await?
+            {
+                return Ok(outcome);
+            }
+        }
+
+        self.is_queue_busy = true;
+        loop {
+            if !std::mem::take(&mut is_empty) {
+                // The next waiter is woken only after this attempt is queued, so the oldest waiter
+                // is served first.
+                let attempt = self.call(call, 1, &command);
+                let outcome = tokio::join!(biased; attempt, async { waiter.pass_on() }).0?;
+                if !outcome.is_nil() {
+                    return Ok(outcome);
+                }
+            }
+            self.is_queue_busy = false;
+            self.stage.on_served();
             if let Some(outcome) = self.wait(waiter.woken(), deadline, bytes).await? {
                 return Ok(outcome);
             }

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout};
 
 /// How often a connection checks for EOF while it waits for a write.
-const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// If a client closes its socket after this much silence, we assume that it has given up rather
 /// than just half-closed the connection.
 const ABANDON_TIME: Duration = Duration::from_millis(500);
@@ -114,7 +114,16 @@ where
         if count == 0 {
             return Ok(Ok(Bytes::new()).into());
         }
+        let mut failed_at = None;
         if let Some(large) = self.batch.large.take() {
+            // The command's buffer becomes the log entry, so there is no copy left to retry. We
+            // wait before submitting it instead.
+            while self.backend.is_unavailable() {
+                let error = SubmitError::Unavailable;
+                if !Box::pin(self.wait_to_retry(&error, &mut failed_at)).await? {
+                    return Ok(Err(error).into());
+                }
+            }
             return self.write(call, count, large).await;
         }
 
@@ -125,10 +134,9 @@ where
                 self.write(call, count, commands.clone().into()).await?
             };
 
-            // Retry a request that expired while this process was paused.
-            let is_rejected = outcome.error.as_ref().is_some_and(|(it, _)| it.is_temporary(false));
-            if is_rejected && self.backend.was_paused() {
-                sleep(WATCH_INTERVAL).await;
+            if let Some((error, _)) = &outcome.error
+                && Box::pin(self.wait_to_retry(error, &mut failed_at)).await?
+            {
                 continue;
             }
 
@@ -144,6 +152,33 @@ where
         }
     }
 
+    /// Waits briefly, and returns whether to submit the commands that failed with `error` again.
+    /// `failed_at` keeps the time of their first failure.
+    ///
+    /// # Errors
+    /// Returns the stream's I/O error.
+    async fn wait_to_retry(
+        &mut self,
+        error: &SubmitError,
+        failed_at: &mut Option<Instant>,
+    ) -> io::Result<bool> {
+        let waited = failed_at.get_or_insert_with(Instant::now).elapsed();
+        if *self.shutdown.borrow() || !self.stage.should_retry(error, waited, &self.backend) {
+            return Ok(false);
+        }
+        let mut delay = pin!(sleep(WATCH_INTERVAL));
+        let batch_bytes = self.settings.max_batch_bytes;
+        while !self.io.has_ended {
+            tokio::select! {
+                biased;
+                read = read_ahead(&mut self.io, &mut self.account, batch_bytes) => read?,
+                () = &mut delay => return Ok(true),
+            }
+        }
+        // The commands must not take effect long after the client has given up on them.
+        Ok(false)
+    }
+
     /// Proposes commands and records whether they may have taken effect.
     async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
         let bytes = commands.len();
@@ -157,7 +192,6 @@ where
 
         let was_executed = matches!(outcome.error, None | Some((SubmitError::Unknown(_), _)));
         if was_executed && !(call == Call::Pop && outcome.is_nil()) {
-            self.resend.on_write();
             self.account.on_write();
         }
         Ok(outcome)
@@ -195,7 +229,8 @@ where
             }
         }
 
-        let mut heard_at = Instant::now();
+        let began_at = Instant::now();
+        let mut heard_at = began_at;
         let batch_bytes = self.settings.max_batch_bytes;
         while !self.io.has_ended {
             tokio::select! {
@@ -222,17 +257,17 @@ where
         if is_last && heard_at.elapsed() >= ABANDON_TIME {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        // A tool such as `nc` half-closes the socket right away but still expects the reply. We
-        // send it no matter how slow the command is, unless the command blocks or there is no
-        // leader. Those waits can be long, and a half-closed socket looks the same as a client that
-        // has left, so dead sockets would pile up during an outage. In that case we also drop the
-        // requests queued after this call, none of which has been acknowledged.
+        // A tool such as `nc` half-closes the socket right away but still expects the reply. But
+        // that looks the same as a client that has left, so we give up if the command blocks, if
+        // there is no leader, or before the replica renews the command's deadline (rule S15). We
+        // then also drop the requests queued after this call, none of which has been acknowledged.
+        let patience = self.settings.request_timeout.saturating_sub(3 * WATCH_INTERVAL);
         loop {
             let grace = if is_held_pop() { Duration::ZERO } else { WATCH_INTERVAL };
             if let Ok(result) = timeout(grace, &mut written).await {
                 return Ok(result.into());
             }
-            if call == Call::Pop || !self.backend.has_leader() {
+            if call == Call::Pop || !self.backend.has_leader() || began_at.elapsed() >= patience {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

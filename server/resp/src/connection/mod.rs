@@ -19,7 +19,7 @@ mod outage;
 mod stream;
 mod tally;
 
-use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
+use crate::backend::{Backend, Remedy, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::memory::{Account, POLL_INTERVAL};
@@ -31,7 +31,7 @@ use crate::wire::parser::Parser;
 use bytes::{Buf, BytesMut};
 use calls::Call;
 use duplex::{BUSY_READ_BYTES, Duplex, IDLE_READ_BYTES, Progress};
-use outage::Resend;
+use outage::{SETTLE_TIME, Stage};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -72,7 +72,11 @@ pub struct Connection<S, B> {
     batch_bytes: usize,
     tally: Tally,
     account: Account,
-    resend: Resend,
+    stage: Stage,
+    /// When the connection counts as established at the latest, unless it began during an outage.
+    settles_at: Option<Instant>,
+    /// Whether the last blocking pop found an element without waiting.
+    is_queue_busy: bool,
     /// When this timer fires, a pending write starts checking the socket for EOF.
     watch_timer: Option<Pin<Box<Sleep>>>,
     shutdown: watch::Receiver<bool>,
@@ -110,6 +114,7 @@ where
         Connection {
             io: Duplex::new(stream),
             parser: Parser::new(backend.size_limits().parser_limits()),
+            settles_at: (!backend.is_unavailable()).then(|| Instant::now() + SETTLE_TIME),
             backend,
             account: Account::new(Arc::clone(&session.statistics.memory), session.client.id),
             batch_bytes: calls::FIRST_BATCH_BYTES.min(settings.max_batch_bytes),
@@ -117,7 +122,8 @@ where
             session,
             batch: Batch::default(),
             tally: Tally::default(),
-            resend: Resend::default(),
+            stage: Stage::New,
+            is_queue_busy: false,
             watch_timer: None,
             shutdown,
         }
@@ -145,6 +151,9 @@ where
             // A request uses more memory once it is parsed.
             self.account.wait_until_within_limit().await?;
             let started = Instant::now();
+            if self.settles_at.take_if(|at| started >= *at).is_some() {
+                self.stage = Stage::Established;
+            }
             let received = self.io.input.len();
             let next_action = self.fill_batch();
             self.session.check_login();
@@ -168,9 +177,8 @@ where
                     Box::pin(self.send_confirmations()).await?;
                 }
             }
-            self.resend.begin_batch(started, received - unparsed, self.batch.requests);
             let next_action = self.execute_batch(next_action).await?;
-            self.resend.end_batch(!self.io.input.is_empty());
+            self.stage.on_served();
             self.tally.finish(&mut self.session, (!is_blocking).then_some(started));
 
             // Boxed, because otherwise every connection's future would reserve memory for these
@@ -305,7 +313,7 @@ where
                 consumed += length;
                 if let Some(spec) = session.command {
                     self.tally.add(spec, args);
-                    self.resend.on_command(spec.name);
+                    self.stage.on_command(spec.name);
                 }
             }
             match flow {
@@ -340,8 +348,6 @@ where
             + self.batch.arguments * ARGUMENT_BYTES;
         self.account.set(self.held_bytes() + request_bytes);
         let call_from = |first| if first < through_writes { Call::Writes } else { Call::Reads };
-        let is_blocking = matches!(next_action, NextAction::Block(_));
-        let may_resend_pop = is_blocking && !self.resend.has_written();
         let mut outcome = if let NextAction::Block(blocking) = next_action {
             next_action = NextAction::NextBatch;
             // Boxed, because otherwise every connection would reserve memory for this future.
@@ -398,27 +404,16 @@ where
         self.batch.clear();
         self.batch.shrink(self.kept_bytes());
 
-        // A client that has asked for stale reads can still use this replica.
-        let failure = outcome.error.filter(|_| self.session.freshness != Freshness::Stale);
-        let Some(((error, _), start)) = failure.zip(first_failure) else { return Ok(next_action) };
-        self.resend.on_failure();
-        let is_outage = self.backend.is_unavailable() || *self.shutdown.borrow();
-        let should_resend = match error {
-            // A worker reissues its blocking pop regardless of the outcome.
-            SubmitError::Unknown(_) => may_resend_pop,
-            error => error.is_temporary(is_outage) && !self.resend.has_written(),
+        let Some(((error, _), start)) = outcome.error.zip(first_failure) else {
+            return Ok(next_action);
         };
-        let is_silent = should_resend && self.resend.is_established();
+        self.stage.on_failure();
+        let is_silent = self.stage == Stage::Established && error.remedy() != Remedy::Reply;
         if is_silent {
             self.io.output.bytes.truncate(start);
         }
-
         // Rule S16: standard clients only look for another master when their connection closes.
-        // However, a pipeline that has already written something gets all of its replies first (see
-        // `outage.rs`).
-        let must_finish =
-            self.resend.has_written() && self.resend.may_continue(!self.io.input.is_empty());
-        let closes = is_silent || (is_outage && !must_finish);
+        let closes = is_silent || self.backend.is_unavailable() || *self.shutdown.borrow();
         Ok(if closes { next_action.and(NextAction::CLOSE) } else { next_action })
     }
 

@@ -208,6 +208,10 @@ impl Backend for Single {
         matches!(*self.0.failure.lock(), Some(SubmitError::Unavailable))
     }
 
+    fn outage_timeout(&self) -> Duration {
+        Duration::from_secs(2)
+    }
+
     fn transfer(&self, _: Option<u16>) -> Result<(), AdminError> {
         Err(AdminError::Unsupported)
     }

@@ -57,7 +57,7 @@ async fn a_push_wakes_as_many_waiters_as_it_has_elements_before_any_has_finished
 }
 
 // Rule S16.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_outage_closes_an_established_connection_and_is_reported_on_a_new_one() {
     let backend = Single::new(1);
     backend.fail_with(Some(SubmitError::Unavailable));
@@ -74,24 +74,91 @@ async fn an_outage_closes_an_established_connection_and_is_reported_on_a_new_one
 }
 
 // Rule S16.
-#[tokio::test]
-async fn an_outage_never_invites_a_client_to_resend_an_executed_write() {
+#[tokio::test(start_paused = true)]
+async fn short_outage_only_delays() {
     let backend = Single::new(1);
-    let [mut single, mut pipelined] = [(); 2].map(|()| Client::connect(&backend));
-    single.check("INCR n", ":1\r\n").await;
-    pipelined.send(b"INCR n\r\nINCR").await;
-    pipelined.expect(":2\r\n").await;
-
-    let unknown = SubmitError::Unknown("timed out".into());
-    backend.fail_with(Some(unknown.clone()));
-    single.check("INCR n", &format!("-{unknown}\r\n")).await;
-
-    backend.fail_with(Some(SubmitError::Unavailable));
-    for rest in [" n\r\nINCR", " n\r\n"] {
-        pipelined.send(rest.as_bytes()).await;
-        pipelined.expect(&format!("-{}\r\n", SubmitError::Unavailable)).await;
+    let mut c = Client::connect(&backend);
+    c.check("PING", "+PONG\r\n").await;
+    let large = set(&"v".repeat(200_000));
+    for (error, request, reply) in [
+        (SubmitError::Busy, "INCR n\r\n", ":1\r\n"),
+        (SubmitError::TimedOut, "GET n\r\n", "$1\r\n1\r\n"),
+        (SubmitError::NoLeader, "BRPOP jobs 0.1\r\n", "*-1\r\n"),
+        (SubmitError::Unavailable, &large, "+OK\r\n"),
+    ] {
+        backend.fail_with(Some(error));
+        c.send(request.as_bytes()).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        backend.fail_with(None);
+        c.expect(reply).await;
     }
-    assert!(pipelined.read_to_end().await.is_empty());
+}
+
+// Rule S16.
+#[tokio::test(start_paused = true)]
+async fn pooled_connection_waits_too() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    backend.fail_with(Some(SubmitError::Unavailable));
+    c.send(b"INCR n\r\n").await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    backend.fail_with(None);
+    c.expect(":1\r\n").await;
+}
+
+// Rule S16.
+#[tokio::test]
+async fn unknown_outcome_closes() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.check("INCR n", ":1\r\n").await;
+    backend.fail_with(Some(SubmitError::Unknown("timed out".into())));
+    c.send(b"PING\r\nINCR n\r\nPING\r\n").await;
+    assert_eq!(c.read_to_end().await, b"+PONG\r\n");
+    assert_eq!(backend.take_calls(), (2, 0));
+}
+
+// Rule S15.
+#[tokio::test(start_paused = true)]
+async fn abandoned_write_is_dropped() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.check("PING", "+PONG\r\n").await;
+    backend.fail_with(Some(SubmitError::Unavailable));
+    c.send(b"SET k old\r\n").await;
+    tokio::time::sleep(Duration::from_millis(250)).await;
+    drop(c);
+    backend.fail_with(None);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    Client::connect(&backend).check("EXISTS k", ":0\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_workers_write_nothing() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.check("XGROUP CREATE events group $ MKSTREAM", "+OK\r\n").await;
+    c.check("RPUSH active job", ":1\r\n").await;
+    backend.take_calls();
+    for poll in [
+        "BRPOP a b 1",
+        "BLMOVE a active LEFT RIGHT 1",
+        "BZPOPMIN a 1",
+        "BLMPOP 1 2 a b LEFT",
+        "XREADGROUP GROUP group worker BLOCK 1000 STREAMS events >",
+    ] {
+        c.check(poll, "*-1\r\n").await;
+        assert_eq!(backend.take_calls(), (0, 1), "{poll}");
+    }
+    c.check("BLMOVE a b UP DOWN 1", "-ERR syntax error\r\n").await;
+
+    // A worker with a backlog only reads once.
+    c.check("RPUSH a 1 2", ":2\r\n").await;
+    backend.take_calls();
+    c.check("BLMOVE a b LEFT LEFT 1", "$1\r\n1\r\n").await;
+    c.check("BLMOVE a b LEFT LEFT 1", "$1\r\n2\r\n").await;
+    assert!(matches!(backend.take_calls(), (2, 0 | 1)));
 }
 
 #[tokio::test]
@@ -125,17 +192,4 @@ async fn concurrent_pipelines_that_exceed_the_memory_together_all_complete() {
         });
     }
     clients.join_all().await;
-}
-
-// Rule S16.
-#[tokio::test]
-async fn one_long_write_is_not_mistaken_for_a_pipeline() {
-    let backend = Single::new(1);
-    let mut c = Client::connect(&backend);
-    let request = set(&"v".repeat(5_000));
-    c.send(request.as_bytes()).await;
-    c.expect("+OK\r\n").await;
-    backend.fail_with(Some(SubmitError::Unavailable));
-    c.send(request.as_bytes()).await;
-    assert_eq!(c.read_to_end().await, b"");
 }

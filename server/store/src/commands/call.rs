@@ -141,7 +141,7 @@ impl<'a> Call<'a> {
     }
 
     /// Completes the reply with a token of bounded length.
-    pub(super) fn finish(&mut self, token: Token<'_>) -> Outcome {
+    pub(crate) fn finish(&mut self, token: Token<'_>) -> Outcome {
         self.put(token);
         Ok(())
     }

@@ -313,3 +313,14 @@ pub(super) fn put_pending(
     stream.put_pending(group, Pending { id, consumer, time_ms, deliveries });
     call.reserve(stream.bytes().saturating_sub(before))
 }
+
+/// Whether `XREADGROUP` with these arguments would reply with nil, which changes nothing.
+pub(super) fn has_nothing_new(database: &Database, args: &[&[u8]]) -> bool {
+    let Ok(options) = ReadOptions::parse("xreadgroup", args) else { return false };
+    let Some((name, consumer)) = options.reader else { return false };
+    let is_drained = |(key, id): (&&[u8], &&[u8])| {
+        let Ok(Some(stream)) = database.collection(key, Stream) else { return false };
+        *id == b">" && stream.group(name).is_some_and(|it| undelivered(&stream, it).is_empty())
+    };
+    check_consumer(consumer).is_ok() && options.keys.iter().zip(options.ids).all(is_drained)
+}

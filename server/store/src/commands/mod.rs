@@ -220,6 +220,20 @@ impl Operation {
         }
     }
 
+    /// Whether this is a blocking pop that would have to wait.
+    pub(crate) fn finds_nothing(&self, database: &Database, args: &[&[u8]]) -> bool {
+        match self.timeout {
+            None => false,
+            Some(Timeout::Block) => consumers::has_nothing_new(database, args),
+            Some(Timeout::First | Timeout::Last) => {
+                // A move only waits for its source.
+                let sources = if self.adds_data { 1 } else { usize::MAX };
+                let mut keys = self.keys.among(self.name, args).into_iter().take(sources);
+                keys.all(|key| !database.contains(key))
+            }
+        }
+    }
+
     /// Prepares a call for `run`, and charges the work for its arguments.
     #[inline]
     pub(crate) fn call(

@@ -54,9 +54,7 @@ const BYTES_MAX: usize = 32 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// Time without progress before the first probe.
 const PROBE_AFTER: Nanos = Nanos::from_millis(250);
-/// A longer time between two checks means that the process was paused.
-const PROCESS_PAUSE_MIN: Nanos = Nanos::from_millis(2_000);
-/// After such a pause, a relay gets this long to notice that its client has disconnected.
+/// After a pause of the process, a relay gets this long to notice that its client has disconnected.
 const RESEND_DELAY: Nanos = Nanos::from_millis(200);
 /// More than a jumbo frame.
 const PROBE_BYTES_MAX: usize = 10 << 10;
@@ -169,9 +167,8 @@ pub(crate) struct LocalSession {
     answered_at: Option<Nanos>,
     /// The last reply, probe or resend.
     progressed_at: Nanos,
-    checked_at: Nanos,
-    /// Lost commands are not sent again before this time.
-    resend_from: Nanos,
+    /// If set, lost commands are not sent again before this time.
+    resend_from: Option<Nanos>,
     probe_timeout: RetryTimeout,
     request_timeout: Nanos,
 }
@@ -200,8 +197,7 @@ impl LocalSession {
             silent_since: None,
             answered_at: None,
             progressed_at: Nanos(0),
-            checked_at: Nanos(0),
-            resend_from: Nanos(0),
+            resend_from: None,
             probe_timeout: RetryTimeout::new(PROBE_AFTER),
             request_timeout,
         }
@@ -539,7 +535,7 @@ impl LocalSession {
         let is_probe = group.count == 0
             && group.first_sequence == self.sent_end()
             && group.deadline_ms >= self.probes_from_ms
-            && now >= self.resend_from;
+            && self.resend_from.is_none();
         self.is_doubted &= !is_probe;
         match self.delivery {
             Delivery::Trusted => self.probe(now),
@@ -667,7 +663,8 @@ impl LocalSession {
         self.on_answer(now);
         self.bytes -= submission.window_bytes();
         self.window.on_completed(submission.window_bytes(), now);
-        self.probe_timeout.on_reply(now.since(submission.terms.arrived_at));
+        self.probe_timeout
+            .on_reply(now.since(submission.terms.arrived_at + submission.terms.paused));
         self.progressed_at = now;
     }
 
@@ -701,20 +698,27 @@ impl LocalSession {
         self.silent_since = self.silent_since.map(|since| now.min(since + time));
     }
 
-    /// Called before each periodic check. If the process was paused since the last check, that time
-    /// does not count for relayed commands in flight (rule S17). Their clients may still be
-    /// waiting, and would treat an unknown outcome as a failure even though the real outcome is
-    /// moments away.
-    pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
-        let time = now.since(std::mem::replace(&mut self.checked_at, now));
-        if time < PROCESS_PAUSE_MIN {
-            return;
-        }
+    /// Called when the process has been paused for `time`. That time does not count for relayed
+    /// commands in flight (rule S17). Their clients may still be waiting, and the real outcome is
+    /// moments away. Nor does it say anything about the cluster's speed.
+    pub(crate) fn skip_process_pause(&mut self, time: Nanos, now: Nanos) {
+        self.window.begin(now);
         let in_flight = self.submissions.range_mut(..self.sent);
         for Submission { terms, .. } in in_flight.filter(|it| it.terms.is_relayed) {
             terms.pause(time.min(now.since(terms.arrived_at)));
             self.silent_since = Some(now);
-            self.resend_from = now + RESEND_DELAY;
+            self.resend_from = Some(now + RESEND_DELAY);
+        }
+    }
+
+    /// Gives sent commands more time, if their callers have asked for it and are still waiting.
+    fn renew_timeouts(&mut self, now: Nanos) {
+        let sent_below = self.sent_below;
+        let sent = self.submissions.iter_mut().take_while(|it| it.first < sent_below);
+        for Submission { terms, caller, .. } in sent {
+            if now >= terms.deadline() && !caller.is_gone() {
+                terms.renew(now);
+            }
         }
     }
 
@@ -724,6 +728,11 @@ impl LocalSession {
         if !self.open {
             self.silent_since.get_or_insert(now);
         }
+        // Any report of a gap has been ignored until now.
+        if self.resend_from.take_if(|from| now >= *from).is_some() {
+            self.on_new_route(now);
+        }
+        self.renew_timeouts(now);
 
         let verdict = |Submission { terms, caller, .. }: &Submission, was_sent| {
             if was_sent {

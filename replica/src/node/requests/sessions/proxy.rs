@@ -117,6 +117,11 @@ impl SessionProxy {
         }
     }
 
+    /// Keeps a pause of the process from shrinking the window.
+    pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
+        self.window.begin(now);
+    }
+
     /// Whether another group fits.
     pub(crate) fn has_room(&self) -> bool {
         self.pending.len() < GROUPS_MAX && self.bytes < self.window.limit()

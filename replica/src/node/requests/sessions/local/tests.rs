@@ -288,9 +288,61 @@ fn a_pause_of_the_process_does_not_expire_a_relayed_command_in_flight() {
     let mut own = submit(&mut session, &["b"], 100);
     send(&mut session, 0);
 
-    session.skip_process_pause(Nanos::from_millis(7_000));
+    session.skip_process_pause(Nanos::from_millis(7_000), Nanos::from_millis(7_000));
     pass(&mut session, 7_000);
     assert_eq!(own.try_recv().unwrap(), UNKNOWN);
     apply(&mut session, 1, &["A"]);
     assert_eq!(relayed.try_recv().unwrap().unwrap(), items(&["A"]));
+}
+
+// Rule S15.
+#[test]
+fn renewal_keeps_copies_short_lived() {
+    let mut session = open_session();
+    let terms = Terms { is_relayed: true, renewable_ms: 150, ..Terms::new(TIMEOUT) };
+    let (proposal, mut outcome) = fixtures::proposal(&["a"]);
+    session.submit(proposal, terms, Nanos(0));
+    assert_eq!(send(&mut session, 0)[0].deadline_ms, 80);
+
+    for (now_ms, deadline_ms) in [(100, 180), (200, 240)] {
+        pass(&mut session, now_ms);
+        assert!(outcome.try_recv().is_err());
+        session.resend(Nanos::from_millis(now_ms));
+        let copy = send(&mut session, now_ms)[0];
+        assert_eq!((copy.first_sequence, copy.deadline_ms), (1, deadline_ms));
+    }
+    pass(&mut session, 250);
+    assert_eq!(outcome.try_recv().unwrap(), UNKNOWN);
+}
+
+// Rule S15.
+#[test]
+fn abandoned_command_is_not_renewed() {
+    let mut session = open_session();
+    let terms = Terms { is_relayed: true, renewable_ms: 1_000, ..Terms::new(TIMEOUT) };
+    let (proposal, outcome) = fixtures::proposal(&["a"]);
+    session.submit(proposal, terms, Nanos(0));
+    send(&mut session, 0);
+    drop(outcome);
+    pass(&mut session, 100);
+    assert_eq!(session.in_flight(), 0);
+}
+
+// Rule S17.
+#[test]
+fn pause_is_not_latency() {
+    let mut session = open_session();
+    let terms = Terms { is_relayed: true, ..Terms::new(TIMEOUT) };
+    let _outcomes = ["a", "b"].map(|command| {
+        let (proposal, outcome) = fixtures::proposal(&[command]);
+        session.submit(proposal, terms, Nanos(0));
+        outcome
+    });
+    send(&mut session, 0);
+    let (limit, resumed) = (session.window.limit(), Nanos::from_millis(7_000));
+
+    session.skip_process_pause(resumed, resumed);
+    let replies = items(&["A"]).into();
+    session.on_applied(1, 1, &replies, resumed, &mut Callers::default(), |_| {});
+    assert_eq!((session.window.limit(), session.probe_timeout.get()), (limit, PROBE_AFTER));
 }
