@@ -34,8 +34,14 @@ class Network:
         return self.listeners[-1].sockets[0].getsockname()[1]
 
     def isolate(self, pid):
-        """Silently drops all proxied traffic from and to a process, permanently."""
+        """Silently drops all proxied traffic from and to a process."""
         self.isolated_pid = pid
+
+    def heal(self):
+        """Ends the isolation, and closes all connections because some of them have lost data."""
+        self.isolated_pid = None
+        for writer in list(self.connections.values()):
+            self.loop.call_soon_threadsafe(writer.close)
 
     def close(self):
         self._run(self._close())

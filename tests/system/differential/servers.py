@@ -29,10 +29,10 @@ def ask(port, *command, user="ops"):
 class Server(Processes):
     """The fault methods of the subclasses act on `nodes[0]`, the first Sentinel in the list."""
 
-    def __init__(self, directory, round_trip=0, sentinel=False):
+    def __init__(self, directory, round_trip=0, sentinel=False, can_isolate=False):
         super().__init__(directory)
         self.has_sentinel = sentinel
-        self.network = Network(round_trip) if round_trip or sentinel else None
+        self.network = Network(round_trip) if round_trip or sentinel or can_isolate else None
         self.proxies = {}
         self.nodes = [free_port() for _ in range(3)]
         directory.mkdir(parents=True)
@@ -61,7 +61,9 @@ class Valkey(Server):
 
     def start(self):
         # Predis checks the master with ROLE, which is in @admin on Valkey but not on Quorate.
-        self.users.write_text(re.sub(r"user app .*", r"\g<0> +role", chart_users()))
+        users = re.sub(r"user app .*", r"\g<0> +role", chart_users())
+        # Valkey replays the transactions in its append-only file as the default user.
+        self.users.write_text(users.replace("default off", "default off +@all ~* &*"))
         self.port = free_port()
         self.launch(self.port, f'save ""\naclfile "{self.users}"')
         wait_for("Valkey", lambda: ask(self.port, "PING"))
