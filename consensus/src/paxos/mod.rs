@@ -331,6 +331,10 @@ impl Paxos {
         if self.reads.do_reads_need_clock(&self.state) {
             return self.state.now + Nanos(1);
         }
+        // A late message can restart a timer. `on_time` would ignore it, and the caller would spin.
+        if self.is_quiescent() {
+            return Nanos::MAX;
+        }
         let timeout = self.timers.own_row.next_heartbeat.min(self.timers.election.deadline);
         if self.state.peers.iter().any(Peer::awaits_commit_notice) {
             return timeout.min(self.timers.own_row.commit_notice_at);
