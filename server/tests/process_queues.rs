@@ -119,14 +119,14 @@ fn long_workers_that_only_wait_take_nothing_while_their_replica_is_cut_off() {
     let mut client = Client::new(&cluster.address(lonely));
     client.insist("DEL jobs");
 
-    // A worker waits once the replica has applied its first attempt.
-    let applied = |cluster: &Cluster| Some(cluster.report(lonely)?.counters.commands_applied);
+    // A worker waits once the replica has answered its first attempt, which is a read.
+    let reads = |cluster: &Cluster| Some(cluster.report(lonely)?.counters.reads);
     let workers = [0; 3].map(|_| {
         cluster.converged();
-        let before = applied(&cluster);
+        let before = reads(&cluster);
         let mut worker = TcpStream::connect(cluster.address(lonely)).unwrap();
         worker.write_all(b"BRPOP jobs 0\r\n").unwrap();
-        cluster.wait("a worker that waits", || (applied(&cluster) > before).then_some(()));
+        cluster.wait("a worker that waits", || (reads(&cluster) > before).then_some(()));
         worker.set_read_timeout(Some(PATIENCE)).unwrap();
         BufReader::new(worker)
     });
