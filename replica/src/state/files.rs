@@ -56,7 +56,7 @@ impl SnapshotFile {
 
 fn list(root: &Path, prefix: &str, files: &mut Vec<SnapshotFile>) -> io::Result<()> {
     let mut entries = fs::read_dir(root.join(prefix))?.collect::<io::Result<Vec<_>>>()?;
-    // If two replicas have equal files, a transfer can then switch between them.
+    // Sort so that identical files yield identical images, which lets a transfer switch peers.
     entries.sort_by_cached_key(fs::DirEntry::file_name);
     for entry in entries {
         let kind = entry.file_type()?;

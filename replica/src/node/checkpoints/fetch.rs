@@ -16,8 +16,8 @@ use std::ops::{Range, RangeInclusive};
 
 /// How long to wait before the next request, if the source has no blocks to send.
 const POLL_INTERVAL: Nanos = Nanos::from_millis(50);
-/// Each source that seems to hang gives the next one this many times longer. The snapshot may just
-/// be slow, and it would then be just as slow on every other peer.
+/// Multiplies the no-progress timeout each time a source exceeds it. The snapshot may simply be
+/// slow to prepare, in which case it would be equally slow on every other peer.
 const PATIENCE_FACTOR: u64 = 4;
 
 /// The backoff after a failure to write a checkpoint doubles within this range. A single error must
@@ -25,8 +25,8 @@ const PATIENCE_FACTOR: u64 = 4;
 const PAUSE_MIN: Nanos = Nanos::from_millis(1_000);
 const PAUSE_MAX: Nanos = Nanos::from_millis(10_000);
 
-/// While the disk is too small for the last snapshot, we ask this rarely whether the state has
-/// shrunk. Every request makes the source keep a snapshot, which delays its backups and trimming.
+/// The retry interval while the last snapshot does not fit on disk, in case the state shrinks. It
+/// is long because each request pins a snapshot on the source, which delays backups and trimming.
 const NO_SPACE_PAUSE: Nanos = Nanos::from_millis(600_000);
 
 /// The range for the number of bytes that are requested but not yet written. We aim for as many as
@@ -49,7 +49,7 @@ pub(crate) struct Fetch {
     retry_at: Nanos,
     /// The last backoff after a local failure, or 0 if there was none.
     pause: Nanos,
-    /// That failure, until a block has been written.
+    /// The last local failure. It is cleared when a valid block is written or the fetch ends.
     failure: Option<Failure>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Sources {
 /// How long to wait for a source.
 #[derive(Clone, Copy)]
 pub(crate) struct Timeouts {
-    /// For a connection, and at least for a reply.
+    /// How long to wait for a better source to connect. This is also the minimum reply timeout.
     pub(crate) reply: Nanos,
     /// For progress, while the source keeps replying.
     pub(crate) hang: Nanos,
@@ -115,7 +115,7 @@ struct Source {
     node: NodeId,
     /// Its newest answer, or `None` if it hasn't answered since we last had to ask again.
     state: Option<SourceState>,
-    /// The most that it has reported to have prepared.
+    /// The highest progress that it has reported while preparing its snapshot, in bytes.
     prepared_bytes: u64,
     chosen_at: Nanos,
     /// When `prepared_bytes` last grew, or blocks last arrived.
@@ -335,7 +335,7 @@ impl Fetch {
     pub(crate) fn on_written(&mut self, id: CheckpointId, next: u64, is_valid: bool, now: Nanos) {
         let Some(transfer) = &mut self.transfer else { return };
         transfer.writes = transfer.writes.saturating_sub(1);
-        // Unless another request follows, the next check asks again.
+        // Expire the timeout so that `next_source` retries, unless `next_request` resets it first.
         transfer.timeout_at = now;
         if is_valid {
             transfer.source.progressed_at = now;

@@ -12,8 +12,8 @@
 //! Most entries of a stream have the same fields, so a block stores one set of field names for all
 //! entries that use it.
 //!
-//! Block boundaries depend on a key's history. They must not affect replies, checkpoints, work or
-//! memory accounting.
+//! Block boundaries depend on a key's edit history, so they can differ between replicas. They must
+//! not affect replies, checkpoints, work accounting or memory accounting.
 
 use crate::data::collection::{Kind, StreamId, id_of};
 use crate::data::packed::Packed;
