@@ -25,7 +25,7 @@ storage:
   # network file system such as NFS.
   className: ""
 
-# The memory limit determines how much data fits: 4Gi allows 971 MiB (docs/reference/limits.md).
+# The memory limit determines how much data fits: 4Gi allows 750 MiB (docs/reference/limits.md).
 # Changing it does not change an existing cluster's `maxmemory`. Lower `maxmemory` before you reduce
 # the limit, or raise it after you increase the limit.
 resources:

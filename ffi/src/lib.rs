@@ -2,6 +2,7 @@
 //!
 //! * [`cache`] has stores that bypass the CPU cache. Persistent memory needs them, and the standard
 //!   library has no intrinsics for them.
+//! * [`socket`] reads and sets the socket options that bound kernel memory.
 //! * [`thread`] starts threads and processes with a well-defined stack size, signal mask and CPU
 //!   affinity.
 //! * `allocator` (feature `mimalloc`) keeps the allocator from stalling a replica's thread.
@@ -29,6 +30,7 @@ pub mod pool;
 pub mod provider;
 #[cfg(feature = "shm")]
 pub mod shm;
+pub mod socket;
 #[cfg(feature = "rdma")]
 mod sys;
 pub mod thread;

@@ -144,10 +144,11 @@ mod executor;
 #[cfg(feature = "client")]
 #[doc(hidden)]
 pub mod hosting;
-#[cfg(feature = "tokio")]
-mod pending_logins;
 #[cfg(feature = "client")]
 mod remote;
+#[cfg(feature = "tcp")]
+#[doc(hidden)]
+pub mod sockets;
 mod start_error;
 #[cfg(feature = "tcp")]
 pub mod streams;
@@ -269,19 +270,6 @@ pub mod replay {
     #[doc(hidden)]
     pub use quorate_replica::HistoryStart;
     pub use quorate_replica::{Replay, ReplayError, Replayed, Target};
-}
-
-/// Helpers for opening your own port in a replica's process. They resolve listen addresses the way
-/// the replica does, and keep your clients from using up the file descriptors that it needs.
-#[cfg(feature = "tcp")]
-#[doc(hidden)]
-pub mod sockets {
-    #[cfg(feature = "tokio")]
-    pub use crate::pending_logins::{PendingLogin, PendingLogins};
-    pub use quorate_transport_tcp::connections::{
-        descriptors_for_clients, prepare, takes_reserved_descriptor,
-    };
-    pub use quorate_transport_tcp::listen_addresses;
 }
 
 /// TLS between replicas, based on rustls.

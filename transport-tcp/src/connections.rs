@@ -1,13 +1,47 @@
-//! Helpers shared by all client ports. They keep clients from using up the file descriptors that
-//! the replica needs, and detect clients that have disappeared.
+//! The [`Listener`] through which every port accepts its connections.
+//!
+//! It sets the socket options and enforces the budget of file descriptors, so that a new port
+//! cannot forget either. `cargo xtask tidy` checks that nothing else listens.
+//!
+//! # File descriptors
+//!
+//! The kernel always assigns the lowest free number, so we can divide the process's descriptors
+//! without counting open files. Each kind of [`Port`] may use the numbers below its own ceiling:
+//!
+//! ```text
+//! 0                                                                      limit on open files
+//! | clients and Sentinel clients | monitoring: 64 | peers: 96 | log and checkpoints: 128 |
+//! ```
+//!
+//! A port can use the shares to its left, but never those to its right. If the limit is less than
+//! twice the sum of the reserves, they all shrink in proportion.
 
+use crate::PENDING_MAX;
+use quorate_ffi::socket::{Autotuning, set_autotuning};
 use rustix::process::{Resource, getrlimit};
-use std::os::fd::{AsFd, AsRawFd};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::time::Duration;
 
-/// File descriptors reserved for the log, checkpoints and peer connections. If the process's limit
-/// is less than twice this number, we reserve half of the limit instead.
-const RESERVED_DESCRIPTORS: u64 = 128;
+/// The most connections that a monitoring port needs at a time.
+pub const MONITORING_CONNECTIONS_MAX: usize = 64;
+/// Descriptors for peers that are in their handshake, and for the two links to each of 16 peers.
+const PEER_DESCRIPTORS: u64 = PENDING_MAX as u64 + 2 * 16;
+/// Descriptors that no accepted connection may use, so that the log and checkpoints can open files.
+const LOG_DESCRIPTORS: u64 = 128;
+const RESERVED_DESCRIPTORS: u64 =
+    MONITORING_CONNECTIONS_MAX as u64 + PEER_DESCRIPTORS + LOG_DESCRIPTORS;
+
+/// Length of the accept queue. When it is full the kernel drops a client's first packet, and the
+/// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
+const BACKLOG: i32 = 4096;
+/// The segment size of a jumbo frame. Loopback would use 64 KiB, and a buffer that holds only one
+/// segment stalls on every delayed acknowledgement.
+const SEGMENT_BYTES_MAX: u32 = 8960;
+/// Limits the unsent data on kernels where we cannot limit the buffers.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// Idle time before the first keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -16,36 +50,172 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// A connection is also closed if sent data goes unacknowledged for this long.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns how many file descriptors clients may use. Descriptors with this number or higher are
-/// reserved for the replica. If there is no limit on open files, this returns the maximum value.
-#[must_use]
-pub fn descriptors_for_clients() -> u64 {
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    limit - RESERVED_DESCRIPTORS.min(limit / 2)
+/// Who connects to a port. This determines its descriptors and its socket buffers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Port {
+    /// Redis clients, or clients of the library.
+    Clients,
+    /// Clients that only ask for the leader's address.
+    Sentinel,
+    /// Metrics scrapers, health probes and browsers.
+    Monitoring,
+    /// Other replicas.
+    Peers,
 }
 
-/// Returns `true` if an accepted connection uses a file descriptor that is reserved for the
-/// replica. You should close such a connection.
-///
-/// The kernel always assigns the lowest free number, so this works without counting open files.
-#[must_use]
-pub fn takes_reserved_descriptor(connection: &impl AsRawFd) -> bool {
-    // Descriptors are never negative.
-    connection.as_raw_fd() as u64 >= descriptors_for_clients()
+impl Port {
+    /// Returns the lowest descriptor number that this port's connections may not use.
+    #[must_use]
+    pub fn descriptor_ceiling(self) -> u64 {
+        self.ceiling_within(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
+    }
+
+    fn ceiling_within(self, limit: u64) -> u64 {
+        let reserved = match self {
+            Self::Clients | Self::Sentinel => RESERVED_DESCRIPTORS,
+            Self::Monitoring => PEER_DESCRIPTORS + LOG_DESCRIPTORS,
+            Self::Peers => LOG_DESCRIPTORS,
+        };
+        limit - reserved * RESERVED_DESCRIPTORS.min(limit / 2) / RESERVED_DESCRIPTORS
+    }
+
+    /// Returns whether a connection to this port may keep `descriptor`.
+    #[must_use]
+    pub fn may_use(self, descriptor: impl AsFd) -> bool {
+        u64::from(descriptor.as_fd().as_raw_fd().unsigned_abs()) < self.descriptor_ceiling()
+    }
+
+    /// Returns the buffers that a connection starts with. Peers keep the kernel's defaults, because
+    /// there are few of them and a handshake is too short to make the buffers grow.
+    #[must_use]
+    pub const fn buffers(self) -> Option<BufferSizes> {
+        match self {
+            Self::Clients | Self::Monitoring => Some(BufferSizes::INITIAL),
+            Self::Sentinel => Some(BufferSizes { receive: 16 << 10, send: 16 << 10 }),
+            Self::Peers => None,
+        }
+    }
 }
 
-/// Sets the socket options for an accepted client connection, so that replies are sent without
-/// delay and a client whose host or network has disappeared is disconnected after two minutes. If
-/// an option cannot be set, the connection still works without it.
-pub fn prepare(connection: &impl AsFd) {
-    let socket = socket2::SockRef::from(connection);
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time(KEEPALIVE_IDLE)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(KEEPALIVE_PROBES);
-    let _ = socket.set_tcp_nodelay(true);
-    let _ = socket.set_tcp_keepalive(&keepalive);
-    let _ = socket.set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT));
+/// The sizes of a socket's kernel buffers in bytes, including the overhead of each packet. The
+/// kernel may exceed the send buffer by one packet of up to 64 KiB.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BufferSizes {
+    /// The size of the receive buffer.
+    pub receive: usize,
+    /// The size of the send buffer.
+    pub send: usize,
+}
+
+impl BufferSizes {
+    /// The buffers of a new client connection.
+    pub const INITIAL: Self = Self { receive: 64 << 10, send: 32 << 10 };
+
+    /// Gives `socket` these sizes and turns its autotuning off.
+    ///
+    /// # Errors
+    /// Fails and changes nothing before Linux 5.14, where autotuning could not be turned on again.
+    pub fn apply(self, socket: impl AsFd) -> io::Result<()> {
+        set_autotuning(&socket, Autotuning::Off)?;
+        // The kernel doubles these values (see socket(7)).
+        SockRef::from(&socket).set_recv_buffer_size(self.receive / 2)?;
+        SockRef::from(&socket).set_send_buffer_size(self.send / 2)
+    }
+}
+
+/// The result of [`Listener::accept`].
+#[derive(Debug)]
+pub enum Arrival<S = TcpStream> {
+    /// A non-blocking connection, and the address that it came from.
+    Admitted(S, SocketAddr),
+    /// A non-blocking connection that took a reserved descriptor. Drop it right away.
+    Refused(TcpStream),
+}
+
+/// A non-blocking listening socket. Dropping it releases the port, even if the process has forked.
+#[derive(Debug)]
+pub struct Listener {
+    socket: std::net::TcpListener,
+    port: Port,
+}
+
+impl Listener {
+    /// Listens at `address`.
+    ///
+    /// # Errors
+    /// Returns the error from socket(2), bind(2) or listen(2).
+    pub fn bind(address: SocketAddr, port: Port) -> io::Result<Self> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+        // A restarted replica reuses the port at once.
+        socket.set_reuse_address(true)?;
+
+        // Connections inherit these options, so they also hold in the accept queue. An emulated
+        // kernel may lack some of them, and the port then works without.
+        let keepalive = TcpKeepalive::new()
+            .with_time(KEEPALIVE_IDLE)
+            .with_interval(KEEPALIVE_INTERVAL)
+            .with_retries(KEEPALIVE_PROBES);
+        let _ = socket.set_tcp_nodelay(true);
+        let _ = socket.set_tcp_keepalive(&keepalive);
+        if let Some(buffers) = port.buffers() {
+            let _ = socket.set_tcp_mss(SEGMENT_BYTES_MAX);
+            let _ = match buffers.apply(&socket) {
+                // The handshake fixes the window scale, and would choose one that is too small for
+                // a larger buffer if autotuning were off. `accept` turns it off afterwards.
+                Ok(()) => set_autotuning(&socket, Autotuning::On),
+                Err(_) => socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX),
+            };
+        }
+
+        socket.bind(&address.into())?;
+        socket.listen(BACKLOG)?;
+        Ok(Self { socket: socket.into(), port })
+    }
+
+    /// Returns the next connection. It sends without delay, and fails after two minutes if the
+    /// other host or the network disappears.
+    ///
+    /// # Errors
+    /// Returns `WouldBlock` if no connection is waiting. Other errors usually mean that the process
+    /// is out of descriptors or memory.
+    pub fn accept(&self) -> io::Result<Arrival> {
+        let (socket, peer) = self.socket.accept()?;
+        socket.set_nonblocking(true)?;
+        if !self.port.may_use(&socket) {
+            return Ok(Arrival::Refused(socket));
+        }
+        let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT));
+        if let Some(buffers) = self.port.buffers() {
+            let _ = buffers.apply(&socket);
+        }
+        Ok(Arrival::Admitted(socket, peer))
+    }
+
+    /// Returns the listen address, including the port that was assigned.
+    ///
+    /// # Errors
+    /// Returns the error from getsockname(2).
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+}
+
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl AsRawFd for Listener {
+    fn as_raw_fd(&self) -> RawFd {
+        self.socket.as_raw_fd()
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        shut_down(&self.socket);
+    }
 }
 
 /// Ends a connection, or makes a listener release its port. Call this before you close a socket.
@@ -55,42 +225,38 @@ pub fn shut_down(socket: &impl AsFd) {
     let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
 }
 
+/// Closes a connection with a reset, which frees its undelivered data at once.
+pub fn reset(socket: TcpStream) {
+    // This only fails if the connection has already ended.
+    let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use std::net::{TcpListener, TcpStream};
+    use rustix::event::{PollFd, PollFlags, poll};
+
+    const PORTS: [Port; 4] = [Port::Clients, Port::Sentinel, Port::Monitoring, Port::Peers];
 
     #[test]
-    fn vanished_clients_are_probed() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (accepted, _) = listener.accept().unwrap();
-        prepare(&accepted);
+    fn every_port_probes_vanished_clients() {
+        for port in PORTS {
+            let listener = Listener::bind(([127, 0, 0, 1], 0).into(), port).unwrap();
+            let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            poll(&mut [PollFd::new(&listener, PollFlags::IN)], None).unwrap();
+            let Arrival::Admitted(accepted, _) = listener.accept().unwrap() else { panic!() };
 
-        let socket = socket2::SockRef::from(&accepted);
-        assert!(socket.keepalive().unwrap() && socket.tcp_nodelay().unwrap());
-        assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
-        assert_eq!(socket.tcp_user_timeout().unwrap(), Some(ACKNOWLEDGEMENT_TIMEOUT));
+            let socket = SockRef::from(&accepted);
+            assert!(socket.keepalive().unwrap() && socket.tcp_nodelay().unwrap());
+            assert_eq!(socket.tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
+            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(ACKNOWLEDGEMENT_TIMEOUT));
+        }
     }
 
     #[test]
-    fn only_the_last_descriptors_are_reserved() {
-        struct Number(i32);
-
-        impl AsRawFd for Number {
-            fn as_raw_fd(&self) -> i32 {
-                self.0
-            }
-        }
-
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        assert!(limit / 2 <= descriptors_for_clients() && descriptors_for_clients() < limit);
-        assert!(!takes_reserved_descriptor(&Number(3)));
-        let last = i32::try_from(limit - 1).unwrap_or(i32::MAX);
-        assert_eq!(
-            takes_reserved_descriptor(&Number(last)),
-            u64::from(last.unsigned_abs()) < limit
-        );
+    fn ceilings_leave_each_reserve() {
+        assert_eq!(PORTS.map(|port| port.ceiling_within(1024)), [736, 736, 800, 896]);
+        assert_eq!(PORTS.map(|port| port.ceiling_within(100)), [50, 50, 62, 78]);
     }
 }

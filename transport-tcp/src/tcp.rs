@@ -1,13 +1,13 @@
 //! The [`Tcp`] connector, and the [`TcpTransport`] that uses it.
 
 use crate::channel::PEER_TIMEOUT;
-use crate::connections::shut_down;
+use crate::connections::{Arrival, Listener, Port};
 use crate::connector::send_without_signal;
 use crate::resolver::Resolver;
 use crate::{
     BindError, ByteStream, Connector, Readiness, StreamOptions, StreamTransport, Target, TcpOptions,
 };
-use mio::net::{TcpListener, TcpStream};
+use mio::net::TcpStream;
 use quorate_consensus::NodeId;
 use quorate_transport::Channel;
 use std::any::Any;
@@ -65,7 +65,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 /// The connector for TCP. Addresses are `host:port`; a host name is resolved for each attempt.
 #[derive(Debug)]
 pub struct Tcp {
-    pub(crate) listener: TcpListener,
+    pub(crate) listener: Listener,
     address: SocketAddr,
     resolver: Resolver,
 }
@@ -83,17 +83,12 @@ impl Tcp {
     /// Returns [`BindError::InUse`] if the address is taken, and [`BindError::Listen`] for any
     /// other failure.
     pub fn bind(address: SocketAddr) -> Result<Self, BindError> {
-        let listener = TcpListener::bind(address).map_err(|source| match source.kind() {
-            io::ErrorKind::AddrInUse => BindError::InUse { address },
-            _ => BindError::Listen { address, source },
-        })?;
+        let listener =
+            Listener::bind(address, Port::Peers).map_err(|source| match source.kind() {
+                io::ErrorKind::AddrInUse => BindError::InUse { address },
+                _ => BindError::Listen { address, source },
+            })?;
         Ok(Self { address: listener.local_addr()?, listener, resolver: Resolver::default() })
-    }
-}
-
-impl Drop for Tcp {
-    fn drop(&mut self) {
-        shut_down(&self.listener);
     }
 }
 
@@ -117,7 +112,12 @@ impl Connector for Tcp {
 
     fn accept(&mut self, readiness: Readiness<'_>) -> io::Result<Box<dyn ByteStream>> {
         readiness.watch(&self.listener)?;
-        Ok(Box::new(self.listener.accept()?.0))
+        match self.listener.accept()? {
+            Arrival::Admitted(socket, _) => Ok(Box::new(TcpStream::from_std(socket))),
+            Arrival::Refused(_) => {
+                Err(io::Error::other("the remaining file descriptors are reserved for the log"))
+            }
+        }
     }
 
     fn check_address(&self, address: &str) -> io::Result<()> {

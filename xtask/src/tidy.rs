@@ -21,6 +21,19 @@ const UNSAFE_CRATES: [(&str, &str); 4] = [
     ("tests/nics/", "simulated RDMA NICs, which C functions call"),
 ];
 
+/// The code that runs in a replica's process and could open a port.
+const SERVING_CODE: [&str; 9] = [
+    "c-api/src/",
+    "quorate/src/",
+    "quorate-shards/src/",
+    "replica/src/",
+    "server/machine/src/",
+    "server/resp/src/",
+    "server/src/",
+    "transport-rdma/src/",
+    "transport-tcp/src/",
+];
+
 pub(crate) fn run() -> Result<Report> {
     let mut report = Report::new("tidy", "files");
     for source in &sources()? {
@@ -41,6 +54,7 @@ fn check(source: &Source, report: &mut Report) {
     if source.path.ends_with(".rs") {
         size(source, report);
         crate_root(source, report);
+        listeners(source, report);
     }
 }
 
@@ -69,6 +83,23 @@ fn crate_root(source: &Source, report: &mut Report) {
     let may_be_unsafe = UNSAFE_CRATES.iter().any(|(directory, _)| path.starts_with(directory));
     if is_root && !may_be_unsafe && !source.text.contains("#![forbid(unsafe_code)]") {
         report.fault(format!("{path}: `#![forbid(unsafe_code)]` is missing"));
+    }
+}
+
+/// Checks that the library and the server open their ports through the shared listener, which
+/// applies the limits on file descriptors and socket buffers.
+fn listeners(source: &Source, report: &mut Report) {
+    let path = &source.path;
+    let is_checked = SERVING_CODE.iter().any(|directory| path.starts_with(directory))
+        && !path.contains("/tests")
+        && path != "transport-tcp/src/connections.rs";
+    let code = source.text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let listens = |line: &str| {
+        !line.starts_with("pub use")
+            && ["TcpListener", "TcpSocket"].iter().any(|it| line.contains(it))
+    };
+    if is_checked && code.lines().any(listens) {
+        report.fault(format!("{path}: open the port with `quorate::sockets::Listener`"));
     }
 }
 
@@ -101,6 +132,12 @@ mod tests {
         assert_fault("a/src/lib.rs", "//! A page.\n", "forbid(unsafe_code)");
         assert_eq!(faults("ffi/src/lib.rs", "//! A page.\n"), [""; 0]);
         assert_fault("a/Cargo.toml", "[package]\n", "[lints]");
+    }
+
+    #[test]
+    fn ports_use_the_shared_listener() {
+        assert_fault("server/src/a.rs", "use tokio::net::TcpListener;\n", "sockets::Listener");
+        assert_eq!(faults("server/tests/a.rs", "use tokio::net::TcpListener;\n"), [""; 0]);
     }
 
     #[test]

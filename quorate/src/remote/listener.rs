@@ -10,22 +10,20 @@ use super::upgrade::StreamPort;
 use super::wire::{
     ClientMessage, FRAME_BYTES_MAX, ReplicaMessage, StreamOffer, take_client_message,
 };
-use crate::sockets::PendingLogins;
+use crate::sockets::{self, LoginFlag, PendingLogins};
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
 use quorate_replica::{
     Failure, FrontEnd, GroupOutcome, Handle, Notification, Reason, Subscription,
 };
-use quorate_transport_tcp::connections::{self, takes_reserved_descriptor};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, TcpListener as StdListener};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -177,14 +175,12 @@ impl Listener {
         router: impl Router,
         guard: Guard,
     ) -> io::Result<Self> {
-        let listener = StdListener::bind(address)?;
-        listener.set_nonblocking(true)?;
-        let address = listener.local_addr()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = {
             let _inside = runtime.enter();
-            Socket(TcpListener::from_std(listener)?)
+            sockets::Listener::bind(address, sockets::Port::Clients)?
         };
+        let address = listener.local_addr()?;
 
         let port = Port::new(Box::new(router), guard, streams.as_ref().map(StreamPort::offer));
         let spawner = Spawner::of(streams.as_ref());
@@ -322,44 +318,48 @@ impl Drop for Answer {
 /// Accepts connections. A connection counts towards `CLIENTS_MAX` only after its handshake, so
 /// unauthenticated connections cannot fill up the port.
 async fn accept(
-    listener: Socket<TcpListener>,
+    listener: sockets::Listener,
     mut streams: Option<StreamPort>,
     port: Arc<Port>,
     pending_logins: &PendingLogins,
 ) {
     loop {
         let (accepted, spawner) = match &mut streams {
-            None => (accept_socket(&listener.0).await, Spawner::default()),
+            None => (accept_socket(&listener, pending_logins).await, Spawner::default()),
             Some(streams) => tokio::select! {
-                accepted = accept_socket(&listener.0) => (accepted, Spawner::default()),
-                accepted = streams.accept() => (accepted, Spawner::of(Some(streams))),
+                accepted = accept_socket(&listener, pending_logins) => (accepted, Spawner::default()),
+                accepted = streams.accept() => {
+                    (accepted.map(|it| (it, LoginFlag::default())), Spawner::of(Some(streams)))
+                }
             },
         };
-        let Ok(accepted) = accepted else {
+        let Ok((accepted, login)) = accepted else {
             // We are probably out of memory or file descriptors, which is usually temporary.
             sleep(Duration::from_millis(50)).await;
             continue;
         };
-        pending_logins.greet(GREETINGS_MAX, greet(accepted, Arc::clone(&port), spawner)).await;
+        let greeting = greet(accepted, login, Arc::clone(&port), spawner);
+        pending_logins.greet(GREETINGS_MAX, greeting).await;
     }
 }
 
-async fn accept_socket(listener: &TcpListener) -> io::Result<Accepted> {
-    loop {
-        let (socket, peer) = listener.accept().await?;
-        if !takes_reserved_descriptor(&socket) {
-            connections::prepare(&socket);
-            let local = Destination::Socket(socket.local_addr()?);
-            return Ok(Accepted { stream: Box::new(Socket(socket)), peer, local });
-        }
-    }
+async fn accept_socket(
+    listener: &sockets::Listener,
+    pending_logins: &PendingLogins,
+) -> io::Result<(Accepted, LoginFlag)> {
+    let (mut socket, peer) = pending_logins.accept(listener).await;
+    let local = Destination::Socket(socket.get_ref().local_addr()?);
+    let login = socket.login_flag();
+    Ok((Accepted { stream: Box::new(Socket(socket)), peer, local }, login))
 }
 
 /// Runs the handshake, then starts serving the connection if the port has capacity for it.
-async fn greet(Accepted { stream, peer, local }: Accepted, port: Arc<Port>, spawner: Spawner) {
+async fn greet(accepted: Accepted, login: LoginFlag, port: Arc<Port>, spawner: Spawner) {
+    let Accepted { stream, peer, local } = accepted;
     match Greeting::accept(stream, local, &port.guard).await {
         Ok(greeting) => {
             let Ok(place) = Arc::clone(&port.places).try_acquire_owned() else { return };
+            login.set(true);
             spawner.clone().spawn_connection(async move {
                 // A client may disconnect at any time.
                 let _ = serve(greeting, port, spawner).await;

@@ -6,9 +6,8 @@ use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
-/// A listener or a connection that is [shut down](shut_down) when it is dropped.
+/// A connection that is [shut down](shut_down) when it is dropped.
 pub(super) struct Socket<S: AsFd>(pub(super) S);
 
 impl<S: AsFd> Drop for Socket<S> {
@@ -17,7 +16,7 @@ impl<S: AsFd> Drop for Socket<S> {
     }
 }
 
-impl AsyncRead for Socket<TcpStream> {
+impl<S: AsFd + AsyncRead + Unpin> AsyncRead for Socket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -27,7 +26,7 @@ impl AsyncRead for Socket<TcpStream> {
     }
 }
 
-impl AsyncWrite for Socket<TcpStream> {
+impl<S: AsFd + AsyncWrite + Unpin> AsyncWrite for Socket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -13,7 +13,7 @@ use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
 use quorate_transport_rdma::verbs::Library;
-use quorate_transport_tcp::connections::descriptors_for_clients;
+use quorate_transport_tcp::connections::Port;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -35,8 +35,10 @@ impl StreamPort {
     /// Listens on a free port of `ip`. On failure this returns `None` and clients stay on TCP. RDMA
     /// errors are logged.
     pub(crate) fn bind(library: &Library, ip: IpAddr, spin: Duration) -> Option<Self> {
-        let options =
-            EndpointOptions { descriptors_max: descriptors_for_clients(), ..Default::default() };
+        let options = EndpointOptions {
+            descriptors_max: Port::Clients.descriptor_ceiling(),
+            ..Default::default()
+        };
         let acceptor = Endpoint::start(library, options)
             .and_then(|endpoint| endpoint.listen((ip, 0).into()).map_err(io::Error::other))
             .inspect_err(|error| {

@@ -19,23 +19,21 @@ use crate::wire::keyword::is;
 use crate::wire::parser::{Parser, ParserLimits};
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
+use quorate::sockets::{Arrival, Connection, Listener};
 use quorate_store::{Args, glob};
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 const LIMITS: ParserLimits = ParserLimits { max_bulk_bytes: 1 << 10, max_request_bytes: 2 << 10 };
 /// The maximum number of subscriptions per connection, and the maximum length of each name.
 /// Sentinel's event names are short.
 const SUBSCRIPTIONS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 64;
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The state shared by all connections on a Sentinel port.
 #[derive(Debug)]
@@ -65,28 +63,30 @@ pub fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
 
 impl<B: Backend> SentinelPort<B> {
     /// Accepts connections for as long as the future is polled, and spawns a tokio task for each.
-    pub async fn serve(self, listener: TcpListener) {
+    pub async fn serve(self, listener: Listener) {
         let port = Arc::new(self);
         let mut tasks: VecDeque<JoinHandle<io::Result<()>>> = VecDeque::new();
         for id in 1.. {
-            let Ok((stream, _)) = listener.accept().await else {
-                sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
+            let stream = match listener.accept().await {
+                Arrival::Admitted(stream, _) => Some(stream),
+                Arrival::Refused(_) => None,
             };
             tasks.retain(|task| !task.is_finished());
-            if tasks.len() >= port.connections_max
+            // If we had to refuse the client, this frees a descriptor for its next attempt.
+            if (stream.is_none() || tasks.len() >= port.connections_max)
                 && let Some(oldest) = tasks.pop_front()
             {
                 oldest.abort();
                 // The file descriptor is only released once the task has exited.
                 let _ = oldest.await;
             }
-            tasks.push_back(tokio::spawn(Arc::clone(&port).serve_client(stream, id)));
+            if let Some(stream) = stream {
+                tasks.push_back(tokio::spawn(Arc::clone(&port).serve_client(stream, id)));
+            }
         }
     }
 
-    async fn serve_client(self: Arc<Self>, stream: TcpStream, id: i64) -> io::Result<()> {
-        stream.set_nodelay(true)?;
+    async fn serve_client(self: Arc<Self>, stream: Connection, id: i64) -> io::Result<()> {
         let mut stream: Box<dyn Duplex> =
             match handshake::accept(stream, &self.settings, &self.statistics).await? {
                 Accepted::Plaintext(stream) => Box::new(stream),

@@ -12,19 +12,16 @@ use crate::node::metrics::{self, Monitored};
 use crate::node::verdict::Scope;
 use crate::node::{listen_error, page};
 use anyhow::Result;
-use quorate::sockets::PendingLogins;
+use quorate::sockets::{Connection, Listener, MONITORING_CONNECTIONS_MAX, PendingLogins, Port};
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Maximum number of connections that we are not answering yet. A new connection evicts the oldest.
-/// Together with [`ANSWERS_MAX`], this stays within the file descriptors that are reserved for uses
-/// other than clients.
-const SILENT_MAX: usize = 48;
+const SILENT_MAX: usize = MONITORING_CONNECTIONS_MAX - ANSWERS_MAX;
 /// Maximum number of requests that are answered at a time.
 const ANSWERS_MAX: usize = 16;
 /// How many of those may be readiness checks from status pages. A check can take seconds during an
@@ -34,7 +31,6 @@ const PAGE_CHECKS_MAX: usize = ANSWERS_MAX / 2;
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Timeout for answering a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The version refers to the Prometheus text format.
 const PLAIN_TEXT: &str = "text/plain; version=0.0.4";
 
@@ -51,14 +47,13 @@ struct Limits {
 ///
 /// # Errors
 /// When the address is invalid or in use.
-pub async fn listen(address: &str) -> Result<TcpListener> {
-    let listen =
-        async { TcpListener::bind(&quorate::sockets::listen_addresses(address)?[..]).await };
-    listen.await.map_err(|error| listen_error("metrics", address, "metrics.listen", &error))
+pub fn listen(address: &str) -> Result<Listener> {
+    Listener::open(address, Port::Monitoring)
+        .map_err(|error| listen_error("metrics", address, "metrics.listen", &error))
 }
 
 /// Answers requests until the runtime shuts down.
-pub async fn serve(listener: TcpListener, server: Started) {
+pub async fn serve(listener: Listener, server: Started) {
     let limits = Arc::new(Limits {
         answers: Arc::new(Semaphore::new(ANSWERS_MAX)),
         page_checks: Arc::new(Semaphore::new(PAGE_CHECKS_MAX)),
@@ -66,10 +61,7 @@ pub async fn serve(listener: TcpListener, server: Started) {
     let pending_logins = PendingLogins::default();
     let accept = async {
         loop {
-            let Ok((stream, _)) = listener.accept().await else {
-                sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            };
+            let (stream, _) = pending_logins.accept(&listener).await;
             let request = receive(stream, Arc::clone(&server), Arc::clone(&limits));
             pending_logins.greet(SILENT_MAX, request).await;
         }
@@ -78,7 +70,7 @@ pub async fn serve(listener: TcpListener, server: Started) {
 }
 
 /// Reads a request, and hands it to a separate task so that new connections can't evict it.
-async fn receive(mut stream: TcpStream, server: Started, limits: Arc<Limits>) {
+async fn receive(mut stream: Connection, server: Started, limits: Arc<Limits>) {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
         let read = stream.read_buf(&mut request).await;
@@ -111,7 +103,7 @@ async fn receive(mut stream: TcpStream, server: Started, limits: Arc<Limits>) {
 }
 
 async fn answer(
-    mut stream: TcpStream,
+    mut stream: Connection,
     method: &str,
     path: &str,
     server: Option<&Monitored>,

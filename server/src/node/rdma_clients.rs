@@ -1,7 +1,7 @@
 //! The listener for Redis clients that connect over RDMA.
 
 use anyhow::{Context as _, Result, ensure};
-use quorate::sockets::descriptors_for_clients;
+use quorate::sockets::Port;
 use quorate_cli::config::ClientConfig;
 use quorate_resp::{Duplex, StreamListener};
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
@@ -27,7 +27,7 @@ impl StreamListener for RdmaListener {
 pub(crate) fn listen(address: &str, config: &ClientConfig) -> Result<Box<dyn StreamListener>> {
     let options = EndpointOptions {
         registered_bytes_max: config.rdma_memory_max,
-        descriptors_max: descriptors_for_clients(),
+        descriptors_max: Port::Clients.descriptor_ceiling(),
         ..EndpointOptions::default()
     };
     let stream_bytes = options.stream.registered_bytes();

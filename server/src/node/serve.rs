@@ -7,7 +7,7 @@ use crate::node::health::{Checked, Health};
 use crate::node::metrics::Monitored;
 use crate::node::{http, listen_error};
 use anyhow::{Context, Result, anyhow, bail};
-use quorate::sockets::descriptors_for_clients;
+use quorate::sockets::{self, Listener};
 use quorate::{BytesMut, NodeId, Replica, Secret, random};
 use quorate_cli::config::permissions;
 use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config, ReplicaConfig, memory, network};
@@ -24,7 +24,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
@@ -34,9 +33,9 @@ const THREADS_MAX: usize = 4;
 /// the replica's thread but uses about a third more CPU time in total, so it only pays off with
 /// spare cores.
 const LARGE_HOST_CPUS: usize = 4;
-/// Length of the accept queue. When it is full the kernel drops a client's first packet, and the
-/// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
-const BACKLOG: u32 = 4096;
+/// Descriptors that the replica itself has open, such as its log segments and links. They have low
+/// numbers, so they come out of the clients' share.
+const OWN_DESCRIPTORS: u64 = 64;
 /// Minimum length of the cluster secret.
 const SECRET_BYTES_MIN: usize = Secret::BYTES_MIN;
 /// How long after a signal the replica waits for a running command. Draining the clients may take
@@ -130,6 +129,7 @@ async fn run(config: &Config, threads: ClientThreads, stop_with_stdin: bool) -> 
         statistics = statistics.with_buffer_limit(bytes);
     }
     let statistics = Arc::new(statistics);
+    sockets::set_buffer_pool_bytes(memory::socket_pool_bytes(config.limits.scale()));
     let sentinel = listen_as_sentinel(config)?;
     let streams = listen_over_rdma(&config.client)?;
     let (listener, replica, health) = start(config, &settings, publisher, &statistics).await?;
@@ -203,7 +203,7 @@ async fn start(
     settings: &resp::Settings,
     publisher: Publisher,
     statistics: &Arc<resp::Statistics>,
-) -> Result<(TcpListener, Replica, Arc<Health>)> {
+) -> Result<(Listener, Replica, Arc<Health>)> {
     let Some(own) = config.member(config.replica.node) else {
         bail!(
             "replica.node is {}, but no [[member]] has this ID: correct replica.node, or add a \
@@ -214,11 +214,11 @@ async fn start(
 
     // Open the ports first, because a replica that can't serve clients must not join its cluster.
     let address = config.client.listen.as_ref().unwrap_or(&own.client);
-    let listener = listen(address)
+    let listener = Listener::open(address, sockets::Port::Clients)
         .map_err(|error| listen_error("clients", address, client_setting(config), &error))?;
     let started = http::Started::default();
     if let Some(address) = &config.metrics.listen {
-        tokio::spawn(http::serve(http::listen(address).await?, Arc::clone(&started)));
+        tokio::spawn(http::serve(http::listen(address)?, Arc::clone(&started)));
     }
 
     let machine = KvMachine::new(Limits::default());
@@ -309,29 +309,8 @@ fn client_setting(config: &Config) -> &'static str {
     if config.client.listen.is_some() { "client.listen" } else { "member.client" }
 }
 
-/// Listens on the first usable IP address of `address`.
-fn listen(address: &str) -> io::Result<TcpListener> {
-    let mut failure = io::Error::other(
-        "the host name does not resolve to any address; check its spelling and DNS",
-    );
-    for address in quorate::sockets::listen_addresses(address)? {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-        let listener = socket.and_then(|socket| {
-            // A restarted replica reuses the port at once.
-            socket.set_reuseaddr(true)?;
-            socket.bind(address)?;
-            socket.listen(BACKLOG)
-        });
-        match listener {
-            Ok(listener) => return Ok(listener),
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
-}
-
 /// Opens the Sentinel port, if there is one. Also returns its offset from the client port.
-fn listen_as_sentinel(config: &Config) -> Result<Option<(TcpListener, u16)>> {
+fn listen_as_sentinel(config: &Config) -> Result<Option<(Listener, u16)>> {
     let own = config.member(config.replica.node);
     let Some((offset, own)) = config.client.sentinel_port_offset.zip(own) else { return Ok(None) };
     let client = config.client.listen.as_ref().unwrap_or(&own.client);
@@ -343,7 +322,7 @@ fn listen_as_sentinel(config: &Config) -> Result<Option<(TcpListener, u16)>> {
              offset must not exceed 65535"
         )
     })?;
-    let listener = listen(&address).map_err(|error| {
+    let listener = Listener::open(&address, sockets::Port::Sentinel).map_err(|error| {
         let setting = format!("{} plus client.sentinel_port_offset", client_setting(config));
         listen_error("Sentinel clients", &address, &setting, &error)
     })?;
@@ -449,7 +428,7 @@ fn is_out_of_descriptors() -> bool {
 /// Whether a port with this address is reachable from an untrusted network.
 fn is_exposed(config: &Config, address: &str) -> bool {
     // An invalid address is reported elsewhere.
-    let resolved = quorate::sockets::listen_addresses(address);
+    let resolved = sockets::listen_addresses(address);
     !config.replica.trusted_network
         && resolved.is_ok_and(|all| !all.iter().all(|it| it.ip().to_canonical().is_loopback()))
 }
@@ -584,8 +563,10 @@ fn front_end_settings(
     let connections = connections.unwrap_or(config.limits.scale().of(CONNECTIONS_MAX));
     // The Sentinel port may have as many connections as the client port.
     let ports = 1 + u64::from(config.client.sentinel_port_offset.is_some());
+    let descriptors = sockets::Port::Clients.descriptor_ceiling();
+    let descriptors = descriptors - OWN_DESCRIPTORS.min(descriptors / 2);
     Ok(resp::Settings {
-        max_clients: connections_max(connections, descriptors_for_clients() / ports),
+        max_clients: connections_max(connections, descriptors / ports),
         request_timeout: config.node_options().request_timeout,
         batch_time: config.node_options().request_timeout / 5,
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),

@@ -1,6 +1,6 @@
 //! Works out how much memory a replica may use, and derives the default limit for its data set.
 
-use crate::config::{CONNECTIONS_MAX, Config};
+use crate::config::{CONNECTIONS_MAX, ClientConfig, Config};
 use quorate_resp::BufferScale;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
@@ -14,27 +14,46 @@ const UNKNOWN_BYTES: u64 = 2 << 30;
 /// The worst-case total of all queues and buffers in a three-replica cluster with default limits.
 /// It has a fixed part and a part that is scaled down on small hosts. `docs/reference/limits.md`
 /// has the breakdown.
-const FIXED_BYTES: u64 = 360 << 20;
-const SCALED_BYTES: usize = 1920 << 20;
-/// Extra memory for each connection above the default connection limit.
-const CONNECTION_BYTES: u64 = 64 << 10;
+const FIXED_BYTES: u64 = 384 << 20;
+const SCALED_BYTES: usize = 3960 << 20;
+/// The memory of each connection above the default limit: 64 KiB in the process, and 160 KiB of
+/// socket buffers.
+const CONNECTION_BYTES: u64 = 224 << 10;
+/// The same for each connection to the Sentinel port, whose buffers are smaller.
+const SENTINEL_CONNECTION_BYTES: u64 = 128 << 10;
+/// The part of [`SCALED_BYTES`] from which connections borrow larger socket buffers.
+const SOCKET_POOL_BYTES: usize = 480 << 20;
+const SOCKET_POOL_BYTES_MIN: usize = 32 << 20;
+/// The data limit if the buffers leave less than this, unless it exceeds an eighth of the memory.
+const DATASET_BYTES_MIN: u64 = 64 << 20;
+
+/// The size of the pool from which connections borrow larger socket buffers, in bytes.
+#[must_use]
+pub fn socket_pool_bytes(scale: BufferScale) -> usize {
+    scale.of(SOCKET_POOL_BYTES).max(SOCKET_POOL_BYTES_MIN)
+}
 
 /// The data limit for a replica that may use `bytes` of memory. This is the formula in
 /// `docs/reference/limits.md`, solved for `dataset_bytes_max`. If the buffers alone would not fit,
 /// we assume that they are never all full at once.
-fn limit_within(bytes: u64, connections: Option<usize>) -> u64 {
+fn limit_within(bytes: u64, client: &ClientConfig) -> u64 {
     let scale = BufferScale::new(bytes);
-    let further = connections.unwrap_or(0).saturating_sub(scale.of(CONNECTIONS_MAX));
-    let buffers = FIXED_BYTES + scale.of(SCALED_BYTES) as u64 + CONNECTION_BYTES * further as u64;
+    let default = scale.of(CONNECTIONS_MAX) as u64;
+    let connections = client.connections_max.map_or(default, |count| count as u64);
+    let mut buffers = FIXED_BYTES + scale.of(SCALED_BYTES) as u64;
+    buffers += CONNECTION_BYTES * connections.saturating_sub(default);
+    if client.sentinel_port_offset.is_some() {
+        buffers += SENTINEL_CONNECTION_BYTES * connections;
+    }
     // Allow for three copies of the data at its hard limit, which is 1/16 above the soft limit.
-    (bytes.saturating_sub(buffers) / (3 * 17) * 16).max(bytes / 8)
+    (bytes.saturating_sub(buffers) / (3 * 17) * 16).max(DATASET_BYTES_MIN.min(bytes / 8))
 }
 
 /// The data limit for a new cluster, in bytes; 0 for no limit.
 #[must_use]
 pub fn dataset_bytes_max(config: &Config) -> u64 {
     let bytes = config.limits.process_memory_bytes.unwrap_or_else(|| available_bytes(1));
-    config.limits.dataset_bytes_max.unwrap_or(limit_within(bytes, config.client.connections_max))
+    config.limits.dataset_bytes_max.unwrap_or(limit_within(bytes, &config.client))
 }
 
 /// The most data that this replica can hold at all, in bytes: a single copy, with only the fixed
@@ -94,9 +113,12 @@ mod tests {
 
     #[test]
     fn default_solves_the_formula_and_leaves_headroom_on_a_small_machine() {
-        let mebibytes =
-            [1, 4, 8, 16, 64].map(|gibibytes| limit_within(gibibytes << 30, None) >> 20);
-        assert_eq!(mebibytes, [158, 971, 2_055, 4_424, 19_845]);
-        assert_eq!(limit_within(1 << 30, Some(10_000)), 128 << 20);
+        let limit = |gibibytes: u64, client| limit_within(gibibytes << 30, &client) >> 20;
+        let defaults = [1, 2, 4, 8, 16, 64].map(|size| limit(size, ClientConfig::default()));
+        assert_eq!(defaults, [97, 314, 750, 1_621, 3_777, 19_197]);
+        let crowded = ClientConfig { connections_max: Some(10_000), ..Default::default() };
+        assert_eq!(limit(1, crowded), 64);
+        let sentinel = ClientConfig { sentinel_port_offset: Some(50), ..Default::default() };
+        assert_eq!(limit(4, sentinel), 619);
     }
 }

@@ -7,10 +7,10 @@
 use crate::connection::close;
 use crate::settings::{Settings, Tls};
 use crate::statistics::Statistics;
+use quorate::sockets::Connection;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
@@ -26,8 +26,8 @@ pub const TLS_REQUIRED: &str = "-ERR this port requires TLS";
 
 /// A connection that can serve requests.
 pub(crate) enum Accepted {
-    Plaintext(TcpStream),
-    Encrypted(Box<TlsStream<TcpStream>>),
+    Plaintext(Connection),
+    Encrypted(Box<TlsStream<Connection>>),
 }
 
 /// Performs the TLS handshake if the client starts one.
@@ -35,7 +35,7 @@ pub(crate) enum Accepted {
 /// # Errors
 /// Fails if the client was rejected or has disconnected.
 pub(crate) async fn accept(
-    stream: TcpStream,
+    stream: Connection,
     settings: &Settings,
     statistics: &Statistics,
 ) -> io::Result<Accepted> {
@@ -50,14 +50,14 @@ pub(crate) async fn accept(
 impl Tls {
     async fn accept(
         &self,
-        mut stream: TcpStream,
+        mut stream: Connection,
         idle_timeout: Option<Duration>,
         statistics: &Statistics,
     ) -> io::Result<Accepted> {
         // A TLS client starts at once. A plaintext client may idle before its first request.
         let limit = if self.is_required { Some(HANDSHAKE_TIMEOUT) } else { idle_timeout };
         let mut first = [0];
-        if timeout(limit.unwrap_or(Duration::MAX), stream.peek(&mut first)).await?? == 0 {
+        if timeout(limit.unwrap_or(Duration::MAX), stream.get_ref().peek(&mut first)).await?? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
@@ -90,9 +90,10 @@ impl Tls {
     }
 }
 
-fn warn(statistics: &Statistics, stream: &TcpStream, reason: &str) {
+fn warn(statistics: &Statistics, stream: &Connection, reason: &str) {
     if statistics.tls_warning_is_due() {
-        let client = stream.peer_addr().map_or_else(|_| "unknown".into(), |at| at.to_string());
+        let client =
+            stream.get_ref().peer_addr().map_or_else(|_| "unknown".into(), |at| at.to_string());
         tracing::warn!(
             client,
             "rejected a client connection: {reason} (logged at most once a minute)"

@@ -11,16 +11,17 @@ use crate::connection::stream::Stream;
 use crate::session::Session;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
-use quorate::sockets::{prepare, takes_reserved_descriptor};
+use quorate::sockets::{self, Arrival, Listener};
+use rustix::net::SendFlags;
 use std::future::Future;
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -51,7 +52,7 @@ pub trait StreamListener: Send {
 }
 
 enum Incoming {
-    Socket(TcpStream),
+    Socket(sockets::Connection),
     Stream(Box<dyn Duplex>),
 }
 
@@ -68,7 +69,7 @@ async fn next_stream(
 /// This must run inside a tokio runtime, because it spawns a task per connection. The clients of
 /// both listeners share the same users and limits.
 pub async fn serve<B: Backend>(
-    listener: TcpListener,
+    listener: Listener,
     mut streams: Option<Box<dyn StreamListener>>,
     backend: B,
     settings: Arc<Settings>,
@@ -88,7 +89,16 @@ pub async fn serve<B: Backend>(
             // Reap finished tasks first, so that they don't count towards the connection limit.
             Some(_) = connections.join_next() => continue,
             () = statistics.pending_logins.expire() => continue,
-            accepted = listener.accept() => accepted.map(|(it, peer)| (Incoming::Socket(it), peer)),
+            arrival = listener.accept() => match arrival {
+                Arrival::Admitted(socket, peer) => Ok((Incoming::Socket(socket), peer)),
+                Arrival::Refused(socket) => {
+                    statistics.rejected.fetch_add(1, Ordering::Relaxed);
+                    reject(socket);
+                    // This frees a descriptor for the client's next attempt.
+                    let _ = statistics.pending_logins.evict_oldest();
+                    continue;
+                }
+            },
             accepted = next_stream(&mut streams) => {
                 accepted.map(|(it, peer)| (Incoming::Stream(it), peer))
             }
@@ -97,17 +107,14 @@ pub async fn serve<B: Backend>(
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let is_reserved = matches!(&stream, Incoming::Socket(it) if takes_reserved_descriptor(it));
         // When the replica is full, it evicts an unauthenticated connection, so that clients
         // without credentials cannot lock out real users. We only do this under pressure, because a
         // burst of legitimate clients also needs some time to log in.
-        let is_full = connections.len() >= settings.max_clients || is_reserved;
+        let is_full = connections.len() >= settings.max_clients;
         if is_full && !statistics.pending_logins.evict_oldest() {
             statistics.rejected.fetch_add(1, Ordering::Relaxed);
             match (stream, Arc::clone(&rejections).try_acquire_owned()) {
-                (Incoming::Socket(stream), Ok(permit))
-                    if settings.tls.is_some() && !is_reserved =>
-                {
+                (Incoming::Socket(stream), Ok(permit)) if settings.tls.is_some() => {
                     let settings = Arc::clone(&settings);
                     let statistics = Arc::clone(&statistics);
                     tokio::spawn(reject_with_tls(stream, settings, statistics, permit));
@@ -144,13 +151,13 @@ pub async fn serve<B: Backend>(
 async fn serve_client<B: Backend>(
     stream: Incoming,
     backend: B,
-    session: Session,
+    mut session: Session,
     mut stopped: watch::Receiver<bool>,
 ) {
     session.statistics.connected.fetch_add(1, Ordering::Relaxed);
     let _open = OpenConnection(Arc::clone(&session.statistics));
 
-    let stream = match stream {
+    let mut stream = match stream {
         Incoming::Socket(stream) => stream,
         Incoming::Stream(stream) => {
             // An error only closes this connection, and the client will notice that.
@@ -160,8 +167,8 @@ async fn serve_client<B: Backend>(
             return;
         }
     };
-    prepare(&stream);
-    if let Ok(address) = stream.local_addr() {
+    session.report_logins_to(stream.login_flag());
+    if let Ok(address) = stream.get_ref().local_addr() {
         session.client.local.get_or_init(|| address);
     }
 
@@ -186,14 +193,14 @@ async fn serve_client<B: Backend>(
 }
 
 /// Sends the error without blocking. A new socket's buffer always has space for one line.
-fn reject(stream: TcpStream) {
+fn reject(socket: impl AsFd) {
     // The runtime would not try the write before it has seen the socket become writable.
-    let _ = stream.into_std().and_then(|mut stream| stream.write(TOO_MANY_CLIENTS.as_bytes()));
+    let _ = rustix::net::send(socket, TOO_MANY_CLIENTS.as_bytes(), SendFlags::NOSIGNAL);
 }
 
 /// Sends the error after a TLS handshake, if the client starts one.
 async fn reject_with_tls(
-    stream: TcpStream,
+    stream: sockets::Connection,
     settings: Arc<Settings>,
     statistics: Arc<Statistics>,
     _permit: OwnedSemaphorePermit,

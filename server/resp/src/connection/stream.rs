@@ -3,18 +3,18 @@
 
 use super::event_loop::{EventLoop, Socket};
 use super::listener::Duplex;
+use quorate::sockets::Connection;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
 pub(crate) enum Stream {
     /// Plaintext TCP on a client thread.
-    Tcp(TcpStream),
+    Tcp(Connection),
     /// Plaintext TCP on the replica's thread.
-    InEventLoop(Socket),
+    InEventLoop(Connection<Socket>),
     /// TLS or RDMA, which stay on client threads.
     Other(Box<dyn Duplex>),
 }
@@ -23,8 +23,8 @@ impl Stream {
     /// Moves a plaintext socket from a client thread to the replica's thread, or back.
     pub(super) fn switch_threads(self, event_loop: &Arc<EventLoop>) -> io::Result<Self> {
         match self {
-            Self::Tcp(stream) => event_loop.adopt(stream).map(Self::InEventLoop),
-            Self::InEventLoop(socket) => socket.release().map(Self::Tcp),
+            Self::Tcp(stream) => stream.convert(|it| event_loop.adopt(it)).map(Self::InEventLoop),
+            Self::InEventLoop(socket) => socket.convert(Socket::release).map(Self::Tcp),
             Self::Other(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }

@@ -6,7 +6,7 @@
 use super::Session;
 use crate::next_action::NextAction;
 use crate::users::{PasswordHash, User, Users};
-use quorate::sockets::PendingLogin;
+use quorate::sockets::{LoginFlag, PendingLogin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,6 +29,8 @@ pub(super) struct Login {
     /// This connection's entry in the list of unauthenticated connections, which are closed unless
     /// they log in soon. `check_login` creates it while there is no user.
     pending_login: Option<PendingLogin>,
+    /// Lets the socket's buffers grow while there is a user.
+    socket_flag: LoginFlag,
     failures: u8,
 }
 
@@ -47,16 +49,31 @@ impl Login {
         // Read the version first, so that a concurrent change is noticed on the next check.
         let users_version = users.version();
         let user = users.of_new_connection();
-        Self { users_version, user, password: None, pending_login: None, failures: 0 }
+        Self {
+            users_version,
+            user,
+            password: None,
+            pending_login: None,
+            socket_flag: LoginFlag::default(),
+            failures: 0,
+        }
     }
 }
 
 impl Session {
+    /// Keeps `flag` up to date with whether this session has a user.
+    pub(crate) fn report_logins_to(&mut self, flag: LoginFlag) {
+        self.login.socket_flag = flag;
+        self.check_login();
+    }
+
     /// If the connection has no user, registers it as unauthenticated, so that it is closed unless
     /// it logs in soon.
     #[inline]
     pub(crate) fn check_login(&mut self) {
-        if self.user().is_some() {
+        let is_logged_in = self.user().is_some();
+        self.login.socket_flag.set(is_logged_in);
+        if is_logged_in {
             self.login.pending_login = None;
         } else if self.login.pending_login.is_none() {
             let client = Arc::clone(&self.client);

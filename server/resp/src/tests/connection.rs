@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::memory::Account;
+use quorate::sockets::{Listener, Port};
 
 #[tokio::test]
 async fn pipeline_of_reads_is_one_read_and_mixed_pipeline_is_one_write() {
@@ -359,7 +360,7 @@ async fn shutdown_ends_idle_connections() {
 
 #[tokio::test]
 async fn listener_enforces_the_client_limit_and_drains_at_shutdown() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("loopback");
+    let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let settings = Arc::new(Settings { max_clients: 2, ..Settings::default() });
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -423,7 +424,7 @@ async fn clients_of_a_second_network_need_a_login_and_share_the_client_limit() {
     let users = crate::users::Users::open(&file, crate::commands::exists).expect("valid rules");
     let settings = Settings { max_clients: 2, users: Arc::new(users), ..Settings::default() };
 
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("loopback");
+    let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let (arrivals, streams) = tokio::sync::mpsc::channel(2);
     let streams: Box<dyn StreamListener> = Box::new(Streams(streams));

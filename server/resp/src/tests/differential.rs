@@ -9,12 +9,13 @@
 
 use super::*;
 use crate::commands::lookup;
+use quorate::sockets::{Listener, Port};
 use quorate_consensus::prng::Prng;
 use quorate_support::server::client::encode;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 /// Number of sequences, unless `QUORATE_SEQUENCES` is set.
 const SEQUENCES: u64 = 3_000;
@@ -353,7 +354,7 @@ async fn long_replies_to_generated_requests_match_redis() {
         return;
     };
     let backend = Single::new(0);
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
+    let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let settings = Arc::new(Settings::default());
     let never = std::future::pending();

@@ -2,9 +2,10 @@
 
 use super::differential::{Redis, ask, connect};
 use super::*;
+use quorate::sockets::{Listener, Port};
 use quorate_store::rdb;
 use quorate_support::server::client::encode;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 /// Creates every type in each of its encodings, with integers of each width and compressible text.
 const FILL: &str = "
@@ -75,7 +76,7 @@ async fn files_and_payloads_pass_between_redis_and_the_store() {
         quorate_support::skip("redis-server is not installed");
         return;
     };
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
+    let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let backend = Single::new(1);
     let never = std::future::pending();

@@ -2,11 +2,12 @@
 
 use super::differential::ask;
 use super::*;
-use tokio::net::{TcpListener, TcpStream};
+use quorate::sockets::{Listener, Port};
+use tokio::net::TcpStream;
 
 /// Connections to one new server.
 async fn connect<const N: usize>(backend: &Single) -> [TcpStream; N] {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
+    let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let never = std::future::pending();
     tokio::spawn(serve(listener, None, backend.clone(), Arc::default(), Arc::default(), never));

@@ -5,9 +5,10 @@
 
 use super::differential::{Redis, ask, connect};
 use super::*;
+use quorate::sockets::{Listener, Port};
 use quorate_consensus::prng::Prng;
 use quorate_support::server::client::encode;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 const SCRIPTS: u64 = 3_000;
 const DEPTH: u64 = 4;
@@ -126,7 +127,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 /// Serves an empty store on a loopback port.
 pub(super) async fn start() -> std::net::SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
+    let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     let never = std::future::pending();
     tokio::spawn(serve(listener, None, Single::new(1), Arc::default(), Arc::default(), never));

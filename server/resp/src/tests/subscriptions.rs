@@ -2,10 +2,11 @@
 
 use super::differential::{Generator, Random, Redis};
 use super::*;
+use quorate::sockets::{Listener, Port};
 use quorate_consensus::prng::Prng;
 use quorate_support::server::client::encode;
 use std::net::SocketAddr;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 /// The last request of each script, and the end of its reply.
 const LAST: &str = "PING --marks--";
@@ -52,7 +53,7 @@ async fn read_until(stream: &mut TcpStream, end: &[u8]) -> String {
 }
 
 async fn listen(backend: Single) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
+    let listener = Listener::open("127.0.0.1:0", Port::Clients).expect("loopback");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(serve(
         listener,

@@ -9,9 +9,11 @@
 //! The peer port has no async runtime, so it implements the same two rules in its own loop
 //! (`transport-tcp/src/links.rs`).
 
+use super::{Arrival, Connection, Listener};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -86,6 +88,17 @@ impl PendingLogins {
         let close = oldest.map(|entry| entry.remove());
         drop(waiting);
         close.map(|close| close()).is_some()
+    }
+
+    /// Waits for the next connection that `listener` admits. Each one that it refuses evicts the
+    /// oldest pending login, so that the client finds a free descriptor when it retries.
+    pub async fn accept(&self, listener: &Listener) -> (Connection, SocketAddr) {
+        loop {
+            match listener.accept().await {
+                Arrival::Admitted(connection, peer) => return (connection, peer),
+                Arrival::Refused(_) => self.close_oldest(|_| true),
+            };
+        }
     }
 
     /// Spawns `greeting` on the tokio runtime, and counts it as a pending login until it completes.
