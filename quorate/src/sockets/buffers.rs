@@ -29,8 +29,9 @@ pub(super) const ENLARGED: BufferSizes = BufferSizes { receive: 256 << 10, send:
 pub(super) const INITIAL_BYTES: usize = BufferSizes::INITIAL.receive + BufferSizes::INITIAL.send;
 /// Up to this round-trip time, [`ENLARGED`] buffers allow about a gigabyte per second.
 const NEARBY: Duration = Duration::from_micros(250);
-/// A connection transfers in bulk if it moves this much within two round trips.
-const BULK_BYTES: usize = 16 << 10;
+/// A connection transfers in bulk if it moves this much within two round trips. TCP sends about
+/// 14 KiB in its first round trip, so the buffers grow before they can slow it down.
+const BULK_BYTES: usize = 8 << 10;
 /// How often a connection that has borrowed from the pool checks whether it is idle.
 pub(super) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -177,14 +178,14 @@ impl Buffers {
             if !self.loan.try_set(ENLARGED.receive + ENLARGED.send - INITIAL_BYTES, spare) {
                 return Ok(());
             }
-            ENLARGED.apply(socket).inspect_err(|_| self.loan.set(0))?;
+            let widened = widen_window(socket, ENLARGED.receive);
+            widened.and_then(|()| ENLARGED.apply(socket)).inspect_err(|_| self.loan.set(0))?;
             self.enlarged = Some(Enlarged {
                 autotuning: Autotuning::Off,
                 review: Box::pin(sleep(REVIEW_INTERVAL)),
                 was_busy: true,
                 refusals: pool.refusals.load(Relaxed),
             });
-            widen_window(socket, ENLARGED.receive, Autotuning::Off)?;
         }
         if self.round_trip <= NEARBY { Ok(()) } else { self.tune(socket) }
     }
@@ -204,8 +205,10 @@ impl Buffers {
             }
         } else if *autotuning == Autotuning::Off || memory.receive_buffer < self.receive_peak {
             *autotuning = Autotuning::On;
-            let receive = self.receive_peak.min(2 * memory.receive_buffer);
-            widen_window(socket, receive, Autotuning::On)?;
+            widen_window(socket, memory.receive_buffer)?;
+            // With small packets, that window can take more than twice the memory.
+            let widened = socket::memory(socket)?.receive_buffer + memory.send_buffer;
+            self.loan.set(widened.max(2 * bytes).saturating_sub(INITIAL_BYTES));
         }
         Ok(())
     }
@@ -243,14 +246,12 @@ impl Buffers {
     }
 }
 
-/// Raises the receive buffer to about `bytes`, and the advertised window along with it.
+/// Turns autotuning on, and enlarges the receive buffer so that it can advertise `bytes` bytes.
 ///
 /// `SO_RCVBUF` cannot do this, because it is capped by `rmem_max` (208 KiB on most hosts) and
-/// leaves the window's limit unchanged. `SO_RCVLOWAT` makes room for its value, as long as
-/// autotuning is on.
-fn widen_window(socket: BorrowedFd<'_>, bytes: usize, then: Autotuning) -> io::Result<()> {
+/// leaves the window's limit unchanged. `SO_RCVLOWAT` raises both if its value would not fit.
+fn widen_window(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     set_autotuning(socket, Autotuning::On)?;
-    set_receive_low_water(socket, bytes / 2)?;
-    set_receive_low_water(socket, 1)?;
-    set_autotuning(socket, then)
+    set_receive_low_water(socket, bytes)?;
+    set_receive_low_water(socket, 1)
 }

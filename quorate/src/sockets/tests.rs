@@ -82,6 +82,16 @@ async fn distant_clients_get_autotuning() {
     assert!(pair.buffer_bytes() <= INITIAL_BYTES + POOL.used.load(Relaxed));
 }
 
+/// A larger buffer is of no use unless the client may fill it without waiting for us.
+#[tokio::test]
+async fn enlarging_widens_the_window() {
+    static POOL: Pool = Pool::new(64 << 20);
+    let mut pair = Pair::logged_in(&POOL, NEAR).await;
+    pair.transfer().await;
+    let _ = timeout(FAR, pair.client.write_all(&vec![0; 16 << 20])).await;
+    assert!(memory(&pair.server).unwrap().unread > ENLARGED.receive / 2);
+}
+
 #[tokio::test]
 async fn empty_pool_stops_growth() {
     static POOL: Pool = Pool::new(ENLARGED_BYTES);
