@@ -12,7 +12,7 @@ use crate::formats::command::Command;
 use crate::formats::frame::{SLACK_BYTES, take_byte, take_varint};
 use crate::formats::items::Items;
 use crate::formats::reply::Token;
-use crate::limits::budget::{Budget, READ_WORK, REPLY_TOO_LONG};
+use crate::limits::budget::{Budget, READ_WORK, REPLY_TOO_LONG, TOO_MUCH_WORK};
 use crate::limits::headroom::Size;
 use crate::store::Store;
 use bytes::BytesMut;
@@ -105,7 +105,8 @@ impl Store {
     }
 
     /// Runs a read-only transaction. There is nothing to undo, so a command that exceeds a hard
-    /// limit fails without affecting the others.
+    /// limit fails without affecting the earlier ones. Once the work is spent, the remaining
+    /// commands fail without being run.
     pub(crate) fn read_transaction(
         &self,
         (mut database, now_ms): (u8, u64),
@@ -121,6 +122,10 @@ impl Store {
         let end = reply.len().saturating_add(budget.reply_bytes);
         for command in commands.iter() {
             let start = reply.len();
+            if budget.is_spent() {
+                TOO_MUCH_WORK.replace_reply(start, reply);
+                continue;
+            }
             budget.reply_bytes = end.saturating_sub(start);
             let read = Command::decode_inner(command).map_err(Failure::from).and_then(|command| {
                 if let Command::Select { database: next } = command {

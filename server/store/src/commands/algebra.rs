@@ -176,6 +176,7 @@ impl<'a> Calculation<'a> {
     ) -> Outcome<Option<f64>> {
         for other in others {
             call.spend_changes(1)?;
+            call.spend_searches(other.collection, 1)?;
             call.spend_visit(member.len())?;
             match (other.collection.and_then(|it| it.find(member)), self.algebra) {
                 (Some(found), Algebra::Intersection) => {

@@ -7,8 +7,11 @@
 //!
 //! The functions at the end of this file parse arguments that several command families share.
 
+use crate::data::collection::Collection;
+use crate::data::page::Entry;
+use crate::data::view::View;
 use crate::formats::reply::Token;
-use crate::limits::budget::{Budget, CHANGE_WORK, REPLY_TOO_LONG};
+use crate::limits::budget::{Budget, CHANGE_WORK, PACKED_SEARCH_WORK, REPLY_TOO_LONG};
 use crate::number::{format_double, parse_double, parse_integer};
 use bytes::BytesMut;
 use quorate_consensus::prng::Prng;
@@ -133,6 +136,22 @@ impl<'a> Call<'a> {
     /// `Operation::call` has already charged one change per argument.
     pub(super) fn spend_changes(&mut self, count: usize) -> Outcome {
         self.spend((count as u64).saturating_mul(CHANGE_WORK))
+    }
+
+    /// Charges what `count` searches in a packed collection cost on top of those in a tree.
+    pub(super) fn spend_searches(&mut self, collection: Option<View<'_>>, count: usize) -> Outcome {
+        let Some(View::Packed(packed)) = collection else { return Ok(()) };
+        self.spend((count * packed.len()) as u64 * PACKED_SEARCH_WORK)
+    }
+
+    /// Returns an entry's collection as a tree, or `None` for a string. If that takes a conversion,
+    /// we charge for it first, so that the work also counts if the command then fails.
+    pub(super) fn unpack<'e>(&mut self, entry: Entry<'e>) -> Outcome<Option<Cow<'e, Collection>>> {
+        if let Some(View::Packed(packed)) = entry.view() {
+            self.spend_changes(packed.len())?;
+            self.spend_visit(packed.bytes())?;
+        }
+        Ok(entry.unpacked())
     }
 
     /// Appends a token of bounded length.

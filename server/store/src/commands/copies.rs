@@ -91,7 +91,7 @@ pub(super) fn move_key(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 pub(super) fn dump(store: &Database, call: &mut Call<'_>) -> Outcome {
     let Some(entry) = store.entry(call.key()) else { return call.finish(Token::Nil) };
-    let collection = entry.unpacked();
+    let collection = call.unpack(entry)?;
     let bytes = collection.as_ref().map_or(entry.value.len(), |it| it.bytes());
     call.budget.hold(bytes)?;
     call.spend_visit(PAYLOAD_BYTE_WORK * bytes)?;

@@ -45,6 +45,7 @@ pub(super) fn value_len(store: &Database, call: &mut Call<'_>) -> Outcome {
 pub(super) fn get_many(store: &Database, call: &mut Call<'_>) -> Outcome {
     let hash = store.view(call.key(), Hash)?;
     let fields = &call.args[1..];
+    call.spend_searches(hash, fields.len())?;
     call.array(fields.len());
     let mut values = fields.iter().map(|field| find(hash, field));
     values.try_for_each(|value| call.bulk_or_nil(value.as_deref()))

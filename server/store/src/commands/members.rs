@@ -38,6 +38,9 @@ pub(super) fn remove(
     kind: Kind,
     event: &'static str,
 ) -> Outcome {
+    if call.args.len() > 2 {
+        call.spend_searches(store.view(call.key(), kind)?, call.args.len() - 1)?;
+    }
     let mut count = 0;
     store.edit(call.key(), kind, event, call.budget, |collection| {
         count = call.args[1..].iter().filter(|name| collection.remove(name)).count();

@@ -12,6 +12,9 @@ use crate::formats::reply::Token;
 use crate::store::Store;
 
 pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    if call.args.len() > 2 {
+        call.spend_searches(store.view(call.key(), Set)?, call.args.len() - 1)?;
+    }
     let mut added = 0;
     store.edit(call.key(), Set, "sadd", call.budget, |set| {
         added = call.args[1..].iter().filter(|member| set.put(member, b"")).count();
@@ -29,6 +32,7 @@ pub(super) fn members(store: &Database, call: &mut Call<'_>) -> Outcome {
 pub(super) fn contains_many(store: &Database, call: &mut Call<'_>) -> Outcome {
     let set = store.view(call.key(), Set)?;
     let members = &call.args[1..];
+    call.spend_searches(set, members.len())?;
     call.array(members.len());
     let mut found = members.iter().map(|member| set?.find(member));
     found.try_for_each(|found| call.count(found.is_some().into()))

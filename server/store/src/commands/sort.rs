@@ -134,10 +134,7 @@ fn sorted(
     if matches!(entry.kind(), Kind::Hash | Kind::Stream) {
         return Err(WRONG_TYPE.into());
     }
-    let collection = entry.unpacked().ok_or(WRONG_TYPE)?;
-    if entry.is_packed {
-        call.spend_changes(collection.len())?;
-    }
+    let collection = call.unpack(entry)?.ok_or(WRONG_TYPE)?;
 
     let patterns = if options.gets.is_empty() { &[&b"#"[..]][..] } else { &options.gets };
     let mut values = Vec::new();

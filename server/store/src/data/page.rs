@@ -111,7 +111,8 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// The collection as a tree. For a packed one, this allocates every element.
+    /// The collection as a tree. For a packed one, this allocates every element, so commands must
+    /// use `Call::unpack` instead.
     pub(crate) fn unpacked(&self) -> Option<Cow<'a, Collection>> {
         Some(match self.view()? {
             View::Tree(collection) => Cow::Borrowed(collection),

@@ -43,6 +43,8 @@ pub(crate) const CHANGE_WORK: u64 = 350;
 pub(crate) const PACK_WORK: u64 = 60;
 /// How many bytes of a packed collection a change can search and copy per unit of work.
 pub(crate) const PACKED_BYTES_PER_WORK: u64 = 8;
+/// Work for searching a packed collection, per element that it has.
+pub(crate) const PACKED_SEARCH_WORK: u64 = 2;
 /// Work for a key that `KEYS`, `SCAN` or `RANDOMKEY` visits.
 const VISIT_WORK: u64 = 160;
 /// Work for sorting the first page in a hash range. It is high because a client can use `SCAN` to

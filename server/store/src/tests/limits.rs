@@ -68,6 +68,26 @@ fn a_runaway_command_exceeds_the_hard_limit_on_work() {
 }
 
 #[test]
+fn unpacking_spends_the_budget() {
+    let mut store = Store::default();
+    run(&mut store, &Command::Configure(Setting::TimeLimitMs(10)));
+    run(&mut store, &format!("rpush l{}", " 1".repeat(4_096)));
+    let mut commands = PackedItems::default();
+    (0..10).for_each(|_| commands.push(|out| out.extend("dump l".encoded())));
+    commands.push(|out| out.extend("llen l".encoded()));
+    let watches = PackedItems::default();
+    let reads = Command::Transaction {
+        writes: false,
+        watches: watches.items(),
+        commands: commands.items(),
+    };
+
+    let mut reply = BytesMut::new();
+    store.query(1, &reads.encoded(), &mut reply);
+    assert!(reply.ends_with(TOO_MUCH_WORK.to_string().as_bytes()), "the last command ran");
+}
+
+#[test]
 fn a_transaction_pays_once_for_the_copy_of_a_string_that_it_changes() {
     let mut store = Store::default();
     run(&mut store, "setrange bits 4000000 x");

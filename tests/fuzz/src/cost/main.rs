@@ -10,7 +10,11 @@
 //! [`ERROR_FACTOR`] times the counted work, and mutates the worst commands. We measure this
 //! thread's CPU time, so memory freed on other threads does not count. A command that exceeds the
 //! limit is run again, and reported if it stays above the limit.
+//!
+//! That search uses strings. Before it starts, [`collections`] measures the other kinds of values.
 #![forbid(unsafe_code)]
+
+mod collections;
 
 use bytes::BytesMut;
 use quorate_store::frame::put_bytes;
@@ -87,11 +91,11 @@ fn main() -> ExitCode {
     }
 
     let [seconds, limit_ms, seed] = options;
+    let mut findings = collections::sweep(Duration::from_millis(limit_ms));
     let mut search = Search::new(seed.max(1), Duration::from_millis(limit_ms));
     // Start the clock only now, because filling the store can take longer than a short search.
     let until = Instant::now() + Duration::from_secs(seconds);
     let mut executions = 0u64;
-    let mut findings = 0;
     while Instant::now() < until {
         executions += 1;
         findings += u32::from(!search.step());
@@ -274,7 +278,8 @@ impl Recipe {
         out.clear();
         let commands = Items::Packed { count, bytes: &commands };
         let watches = Items::Packed { count: 0, bytes: &[] };
-        Command::Transaction { writes: true, watches, commands }.encode(&mut out);
+        let writes = commands.iter().flat_map(Command::decode).any(|command| command.is_write());
+        Command::Transaction { writes, watches, commands }.encode(&mut out);
         out
     }
 
