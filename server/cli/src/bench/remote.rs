@@ -47,6 +47,10 @@ fn parse_hosts(hosts: &[String], port: u16) -> Result<Vec<(&str, SocketAddr)>> {
     for host in hosts {
         let without_user = host.rsplit_once('@').map_or(&host[..], |(_, name)| name);
         let (destination, name) = host.rsplit_once('=').unwrap_or((host, without_user));
+        ensure!(
+            !destination.starts_with('-') && !destination.contains("@-"),
+            "'{host}' is not a host, and ssh would take it for an option: pass options with --ssh"
+        );
         let address = (name, port).to_socket_addrs().ok().and_then(|mut all| all.next());
         let Some(address) = address.filter(|_| !destination.is_empty()) else {
             bail!("cannot resolve '{host}': specify a host like 10.0.0.1 or root@node1=10.0.0.1");
@@ -271,6 +275,14 @@ mod tests {
         assert_eq!(parsed, r#"[("me@10.0.0.1", 10.0.0.1:7), ("root@node2", [fd00::2]:7)]"#);
         for hosts in [["10.0.0.1", "other=10.0.0.1"], ["10.0.0.1", "=10.0.0.2"]] {
             assert!(parse_hosts(&hosts.map(String::from), 7).is_err());
+        }
+    }
+
+    #[test]
+    fn hosts_cannot_be_options() {
+        for host in ["-oProxyCommand=x=10.0.0.1", "-F@10.0.0.1", "me@-x=10.0.0.1"] {
+            let error = parse_hosts(&[host.into()], 7).unwrap_err().to_string();
+            assert!(error.contains("option"), "{error}");
         }
     }
 }

@@ -14,10 +14,11 @@
 //!
 //! The service's files are readable by their group. `/etc/quorate` is setgid, so a plain `scp` or
 //! `cp` gives them the service's group without a `chown`. Until they are copied, the mode of `DIR`
-//! protects them.
+//! protects them, so we refuse a directory that another user controls (see `ownership.rs`).
 
 mod authority;
 mod host;
+mod ownership;
 
 pub use authority::CA_DAYS;
 pub use host::Host;
@@ -344,6 +345,7 @@ fn write_host(
         key: directory.join("replica.key"),
         ca: Some(directory.join(CA_CERTIFICATE)),
     };
+    ownership::check(&files.key)?;
     if args.renew || !files.key.exists() || !files.certificate.exists() {
         let authority = authority(&args.dir)?;
         note("replica.key", create(&files.key, SERVICE, new_key)?);
@@ -447,11 +449,11 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
         }
         println!("  2. Create the cluster: quorate init --config {config}");
         println!(
-            "  3. Connect: redis-cli -h {} -p {} --tls --cacert {} --user app --pass \"$(cat {})\"",
+            "  3. Connect: REDISCLI_AUTH=$(cat {}) redis-cli -h {} -p {} --tls --cacert {} --user app",
+            file(APP_PASSWORD),
             first.name,
             first.ports()[0],
-            file(CA_CERTIFICATE),
-            file(APP_PASSWORD)
+            file(CA_CERTIFICATE)
         );
         if !is_new {
             println!("\nIf it is running and you have added hosts, start their replicas, and run:");
@@ -502,16 +504,20 @@ fn random_line(bytes: usize) -> Result<String> {
 }
 
 fn create_directory(path: &Path) -> Result<()> {
+    ownership::check(path)?;
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.map_err(|error| {
         anyhow::anyhow!(
             "cannot create the directory {}: {error}. Choose a writable location with --dir",
             path.display()
         )
-    })
+    })?;
+    // Another user may have created it since the first check.
+    ownership::check(path)
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
+    ownership::check(path)?;
     match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => text.map(Some).with_context(|| format!("cannot read {}", path.display())),
@@ -524,6 +530,7 @@ fn read_existing(path: &Path) -> Result<String> {
 
 /// Writes a file unless it exists. Returns whether it did.
 fn create(path: &Path, mode: u32, text: impl FnOnce() -> Result<String>) -> Result<bool> {
+    ownership::check(path)?;
     if path.symlink_metadata().is_ok() { Ok(false) } else { write(path, &text()?, mode) }
 }
 
