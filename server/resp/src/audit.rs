@@ -1,15 +1,18 @@
 //! The audit log, which records who ran an administrative command or flushed a database.
 //!
 //! Each line records an authorized attempt, whether or not it succeeded. We only log arguments that
-//! cannot be passwords, and we truncate and escape them so that a client cannot forge a log line.
+//! cannot be passwords, and we escape them so that a client cannot forge a log line. A command that
+//! is too long for one line is rejected, because truncating it would let padding hide its target.
 
 use crate::commands::Spec;
 use crate::wire::keyword::is;
 use quorate_store::Args;
 use quorate_store::category::ADMIN;
 
-const WORDS_MAX: usize = 16;
-const WORD_BYTES_MAX: usize = 256;
+/// The limit on the logged words of a command, before they are escaped.
+const LOGGED_BYTES_MAX: usize = 4 << 10;
+const TOO_LONG: &str = "ERR the command is too long for the audit log, which allows 4096 bytes. \
+                        Split it into several commands";
 
 /// Administrative subcommands that change nothing. They are not audited, because monitoring tools
 /// poll them.
@@ -30,15 +33,34 @@ const PUBLIC_SETTINGS: [&str; 7] = [
 /// audited.
 #[inline]
 pub(crate) fn describe(spec: &Spec, args: Args<'_>) -> Option<String> {
+    is_audited(spec, args).then(|| redact(spec, args))
+}
+
+/// Checks that an audited command can be logged in full.
+#[inline]
+pub(crate) fn check_length(spec: &Spec, args: Args<'_>) -> Result<(), &'static str> {
+    let logged_bytes = || -> usize {
+        args.first(public_words(spec, args)).iter().map(|word| word.len() + 1).sum()
+    };
+    if is_audited(spec, args) && logged_bytes() > LOGGED_BYTES_MAX { Err(TOO_LONG) } else { Ok(()) }
+}
+
+#[inline]
+fn is_audited(spec: &Spec, args: Args<'_>) -> bool {
     let is_flush = matches!(spec.name, "flushall" | "flushdb" | "script|flush");
     let is_admin = spec.categories & ADMIN != 0
         && !args.get(1).is_some_and(|word| READ_ONLY.iter().any(|name| is(word, name)));
-    (is_flush || is_admin).then(|| redact(spec, args))
+    is_flush || is_admin
+}
+
+/// Whether a username could be a misplaced rule with a password, so that we must not log it.
+pub(crate) fn may_hold_password(name: &[u8]) -> bool {
+    name.iter().any(|byte| b"><#! ".contains(byte))
 }
 
 #[cold]
 fn redact(spec: &Spec, args: Args<'_>) -> String {
-    let shown = public_words(spec, args.first(WORDS_MAX));
+    let shown = public_words(spec, args);
     let mut words: Vec<String> = args.first(shown).iter().map(escape).collect();
     words.iter_mut().take(2).for_each(|name| name.make_ascii_uppercase());
     if shown < args.len() {
@@ -53,7 +75,11 @@ fn public_words(spec: &Spec, args: Args<'_>) -> usize {
         // Any rule could be a mistyped password. Even the username position is not safe: it holds a
         // rule if the user forgot the name, and misplaced quotes can merge the rules into the name.
         "acl" if is(args.at(1), "setuser") => {
-            if args.at(2).iter().any(|byte| b"><#! ".contains(byte)) { 2 } else { 3 }
+            if may_hold_password(args.at(2)) {
+                2
+            } else {
+                3
+            }
         }
         "config" | "config|set" => {
             let is_public = |name: &&[u8]| PUBLIC_SETTINGS.iter().any(|known| is(name, known));
@@ -65,8 +91,7 @@ fn public_words(spec: &Spec, args: Args<'_>) -> usize {
 }
 
 fn escape(word: &[u8]) -> String {
-    let ellipsis = if word.len() > WORD_BYTES_MAX { "..." } else { "" };
-    format!("{}{ellipsis}", word[..word.len().min(WORD_BYTES_MAX)].escape_ascii())
+    word.escape_ascii().to_string()
 }
 
 /// Logs a `command` returned by [`describe`].
@@ -101,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_redacted_escaped_and_truncated() {
+    fn arguments_are_redacted_and_escaped() {
         for (request, expected) in [
             ("acl setuser app on >secret", "ACL SETUSER app ..."),
             ("acl setuser app>secret", "ACL SETUSER ..."),
@@ -112,8 +137,25 @@ mod tests {
         ] {
             assert_eq!(described(request).as_deref(), Some(expected));
         }
-        let names = format!(" {}", "a".repeat(1_000)).repeat(100);
-        let line = described(&format!("acl deluser{names}")).expect("audited");
-        assert!(line.len() < WORDS_MAX * WORD_BYTES_MAX);
+    }
+
+    #[test]
+    fn padding_cannot_hide_the_target() {
+        let fits = |request: &str| {
+            let words: OwnedArgs = request.split(' ').collect();
+            check_length(resolve(words.args()).expect("a valid request"), words.args()).is_ok()
+        };
+        for (start, padding, target) in [
+            ("ACL DELUSER", " x", " app"),
+            ("ACL DELUSER ", "x", "app"),
+            ("CONFIG SET", " slowlog-max-len 1", " slowlog-max-len 0"),
+            ("CLIENT KILL ID ", "0", "7"),
+        ] {
+            let padded =
+                |bytes| format!("{start}{}{target}", padding.repeat(bytes / padding.len()));
+            assert!(fits(&padded(4_000)) && !fits(&padded(LOGGED_BYTES_MAX)), "{start}");
+            assert_eq!(described(&padded(4_000)), Some(padded(4_000)));
+        }
+        assert!(fits(&format!("ACL SETUSER app{}", " ~pattern".repeat(1_000))));
     }
 }

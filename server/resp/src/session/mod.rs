@@ -274,6 +274,7 @@ impl Session {
                 );
             }
             check_context(self, spec)?;
+            audit::check_length(spec, args)?;
             Ok(spec)
         });
         let spec = match resolved {

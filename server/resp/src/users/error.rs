@@ -33,7 +33,7 @@ pub enum UsersError {
     Duplicate { place: String },
     #[error("no users file is configured. Set `users` under [client] and restart the replica")]
     NoFile,
-    #[error("a username cannot be empty or contain spaces")]
+    #[error("a username cannot be empty or contain spaces or any of > < # !")]
     InvalidName,
     #[error("invalid ACL rule '{shown}…': {error}")]
     Rule { shown: String, error: RuleError },
@@ -66,7 +66,7 @@ pub enum RuleError {
     Unknown,
     #[error("a password hash must be a SHA-256 written as 64 hexadecimal digits")]
     InvalidHash,
-    #[error("a pattern cannot be empty or contain spaces")]
+    #[error("a pattern cannot be empty or contain spaces or any of > < # !")]
     InvalidPattern,
     #[error(
         "read-only and write-only key patterns are not supported. Use ~PATTERN, which grants both"

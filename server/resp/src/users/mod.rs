@@ -378,7 +378,9 @@ impl Users {
     }
 
     fn set(&self, name: &str, rules: Args<'_>, exists: CommandExists) -> Result<(), UsersError> {
-        if name.is_empty() || name.contains(|character: char| character.is_whitespace()) {
+        // The audit log would not show such a name.
+        let is_hidden = crate::audit::may_hold_password(name.as_bytes());
+        if name.is_empty() || is_hidden || name.contains(char::is_whitespace) {
             return Err(UsersError::InvalidName);
         }
         self.change(|users| {
