@@ -115,7 +115,7 @@ fn status_reports_a_maxmemory_that_differs_from_the_file_or_exceeds_the_memory()
         ("200mb", Some("Run `CONFIG SET maxmemory 104857600`, or correct the file")),
         (
             "900mb",
-            Some("maxmemory is 900.0 MiB, but this replica only has enough memory for 624.9"),
+            Some("maxmemory is 900.0 MiB, but this replica only has enough memory for 602.4"),
         ),
         ("100mb", None),
     ] {

@@ -206,7 +206,11 @@ fn files_of_the_cluster_command_are_private() {
 #[test]
 #[ignore = "needs prlimit"]
 fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
+    let metrics = quorate_rig::loopback_addresses(1).remove(0).to_string();
     let mut cluster = Cluster::prepare_of(1, "operations-files", "file", |config| {
+        config.metrics.listen = Some(metrics.clone());
+        // The Sentinel uses the client port that is reserved for replica 2.
+        config.client.sentinel_port_offset = Some(1);
         config.unstable.segment_bytes = 1 << 20;
         config.client.value_bytes_max = Some(64 << 10);
         config.client.request_timeout = Some(Duration::from_millis(1_000));
@@ -223,16 +227,20 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     };
     assert_eq!(limit(100).current, maximum, "it has raised its soft limit");
 
-    // The log needs several segments while clients would take all descriptors.
+    // The log needs several segments while the connections to any port would take all descriptors.
     let mut writer = Client::new(&cluster.address(1)).timeout(process::PATIENCE);
     writer.insist("PING");
     let mut observer = Client::new(&cluster.address(1)).timeout(process::PATIENCE);
     observer.insist("PING");
-    let idle: Vec<_> = (0..200).map(|_| TcpStream::connect(cluster.address(1))).collect();
+    let peer = cluster.replica(1).config.members[0].peer.clone();
+    let ports = [cluster.address(1), cluster.ports.client(2), metrics, peer];
+    let connect = |address| TcpStream::connect(address).expect("the port is open");
+    let idle: Vec<_> = ports.iter().flat_map(|port| [port; 100].map(connect)).collect();
     let value = vec![b'v'; 50_000];
     for _ in 0..80 {
         cluster.wait("a write", || writer.call(&[b"SET", b"large", &value]).is_ok().then_some(()));
     }
+    assert!(!cluster.replica(1).logged().contains("cannot grow"));
 
     // Setting the limit below the number of open files simulates other processes using up all
     // descriptors.

@@ -208,6 +208,22 @@ fn setup_keeps_secrets_private_and_never_replaces_them() {
 }
 
 #[test]
+fn setup_refuses_files_that_others_can_write() {
+    let cluster = Generated::new(1);
+    for (path, mode) in [(cluster.shared("secret"), 0o600), (cluster.file(1, "."), 0o700)] {
+        chmod(&path, mode | 0o002);
+        cluster.fail("setup", "is writable by other users");
+        chmod(&path, mode);
+    }
+}
+
+#[test]
+fn setup_prints_no_password_argument() {
+    let printed = Generated::new(1).succeed("setup");
+    assert!(printed.contains("REDISCLI_AUTH=") && !printed.contains("--pass"), "{printed}");
+}
+
+#[test]
 fn setup_refuses_what_would_split_the_cluster() {
     let cluster = Generated::new(1);
     let before = cluster.snapshot();

@@ -121,22 +121,24 @@ async fn idle_connections_return_their_buffers() {
     assert_eq!([idle.buffer_bytes(), busy.buffer_bytes()], [INITIAL_BYTES, ENLARGED_BYTES]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn closing_delivers_remaining_replies() {
     static POOL: Pool = Pool::new(0);
     let mut pair = Pair::new(&POOL, NEAR).await;
     let written = pair.fill().await;
+    tokio::time::pause();
     drop(pair.server);
     sleep(DELIVERY_TIMEOUT / 2).await;
     tokio::time::resume();
     assert_eq!(pair.client.read_to_end(&mut Vec::new()).await.unwrap(), written);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn unread_replies_are_discarded() {
     static POOL: Pool = Pool::new(0);
     let mut pair = Pair::new(&POOL, NEAR).await;
     pair.fill().await;
+    tokio::time::pause();
     drop(pair.server);
     sleep(2 * DELIVERY_TIMEOUT).await;
     let error = pair.client.read_to_end(&mut Vec::new()).await.unwrap_err();
