@@ -210,7 +210,8 @@ fn setup_keeps_secrets_private_and_never_replaces_them() {
 #[test]
 fn setup_refuses_files_that_others_can_write() {
     let cluster = Generated::new(1);
-    for (path, mode) in [(cluster.shared("secret"), 0o600), (cluster.file(1, "."), 0o700)] {
+    let files = ["secret", "ca.key", "app.password"].map(|name| (cluster.shared(name), 0o600));
+    for (path, mode) in files.into_iter().chain([(cluster.file(1, "."), 0o700)]) {
         chmod(&path, mode | 0o002);
         cluster.fail("setup", "is writable by other users");
         chmod(&path, mode);

@@ -1,9 +1,11 @@
 //! A local cluster's directory, locked so that only one command uses it at a time.
 
 use crate::local::manifest::Manifest;
+use crate::setup::ownership;
 use anyhow::{Context, Result, bail};
 use quorate_resp::files;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// A marker file that exists from when the directory is created until the cluster is initialized.
@@ -26,17 +28,23 @@ impl ClusterDirectory {
     /// Creates the directory if it is missing, and locks it.
     ///
     /// # Errors
-    /// When another command uses the directory.
+    /// When another command uses the directory, or another user controls it.
     pub fn lock(path: PathBuf) -> Result<Self> {
         let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
         let created = path.ancestors().take_while(is_missing).map(Path::to_owned).collect();
-        let open = || fs::create_dir_all(&path).and_then(|()| File::open(&path));
+        let create = || DirBuilder::new().recursive(true).mode(0o755).create(&path);
+        ownership::check(&path)?;
+        let open = || create().and_then(|()| File::open(&path));
         let lock = open().map_err(|error| {
             anyhow::anyhow!(
                 "cannot create or open {}: {error}. Choose a writable directory with --dir",
                 path.display()
             )
         })?;
+
+        // The replicas adopt a secret that is already there. This also checks the directory again,
+        // which another user may have created in the meantime.
+        ownership::check(&path.join(Manifest::SECRET_FILE_NAME))?;
 
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => bail!(

@@ -18,7 +18,7 @@
 
 mod authority;
 mod host;
-mod ownership;
+pub(crate) mod ownership;
 
 pub use authority::CA_DAYS;
 pub use host::Host;
@@ -189,6 +189,9 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
         Roster::default().update(args)?;
     }
     let _lock = lock(&args.dir)?;
+    // Not every run reads these files.
+    ownership::check(&args.dir.join(CA_KEY))?;
+    ownership::check(&args.dir.join(APP_PASSWORD))?;
     let existing = Roster::read(&args.dir)?;
     let is_new = existing.is_none();
     let mut roster = existing.unwrap_or_default();
@@ -346,6 +349,7 @@ fn write_host(
         ca: Some(directory.join(CA_CERTIFICATE)),
     };
     ownership::check(&files.key)?;
+    ownership::check(&files.certificate)?;
     if args.renew || !files.key.exists() || !files.certificate.exists() {
         let authority = authority(&args.dir)?;
         note("replica.key", create(&files.key, SERVICE, new_key)?);
