@@ -129,7 +129,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         self.input.prepare_read(bytes);
         // A buffer left over from earlier reads may have more capacity than we asked for.
         let mut space = (&mut self.input.bytes).limit(bytes.max(BUSY_READ_BYTES));
-        let count = ready!(pin!(self.stream.read_buf(&mut space)).poll(context))?;
+        let count = match ready!(pin!(self.stream.read_buf(&mut space)).poll(context)) {
+            // A TLS client has half-closed without `close_notify`, and may still want its replies.
+            // Requests are delimited, so a truncated one is never executed.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
+            count => count?,
+        };
         self.has_more_input = count >= IDLE_READ_BYTES;
         self.has_ended = count == 0;
         Poll::Ready(Ok(()))
@@ -173,6 +178,29 @@ mod tests {
         }
         let mut context = Context::from_waker(std::task::Waker::noop());
         assert!(io.poll_read(&mut context, io.next_read_bytes()).is_pending());
+    }
+
+    /// Input that ends like a TLS stream without `close_notify`.
+    struct Truncated;
+
+    impl AsyncRead for Truncated {
+        fn poll_read(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &mut tokio::io::ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
+            Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()))
+        }
+    }
+
+    #[tokio::test]
+    async fn missing_close_notify_is_eof() {
+        let (_client, server) = tokio::io::duplex(1);
+        let mut io = Duplex::new(tokio::io::join(Truncated, server));
+        io.output.bytes.extend_from_slice(b"+OK\r\n");
+        assert_eq!(io.transfer(1).await.unwrap(), Progress::Wrote);
+        assert_eq!(io.transfer(1).await.unwrap(), Progress::Read);
+        assert!(io.has_ended);
     }
 
     #[tokio::test]
