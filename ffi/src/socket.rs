@@ -10,6 +10,8 @@ use std::time::Duration;
 pub enum Autotuning {
     /// Both buffers grow with the connection's throughput, up to `tcp_rmem` and `tcp_wmem`.
     On,
+    /// Only the send buffer grows.
+    SendOnly,
     /// Both buffers keep their size.
     Off,
 }
@@ -33,8 +35,13 @@ pub struct SocketMemory {
 /// # Errors
 /// Fails before Linux 5.14.
 pub fn set_autotuning(socket: impl AsFd, autotuning: Autotuning) -> io::Result<()> {
-    const SEND_AND_RECEIVE: c_int = 1 | 2;
-    let locks = if autotuning == Autotuning::On { 0 } else { SEND_AND_RECEIVE };
+    const SEND: c_int = 1;
+    const RECEIVE: c_int = 2;
+    let locks = match autotuning {
+        Autotuning::On => 0,
+        Autotuning::SendOnly => RECEIVE,
+        Autotuning::Off => SEND | RECEIVE,
+    };
     set(socket, libc::SO_BUF_LOCK, locks)
 }
 

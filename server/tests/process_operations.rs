@@ -266,6 +266,49 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     }
 }
 
+#[test]
+#[ignore = "needs prlimit"]
+fn newcomers_take_anonymous_descriptors() {
+    let directory = Directory::new("operations-descriptor-users");
+    let users = directory.path().join("users");
+    fs::write(&users, "user default off\nuser ops on >key +@all ~*").expect("a file");
+    let metrics = quorate_rig::loopback_addresses(1).remove(0).to_string();
+    let mut cluster = Cluster::prepare_of(1, "operations-newcomers", "memory", |config| {
+        config.client.users = Some(users.clone());
+        config.metrics.listen = Some(metrics.clone());
+    });
+    cluster.replica(1).descriptors = Some(512);
+    cluster.spawn_all();
+    let address = cluster.address(1);
+    let mut first = Client::new(&address);
+    assert!(first.insist("AUTH ops key").is_ok());
+    let Reply::Bulk(Some(info)) = first.reply("INFO server") else { panic!() };
+    let info = String::from_utf8_lossy(&info);
+    let process = info.lines().find_map(|line| line.strip_prefix("process_id:")?.parse().ok());
+    let process = Pid::from_raw(process.expect("INFO has the process ID"));
+    let limit = Rlimit { current: Some(128), maximum: getrlimit(Resource::Nofile).maximum };
+    prlimit(process, Resource::Nofile, limit).expect("the limit of a child can be set");
+
+    let connect = |address| TcpStream::connect(address).expect("the port is open");
+    let _idle = [[&address; 100].map(connect), [&metrics; 100].map(connect)];
+    let log_in = |_| {
+        let mut client = Client::new(&address).timeout(process::PATIENCE);
+        assert!(client.words("AUTH ops key").is_ok());
+        client
+    };
+    let _users: Vec<_> = (0..5).map(log_in).collect();
+}
+
+#[test]
+fn cluster_refuses_a_shared_directory() {
+    let directory = Directory::new("operations-shared");
+    fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).expect("it is ours");
+    // A file in the place of a replica's directory keeps a cluster from starting in any case.
+    fs::write(directory.path().join("replica-1"), "").expect("a file");
+    let (_, printed) = cluster_in(directory.path(), &[]);
+    assert!(printed.contains("is writable by other users"), "{printed}");
+}
+
 /// Runs `quorate cluster` in `directory` until it exits.
 fn cluster_in(directory: &Path, arguments: &[&str]) -> (Option<i32>, String) {
     let directory = directory.to_string_lossy();

@@ -13,8 +13,8 @@
 //! | clients and Sentinel clients | monitoring: 64 | peers: 96 | log and checkpoints: 128 |
 //! ```
 //!
-//! A port can use the shares to its left, but never those to its right. If the limit is less than
-//! twice the sum of the reserves, they all shrink in proportion.
+//! Once its own share is full, a port can use those to its left, but never those to its right. If
+//! the limit is less than twice the sum of the reserves, they all shrink in proportion.
 
 use crate::PENDING_MAX;
 use quorate_ffi::socket::{Autotuning, set_autotuning};
@@ -33,6 +33,9 @@ const PEER_DESCRIPTORS: u64 = PENDING_MAX as u64 + 2 * 16;
 const LOG_DESCRIPTORS: u64 = 128;
 const RESERVED_DESCRIPTORS: u64 =
     MONITORING_CONNECTIONS_MAX as u64 + PEER_DESCRIPTORS + LOG_DESCRIPTORS;
+/// We don't move connections to a share above this number, because the kernel's descriptor table
+/// would have to grow that far. With such a limit, clients have descriptors to spare.
+const FLOOR_MAX: u64 = 16 << 10;
 
 /// Length of the accept queue. When it is full the kernel drops a client's first packet, and the
 /// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
@@ -79,10 +82,28 @@ impl Port {
         limit - reserved * RESERVED_DESCRIPTORS.min(limit / 2) / RESERVED_DESCRIPTORS
     }
 
-    /// Returns whether a connection to this port may keep `descriptor`.
-    #[must_use]
-    pub fn may_use(self, descriptor: impl AsFd) -> bool {
-        u64::from(descriptor.as_fd().as_raw_fd().unsigned_abs()) < self.descriptor_ceiling()
+    /// Gives `socket` a descriptor that this port may use, preferably from its own share.
+    ///
+    /// # Errors
+    /// Returns the socket if there is none.
+    pub fn renumber(self, socket: TcpStream) -> Result<TcpStream, TcpStream> {
+        let floor = match self {
+            Self::Clients | Self::Sentinel => 0,
+            Self::Monitoring => Self::Clients.descriptor_ceiling(),
+            Self::Peers => Self::Monitoring.descriptor_ceiling(),
+        };
+        let floor = if floor <= FLOOR_MAX { floor } else { 0 };
+        let ceiling = self.descriptor_ceiling();
+        let number = |socket: BorrowedFd<'_>| u64::from(socket.as_raw_fd().unsigned_abs());
+        let current = number(socket.as_fd());
+        if (floor..ceiling).contains(&current) {
+            return Ok(socket);
+        }
+        match rustix::io::fcntl_dupfd_cloexec(&socket, floor as RawFd) {
+            Ok(copy) if number(copy.as_fd()) < ceiling => Ok(copy.into()),
+            _ if current < ceiling => Ok(socket),
+            _ => Err(socket),
+        }
     }
 
     /// Returns the buffers that a connection starts with. Peers keep the kernel's defaults, because
@@ -117,10 +138,26 @@ impl BufferSizes {
     /// Fails and changes nothing before Linux 5.14, where autotuning could not be turned on again.
     pub fn apply(self, socket: impl AsFd) -> io::Result<()> {
         set_autotuning(&socket, Autotuning::Off)?;
-        // The kernel doubles these values (see socket(7)).
-        SockRef::from(&socket).set_recv_buffer_size(self.receive / 2)?;
-        SockRef::from(&socket).set_send_buffer_size(self.send / 2)
+        set_receive_buffer(&socket, self.receive)?;
+        set_send_buffer(&socket, self.send)
     }
+}
+
+/// Fixes the size of the receive buffer at `bytes`, or at twice `rmem_max` if that is less.
+///
+/// # Errors
+/// Returns the error from setsockopt(2).
+pub fn set_receive_buffer(socket: impl AsFd, bytes: usize) -> io::Result<()> {
+    // The kernel doubles the value (see socket(7)).
+    SockRef::from(&socket).set_recv_buffer_size(bytes / 2)
+}
+
+/// Fixes the size of the send buffer at `bytes`, or at twice `wmem_max` if that is less.
+///
+/// # Errors
+/// Returns the error from setsockopt(2).
+pub fn set_send_buffer(socket: impl AsFd, bytes: usize) -> io::Result<()> {
+    SockRef::from(&socket).set_send_buffer_size(bytes / 2)
 }
 
 /// The result of [`Listener::accept`].
@@ -128,7 +165,8 @@ impl BufferSizes {
 pub enum Arrival<S = TcpStream> {
     /// A non-blocking connection, and the address that it came from.
     Admitted(S, SocketAddr),
-    /// A non-blocking connection that took a reserved descriptor. Drop it right away.
+    /// A non-blocking connection that took a reserved descriptor. Drop it, or close another
+    /// connection and pass this one to [`Listener::admit`].
     Refused(TcpStream),
 }
 
@@ -181,14 +219,21 @@ impl Listener {
     pub fn accept(&self) -> io::Result<Arrival> {
         let (socket, peer) = self.socket.accept()?;
         socket.set_nonblocking(true)?;
-        if !self.port.may_use(&socket) {
-            return Ok(Arrival::Refused(socket));
-        }
+        Ok(self.admit(socket, peer))
+    }
+
+    /// Admits an accepted connection, if its port has a descriptor for it.
+    #[must_use]
+    pub fn admit(&self, socket: TcpStream, peer: SocketAddr) -> Arrival {
+        let socket = match self.port.renumber(socket) {
+            Ok(socket) => socket,
+            Err(socket) => return Arrival::Refused(socket),
+        };
         let _ = SockRef::from(&socket).set_tcp_user_timeout(Some(ACKNOWLEDGEMENT_TIMEOUT));
         if let Some(buffers) = self.port.buffers() {
             let _ = buffers.apply(&socket);
         }
-        Ok(Arrival::Admitted(socket, peer))
+        Arrival::Admitted(socket, peer)
     }
 
     /// Returns the listen address, including the port that was assigned.

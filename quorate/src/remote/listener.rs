@@ -338,6 +338,9 @@ async fn accept(
             sleep(Duration::from_millis(50)).await;
             continue;
         };
+        if listener.closing().count() >= port.places.available_permits() {
+            let _ = listener.closing().evict_oldest();
+        }
         let greeting = greet(accepted, login, Arc::clone(&port), spawner);
         pending_logins.greet(GREETINGS_MAX, greeting).await;
     }

@@ -3,16 +3,17 @@
 //! Linux grows a socket's buffers to several megabytes, a client that stops reading can keep them
 //! full, and cgroup v2 charges them to the replica. Small fixed buffers would be safe, but would
 //! limit a client to one buffer per round trip. So every connection starts with small buffers, and
-//! borrows larger ones from a pool once it has logged in and transfers data in bulk.
+//! once it has logged in, it borrows from a pool for the direction whose buffer is too small.
 //!
-//! A nearby client gets [`ENLARGED`] buffers, which are enough for its short round trips. For a
-//! distant client we also turn the kernel's autotuning on, for as long as the pool could pay for
-//! the buffers to double. We count the sizes of the buffers rather than their contents, because
-//! clients can fill them faster than we could react. An empty pool therefore only slows clients
-//! down, and never disconnects them. Idle connections return their share when others need it.
+//! * Only we can fill the send buffer, so we pay for its contents before each write, and repay as
+//!   the client acknowledges them. The kernel tunes the buffer's size unless the pool refuses.
+//! * The client can fill the receive buffer faster than we could react, so we pay for its size. It
+//!   grows with the input that arrives within a round trip, and shrinks when the pool runs low.
+//!
+//! An empty pool therefore only slows clients down, and never disconnects them.
 
 use quorate_ffi::socket::{self, Autotuning, set_autotuning, set_receive_low_water};
-use quorate_transport_tcp::connections::BufferSizes;
+use quorate_transport_tcp::connections::{BufferSizes, set_receive_buffer, set_send_buffer};
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::pin::Pin;
@@ -23,17 +24,20 @@ use std::task::Context;
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// The buffers that a connection gets when it starts to transfer data in bulk.
-pub(super) const ENLARGED: BufferSizes = BufferSizes { receive: 256 << 10, send: 256 << 10 };
-/// The part of a connection's buffers that the pool does not pay for.
-pub(super) const INITIAL_BYTES: usize = BufferSizes::INITIAL.receive + BufferSizes::INITIAL.send;
-/// Up to this round-trip time, [`ENLARGED`] buffers allow about a gigabyte per second.
+/// The pool does not pay for this part of a connection's buffers.
+const INITIAL: BufferSizes = BufferSizes::INITIAL;
+/// The kernel advertises about half of the receive buffer, and keeps the rest for overhead.
+const INITIAL_WINDOW: usize = INITIAL.receive / 2;
+/// A nearby client's largest window and send buffer. A distant client's tuning starts from here.
+pub(super) const ENLARGED_BYTES: usize = 256 << 10;
+/// Up to this round-trip time, [`ENLARGED_BYTES`] allow about a gigabyte per second.
 const NEARBY: Duration = Duration::from_micros(250);
-/// A connection transfers in bulk if it moves this much within two round trips. TCP sends about
-/// 14 KiB in its first round trip, so the buffers grow before they can slow it down.
-const BULK_BYTES: usize = 8 << 10;
-/// How often a connection that has borrowed from the pool checks whether it is idle.
+/// The kernel memory that a packet takes on top of its data.
+const PACKET_OVERHEAD_BYTES: usize = 1 << 10;
+/// How often a connection checks whether it still needs its loans.
 pub(super) const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for a distant client while the pool is low.
+const URGENT_REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// All ports share one pool, because they share the process's memory.
 pub(super) static POOL: Pool = Pool::new(256 << 20);
@@ -48,14 +52,17 @@ pub fn set_buffer_pool_bytes(bytes: usize) {
 pub(super) struct Pool {
     limit: AtomicUsize,
     pub(super) used: AtomicUsize,
-    /// Counts the requests that the pool could not grant.
-    refusals: AtomicUsize,
 }
 
 impl Pool {
     pub(super) const fn new(limit: usize) -> Self {
-        let (used, refusals) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Self { limit: AtomicUsize::new(limit), used, refusals }
+        Self { limit: AtomicUsize::new(limit), used: AtomicUsize::new(0) }
+    }
+
+    /// Whether connections should return what they don't need. This starts early, so that there is
+    /// room for a new borrower by the time it asks.
+    fn is_low(&self) -> bool {
+        self.used.load(Relaxed) > self.limit.load(Relaxed) / 3
     }
 }
 
@@ -75,7 +82,6 @@ impl Loan {
             (bytes <= self.bytes || total <= limit).then_some(total)
         };
         if self.pool.used.fetch_update(Relaxed, Relaxed, update).is_err() {
-            self.pool.refusals.fetch_add(1, Relaxed);
             return false;
         }
         self.bytes = bytes;
@@ -86,11 +92,6 @@ impl Loan {
     fn set(&mut self, bytes: usize) {
         self.pool.used.fetch_add(bytes, Relaxed);
         self.pool.used.fetch_sub(std::mem::replace(&mut self.bytes, bytes), Relaxed);
-    }
-
-    /// Moves the borrowed bytes to a new loan.
-    pub(super) fn take(&mut self) -> Self {
-        Self { pool: self.pool, bytes: std::mem::take(&mut self.bytes) }
     }
 }
 
@@ -109,106 +110,159 @@ impl LoginFlag {
     pub fn set(&self, is_logged_in: bool) {
         self.0.store(is_logged_in, Relaxed);
     }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.0.load(Relaxed)
+    }
 }
 
 /// Sizes the kernel buffers of one connection.
+///
+/// We ignore errors from the socket. They mean that the connection has ended, or that the kernel is
+/// too old for us to size the buffers.
 #[derive(Debug)]
 pub(super) struct Buffers {
-    pub(super) loan: Loan,
     pub(super) login: LoginFlag,
     /// Measured by the TCP handshake, before any queues could build up.
     pub(super) round_trip: Duration,
-    /// The bytes that were transferred since `counted_since`.
-    transferred: usize,
-    counted_since: Instant,
-    /// The largest receive buffer so far. Autotuning reacts only to a throughput that it has never
-    /// seen before, so it would not restore this size by itself.
-    receive_peak: usize,
-    /// Present while the buffers are larger than their initial size.
-    enlarged: Option<Enlarged>,
-}
 
-#[derive(Debug)]
-struct Enlarged {
-    autotuning: Autotuning,
-    review: Pin<Box<Sleep>>,
-    /// Whether there was a bulk transfer since the last review.
-    was_busy: bool,
-    /// The pool's count at the last review.
-    refusals: usize,
+    pub(super) send_loan: Loan,
+    /// An upper bound on the contents of the send buffer, which saves most writes a system call.
+    queued: usize,
+    /// Whether the send buffer may be larger than what we have paid for.
+    is_send_enlarged: bool,
+
+    receive_loan: Loan,
+    window: usize,
+    /// The bytes that were read in the round trip that began at `received_since`.
+    received: usize,
+    received_since: Instant,
+    /// The largest window that the input has called for since the last review.
+    needed_window: usize,
+
+    /// Present while there is a loan.
+    review: Option<Pin<Box<Sleep>>>,
 }
 
 impl Buffers {
     pub(super) fn new(socket: BorrowedFd<'_>, pool: &'static Pool) -> Self {
         Self {
-            loan: Loan { pool, bytes: 0 },
             login: LoginFlag::default(),
             round_trip: socket::round_trip_time(socket).unwrap_or_default(),
-            transferred: 0,
-            counted_since: Instant::now(),
-            receive_peak: ENLARGED.receive,
-            enlarged: None,
+            send_loan: Loan { pool, bytes: 0 },
+            queued: 0,
+            is_send_enlarged: false,
+            receive_loan: Loan { pool, bytes: 0 },
+            window: INITIAL_WINDOW,
+            received: 0,
+            received_since: Instant::now(),
+            needed_window: 0,
+            review: None,
         }
     }
 
-    /// Call this after each read and before each write.
+    fn is_nearby(&self) -> bool {
+        self.round_trip <= NEARBY
+    }
+
+    /// How much a loan of `bytes` must leave in the pool. Half of the pool is kept for distant
+    /// clients, which depend on it much more, and none of those can empty it alone.
+    fn spare(&self, bytes: usize) -> usize {
+        if self.is_nearby() { self.send_loan.pool.limit.load(Relaxed) / 2 } else { bytes }
+    }
+
+    fn autotuning(&self) -> Autotuning {
+        let is_tuned = self.is_send_enlarged && !self.is_nearby();
+        if is_tuned { Autotuning::SendOnly } else { Autotuning::Off }
+    }
+
+    /// Call this before each write.
     #[inline]
-    pub(super) fn on_transfer(&mut self, socket: BorrowedFd<'_>, bytes: usize) {
-        self.transferred += bytes;
-        if self.transferred < BULK_BYTES || !self.login.0.load(Relaxed) {
+    pub(super) fn before_write(&mut self, socket: BorrowedFd<'_>, bytes: usize) {
+        self.queued += bytes + if self.is_send_enlarged { PACKET_OVERHEAD_BYTES } else { 0 };
+        if self.queued > INITIAL.send + self.send_loan.bytes {
+            let _ = self.pay_for_output(socket, bytes);
+        }
+    }
+
+    /// Sets the loan to the send buffer's contents plus as much of `bytes` as will fit. If the pool
+    /// refuses, we shrink the buffer instead, so that the kernel makes the writer wait.
+    fn pay_for_output(&mut self, socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
+        self.queued = 0;
+        let memory = socket::memory(socket)?;
+        // Autotuning may enlarge the buffer during the write.
+        let capacity = if self.is_nearby() { 0 } else { 2 * memory.send_buffer };
+        let room = capacity.max(ENLARGED_BYTES).saturating_sub(memory.undelivered);
+        self.queued = memory.undelivered + bytes.min(room);
+
+        let wanted = self.queued.saturating_sub(INITIAL.send);
+        if self.login.is_set() && self.send_loan.try_set(wanted, self.spare(wanted)) {
+            if !self.is_send_enlarged && (wanted > 0 || memory.send_buffer > INITIAL.send) {
+                // Before Linux 5.14 this fails, which leaves the buffer to the kernel.
+                set_autotuning(socket, Autotuning::Off)?;
+                set_send_buffer(socket, ENLARGED_BYTES.max(self.queued))?;
+                self.is_send_enlarged = true;
+                set_autotuning(socket, self.autotuning())?;
+            }
+            return Ok(());
+        }
+
+        let paid = self.send_loan.bytes.min(wanted);
+        if self.is_send_enlarged || self.send_loan.bytes > 0 {
+            // Each write that doesn't fit comes back here, and asks the pool again.
+            self.send_loan.set(paid.max(memory.undelivered.saturating_sub(INITIAL.send)));
+            self.is_send_enlarged = false;
+            set_autotuning(socket, Autotuning::Off)?;
+            set_send_buffer(socket, INITIAL.send + paid)?;
+        }
+        Ok(())
+    }
+
+    /// Call this after each read.
+    #[inline]
+    pub(super) fn after_read(&mut self, socket: BorrowedFd<'_>, bytes: usize) {
+        self.received += bytes;
+        // Small reads rarely look at the clock.
+        if self.received <= INITIAL_WINDOW / 2 || !self.login.is_set() {
             return;
         }
-        self.transferred = 0;
         let now = Instant::now();
-        let elapsed = now - std::mem::replace(&mut self.counted_since, now);
-        let is_bulk = bytes >= BULK_BYTES || elapsed <= 2 * self.round_trip.max(NEARBY);
-        if is_bulk {
-            // This fails if the connection has ended, or if the kernel sizes the buffers by itself.
-            let _ = self.grow(socket);
+        if now - self.received_since > self.round_trip.max(NEARBY) {
+            (self.received, self.received_since) = (bytes, now);
+        }
+
+        if self.received <= INITIAL_WINDOW / 2 {
+            return;
+        }
+        // A sender in slow start doubles its rate in each round trip, and only hears of the larger
+        // window in the acknowledgements of the next one.
+        let needed = (4 * self.received).next_power_of_two();
+        let needed = if self.is_nearby() { needed.min(ENLARGED_BYTES) } else { needed };
+        self.needed_window = self.needed_window.max(needed);
+        if needed > self.window {
+            let _ = self.widen_window(socket, needed);
         }
     }
 
-    fn grow(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        let pool = self.loan.pool;
-        if let Some(enlarged) = &mut self.enlarged {
-            enlarged.was_busy = true;
-        } else {
-            // Half of the pool is kept for distant clients, which depend on it much more.
-            let spare = if self.round_trip <= NEARBY { pool.limit.load(Relaxed) / 2 } else { 0 };
-            if !self.loan.try_set(ENLARGED.receive + ENLARGED.send - INITIAL_BYTES, spare) {
-                return Ok(());
-            }
-            let widened = widen_window(socket, ENLARGED.receive);
-            widened.and_then(|()| ENLARGED.apply(socket)).inspect_err(|_| self.loan.set(0))?;
-            self.enlarged = Some(Enlarged {
-                autotuning: Autotuning::Off,
-                review: Box::pin(sleep(REVIEW_INTERVAL)),
-                was_busy: true,
-                refusals: pool.refusals.load(Relaxed),
-            });
+    /// Enlarges the receive buffer so that it can advertise `window` bytes, if the pool allows it.
+    ///
+    /// `SO_RCVBUF` cannot do this, because it is capped by `rmem_max` (208 KiB on most hosts) and
+    /// leaves the window's limit unchanged. `SO_RCVLOWAT` raises both if its value would not fit.
+    fn widen_window(&mut self, socket: BorrowedFd<'_>, window: usize) -> io::Result<()> {
+        let (before, estimate) = (self.receive_loan.bytes, 2 * window - INITIAL.receive);
+        if !self.receive_loan.try_set(estimate.max(before), self.spare(estimate)) {
+            return Ok(());
         }
-        if self.round_trip <= NEARBY { Ok(()) } else { self.tune(socket) }
-    }
+        self.window = window;
+        set_autotuning(socket, Autotuning::On).inspect_err(|_| self.receive_loan.set(before))?;
+        set_receive_low_water(socket, window)?;
+        set_receive_low_water(socket, 1)?;
+        set_autotuning(socket, self.autotuning())?;
 
-    /// Pays for the current buffers, and leaves autotuning on if we can also pay for its next step.
-    fn tune(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        let Some(Enlarged { autotuning, .. }) = &mut self.enlarged else { return Ok(()) };
-        let memory = socket::memory(socket)?;
-        let bytes = memory.receive_buffer + memory.send_buffer;
-        self.receive_peak = self.receive_peak.max(memory.receive_buffer);
-
-        // Leaving as much as our buffers take keeps one client from emptying the pool.
-        if !self.loan.try_set((2 * bytes).saturating_sub(INITIAL_BYTES), bytes) {
-            self.loan.set(bytes.saturating_sub(INITIAL_BYTES));
-            if std::mem::replace(autotuning, Autotuning::Off) == Autotuning::On {
-                set_autotuning(socket, Autotuning::Off)?;
-            }
-        } else if *autotuning == Autotuning::Off || memory.receive_buffer < self.receive_peak {
-            *autotuning = Autotuning::On;
-            widen_window(socket, memory.receive_buffer)?;
-            // With small packets, that window can take more than twice the memory.
-            let widened = socket::memory(socket)?.receive_buffer + memory.send_buffer;
-            self.loan.set(widened.max(2 * bytes).saturating_sub(INITIAL_BYTES));
+        // The overhead depends on the size of the client's packets.
+        let actual = socket::memory(socket)?.receive_buffer.saturating_sub(INITIAL.receive);
+        if !self.receive_loan.try_set(actual, self.spare(actual)) {
+            set_receive_buffer(socket, INITIAL.receive + self.receive_loan.bytes)?;
         }
         Ok(())
     }
@@ -216,42 +270,37 @@ impl Buffers {
     /// Call this whenever the connection waits. It may register a timer with `context`.
     #[inline]
     pub(super) fn on_pending(&mut self, socket: BorrowedFd<'_>, context: &mut Context<'_>) {
-        while let Some(enlarged) = &mut self.enlarged
-            && enlarged.review.as_mut().poll(context).is_ready()
-        {
-            enlarged.review.as_mut().reset(Instant::now() + REVIEW_INTERVAL);
-            // This only fails if the connection has ended.
-            let _ = self.review(socket);
-        }
-    }
-
-    /// Returns the loan if this connection is idle and another one was refused. We don't do that
-    /// sooner, because the client's next burst may overrun the smaller buffer and be retransmitted.
-    fn review(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        let Some(enlarged) = &mut self.enlarged else { return Ok(()) };
-        let refusals = self.loan.pool.refusals.load(Relaxed);
-        let is_wanted = std::mem::replace(&mut enlarged.refusals, refusals) != refusals;
-        let was_busy = std::mem::take(&mut enlarged.was_busy);
-        if is_wanted && !was_busy {
-            let memory = socket::memory(socket)?;
-            if memory.unread + memory.undelivered <= BULK_BYTES {
-                BufferSizes::INITIAL.apply(socket)?;
-                self.loan.set(0);
-                self.enlarged = None;
-                return Ok(());
+        while self.send_loan.bytes + self.receive_loan.bytes > 0 {
+            let interval = self.review_interval();
+            let review = self.review.get_or_insert_with(|| Box::pin(sleep(interval)));
+            if review.as_mut().poll(context).is_pending() {
+                return;
             }
+            self.review = None;
+            let _ = self.pay_for_output(socket, 0);
+            let _ = self.narrow_window(socket);
         }
-        // The kernel also grows buffers between our transfers.
-        if enlarged.autotuning == Autotuning::On { self.tune(socket) } else { Ok(()) }
     }
-}
 
-/// Turns autotuning on, and enlarges the receive buffer so that it can advertise `bytes` bytes.
-///
-/// `SO_RCVBUF` cannot do this, because it is capped by `rmem_max` (208 KiB on most hosts) and
-/// leaves the window's limit unchanged. `SO_RCVLOWAT` raises both if its value would not fit.
-fn widen_window(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
-    set_autotuning(socket, Autotuning::On)?;
-    set_receive_low_water(socket, bytes)?;
-    set_receive_low_water(socket, 1)
+    fn review_interval(&self) -> Duration {
+        let is_urgent = !self.is_nearby() && self.send_loan.pool.is_low();
+        (2 * self.round_trip).max(if is_urgent { URGENT_REVIEW_INTERVAL } else { REVIEW_INTERVAL })
+    }
+
+    /// Shrinks a receive buffer that is much larger than needed, if the pool is low. We don't do
+    /// that sooner, because the client's next burst may overrun it and have to be retransmitted.
+    fn narrow_window(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let needed = std::mem::take(&mut self.needed_window);
+        let is_oversized = self.receive_loan.bytes > 0 && needed <= self.window / 4;
+        if !is_oversized
+            || !self.receive_loan.pool.is_low()
+            || socket::memory(socket)?.unread > INITIAL.receive
+        {
+            return Ok(());
+        }
+        set_receive_buffer(socket, INITIAL.receive)?;
+        self.receive_loan.set(0);
+        self.window = INITIAL_WINDOW;
+        if needed > INITIAL_WINDOW { self.widen_window(socket, needed) } else { Ok(()) }
+    }
 }

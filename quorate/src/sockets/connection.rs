@@ -1,11 +1,10 @@
 //! An accepted connection, whose kernel memory is counted until the kernel has freed it.
 
-use super::Port;
-use super::buffers::{Buffers, Loan, LoginFlag, Pool};
+use super::buffers::{Buffers, LoginFlag, Pool};
+use super::{PendingLogins, Port};
 use quorate_ffi::socket;
-use quorate_transport_tcp::connections::reset;
+use quorate_transport_tcp::connections::{reset, shut_down};
 use std::io::{self, IoSlice};
-use std::net::Shutdown;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,26 +12,32 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// How long a client has to receive the rest of its replies after we have closed its connection.
 pub(super) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A permit for each closed connection that may still be delivering replies.
-static DELIVERIES: Semaphore = Semaphore::const_new(64);
+/// We check the delivery at intervals that double between these bounds.
+const DELIVERY_POLL_MIN: Duration = Duration::from_millis(20);
+const DELIVERY_POLL_MAX: Duration = Duration::from_secs(1);
+/// A permit for each closed connection without a login that may still be delivering replies.
+static ANONYMOUS_DELIVERIES: Semaphore = Semaphore::const_new(64);
+/// Notified whenever a connection has released its descriptor.
+pub(super) static CLOSED: Notify = Notify::const_new();
 
 /// A stream whose kernel buffers grow only after a login, and within the process's limit.
 #[derive(Debug)]
 pub struct Connection<S: AsFd = TcpStream> {
     /// Only `None` while the connection is being converted.
     pub(super) parts: Option<(S, Buffers)>,
+    /// The port's closed connections that had logged in and are still delivering replies.
+    closing: PendingLogins,
 }
 
 impl<S: AsFd> Connection<S> {
-    pub(super) fn new(stream: S, pool: &'static Pool) -> Self {
+    pub(super) fn new(stream: S, pool: &'static Pool, closing: PendingLogins) -> Self {
         let buffers = Buffers::new(stream.as_fd(), pool);
-        Self { parts: Some((stream, buffers)) }
+        Self { parts: Some((stream, buffers)), closing }
     }
 
     /// Returns the socket.
@@ -60,7 +65,7 @@ impl<S: AsFd> Connection<S> {
         convert: impl FnOnce(S) -> io::Result<T>,
     ) -> io::Result<Connection<T>> {
         let Some((stream, buffers)) = self.parts.take() else { unreachable!("it is taken once") };
-        Ok(Connection { parts: Some((convert(stream)?, buffers)) })
+        Ok(Connection { parts: Some((convert(stream)?, buffers)), closing: self.closing.clone() })
     }
 }
 
@@ -80,7 +85,7 @@ impl<S: AsFd + AsyncRead + Unpin> AsyncRead for Connection<S> {
         let filled = buffer.filled().len();
         let read = Pin::new(&mut *stream).poll_read(context, buffer);
         match read {
-            Poll::Ready(_) => buffers.on_transfer(stream.as_fd(), buffer.filled().len() - filled),
+            Poll::Ready(_) => buffers.after_read(stream.as_fd(), buffer.filled().len() - filled),
             Poll::Pending => buffers.on_pending(stream.as_fd(), context),
         }
         read
@@ -95,7 +100,7 @@ impl<S: AsFd + AsyncWrite + Unpin> Connection<S> {
         write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         let (stream, buffers) = self.parts();
-        buffers.on_transfer(stream.as_fd(), length);
+        buffers.before_write(stream.as_fd(), length);
         let written = write(Pin::new(&mut *stream), context);
         if written.is_pending() {
             buffers.on_pending(stream.as_fd(), context);
@@ -141,36 +146,55 @@ impl<S: AsFd + AsyncWrite + Unpin> AsyncWrite for Connection<S> {
 /// amount of it by reconnecting, so we keep such a socket open and counted until it is empty.
 impl<S: AsFd> Drop for Connection<S> {
     fn drop(&mut self) {
-        let Some((stream, buffers)) = &mut self.parts else { return };
+        let Some((stream, buffers)) = self.parts.take() else { return };
         // If there is unread input, closing resets the connection, which frees everything.
-        if socket::memory(&*stream).is_ok_and(|it| it.undelivered > 0 && it.unread == 0)
-            && let Ok(copy) = stream.as_fd().try_clone_to_owned()
-        {
-            deliver_rest(copy.into(), buffers.loan.take());
+        let is_delivering =
+            socket::memory(&stream).is_ok_and(|it| it.undelivered > 0 && it.unread == 0);
+        let copy = is_delivering.then(|| stream.as_fd().try_clone_to_owned());
+        drop(stream);
+        if let Some(Ok(copy)) = copy {
+            deliver_rest(copy.into(), buffers, &self.closing);
         }
+        CLOSED.notify_waiters();
     }
 }
 
-fn deliver_rest(socket: std::net::TcpStream, loan: Loan) {
+fn deliver_rest(socket: std::net::TcpStream, buffers: Buffers, closing: &PendingLogins) {
+    // As after a close, further input resets the connection.
+    shut_down(&socket);
     let Ok(runtime) = Handle::try_current() else { return };
-    let permit = match DELIVERIES.try_acquire() {
-        Ok(permit) if Port::Clients.may_use(&socket) => Some(permit),
-        _ => None,
+    let socket = match Port::Clients.renumber(socket) {
+        Ok(socket) => socket,
+        Err(socket) => return reset(socket),
     };
-    // This only fails if the connection has already ended.
-    let _ = socket.shutdown(Shutdown::Write);
-    if permit.is_none() {
+    let (evict, evicted) = oneshot::channel::<()>();
+    let place = if buffers.login.is_set() {
+        (Some(closing.enter(move || drop(evict))), None)
+    } else if let Ok(permit) = ANONYMOUS_DELIVERIES.try_acquire() {
+        (None, Some((permit, evict)))
+    } else {
         return reset(socket);
-    }
+    };
+
+    let loan = buffers.send_loan;
     runtime.spawn(async move {
-        let delivered = async {
+        let delivered = timeout(DELIVERY_TIMEOUT, async {
+            let mut interval = DELIVERY_POLL_MIN;
             while socket::memory(&socket).is_ok_and(|memory| memory.undelivered > 0) {
-                sleep(DELIVERY_POLL_INTERVAL).await;
+                sleep(interval).await;
+                interval = DELIVERY_POLL_MAX.min(2 * interval);
             }
-        };
-        if timeout(DELIVERY_TIMEOUT, delivered).await.is_err() {
-            reset(socket);
+        });
+        tokio::select! {
+            _ = delivered => {}
+            _ = evicted => {}
         }
-        drop((permit, loan));
+        if socket::memory(&socket).is_ok_and(|memory| memory.undelivered > 0) {
+            reset(socket);
+        } else {
+            drop(socket);
+        }
+        drop((place, loan));
+        CLOSED.notify_waiters();
     });
 }

@@ -90,21 +90,32 @@ impl PendingLogins {
         close.map(|close| close()).is_some()
     }
 
-    /// Waits for the next connection that `listener` admits. Each one that it refuses evicts the
-    /// oldest pending login, so that the client finds a free descriptor when it retries.
+    /// Returns the number of connections.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.waiting().connections.len()
+    }
+
+    /// Waits for the next connection to `listener`. If there is no descriptor for it, it takes that
+    /// of the oldest pending login. Cancelling this may close the new connection.
     pub async fn accept(&self, listener: &Listener) -> (Connection, SocketAddr) {
         loop {
-            match listener.accept().await {
-                Arrival::Admitted(connection, peer) => return (connection, peer),
-                Arrival::Refused(_) => self.close_oldest(|_| true),
+            let admitted = match listener.accept().await {
+                Arrival::Admitted(connection, peer) => Ok((connection, peer)),
+                Arrival::Refused(socket) => {
+                    listener.make_room(socket, || self.evict_oldest()).await
+                }
             };
+            if let Ok(admitted) = admitted {
+                return admitted;
+            }
         }
     }
 
     /// Spawns `greeting` on the tokio runtime, and counts it as a pending login until it completes.
     /// If there are already `places` pending logins, the oldest one is evicted first.
     pub async fn greet(&self, places: usize, greeting: impl Future<Output = ()> + Send + 'static) {
-        if self.waiting().connections.len() >= places {
+        if self.count() >= places {
             self.close_oldest(|_| true);
         }
         let (close, closed) = oneshot::channel::<()>();

@@ -67,22 +67,24 @@ impl<B: Backend> SentinelPort<B> {
         let port = Arc::new(self);
         let mut tasks: VecDeque<JoinHandle<io::Result<()>>> = VecDeque::new();
         for id in 1.. {
-            let stream = match listener.accept().await {
-                Arrival::Admitted(stream, _) => Some(stream),
-                Arrival::Refused(_) => None,
-            };
+            let arrival = listener.accept().await;
             tasks.retain(|task| !task.is_finished());
-            // If we had to refuse the client, this frees a descriptor for its next attempt.
-            if (stream.is_none() || tasks.len() >= port.connections_max)
+            let stream = match arrival {
+                Arrival::Admitted(stream, _) => stream,
+                Arrival::Refused(socket) => {
+                    let evict = || tasks.pop_front().inspect(JoinHandle::abort).is_some();
+                    let Ok((stream, _)) = listener.make_room(socket, evict).await else { continue };
+                    stream
+                }
+            };
+            if tasks.len() >= port.connections_max
                 && let Some(oldest) = tasks.pop_front()
             {
                 oldest.abort();
                 // The file descriptor is only released once the task has exited.
                 let _ = oldest.await;
             }
-            if let Some(stream) = stream {
-                tasks.push_back(tokio::spawn(Arc::clone(&port).serve_client(stream, id)));
-            }
+            tasks.push_back(tokio::spawn(Arc::clone(&port).serve_client(stream, id)));
         }
     }
 

@@ -83,6 +83,7 @@ pub async fn serve<B: Backend>(
     let mut id = 0;
 
     loop {
+        let mut has_evicted = false;
         let accepted = tokio::select! {
             biased;
             () = &mut shutdown => break,
@@ -92,11 +93,18 @@ pub async fn serve<B: Backend>(
             arrival = listener.accept() => match arrival {
                 Arrival::Admitted(socket, peer) => Ok((Incoming::Socket(socket), peer)),
                 Arrival::Refused(socket) => {
-                    statistics.rejected.fetch_add(1, Ordering::Relaxed);
-                    reject(socket);
-                    // This frees a descriptor for the client's next attempt.
-                    let _ = statistics.pending_logins.evict_oldest();
-                    continue;
+                    let evict = || statistics.pending_logins.evict_oldest();
+                    match listener.make_room(socket, evict).await {
+                        Ok((socket, peer)) => {
+                            has_evicted = true;
+                            Ok((Incoming::Socket(socket), peer))
+                        }
+                        Err(socket) => {
+                            statistics.rejected.fetch_add(1, Ordering::Relaxed);
+                            socket.inspect(|socket| reject(socket, &settings));
+                            continue;
+                        }
+                    }
                 }
             },
             accepted = next_stream(&mut streams) => {
@@ -110,8 +118,10 @@ pub async fn serve<B: Backend>(
         // When the replica is full, it evicts an unauthenticated connection, so that clients
         // without credentials cannot lock out real users. We only do this under pressure, because a
         // burst of legitimate clients also needs some time to log in.
-        let is_full = connections.len() >= settings.max_clients;
-        if is_full && !statistics.pending_logins.evict_oldest() {
+        // As a last resort, a closed connection loses the replies that it has not yet delivered.
+        let closing = listener.closing();
+        let is_full = !has_evicted && connections.len() + closing.count() >= settings.max_clients;
+        if is_full && !statistics.pending_logins.evict_oldest() && !closing.evict_oldest() {
             statistics.rejected.fetch_add(1, Ordering::Relaxed);
             match (stream, Arc::clone(&rejections).try_acquire_owned()) {
                 (Incoming::Socket(stream), Ok(permit)) if settings.tls.is_some() => {
@@ -119,7 +129,7 @@ pub async fn serve<B: Backend>(
                     let statistics = Arc::clone(&statistics);
                     tokio::spawn(reject_with_tls(stream, settings, statistics, permit));
                 }
-                (Incoming::Socket(stream), _) => reject(stream),
+                (Incoming::Socket(stream), _) => reject(stream, &settings),
                 (Incoming::Stream(mut stream), Ok(permit)) => drop(tokio::spawn(async move {
                     // The client may be gone.
                     let rejected = handshake::reject(&mut stream, TOO_MANY_CLIENTS);
@@ -193,7 +203,11 @@ async fn serve_client<B: Backend>(
 }
 
 /// Sends the error without blocking. A new socket's buffer always has space for one line.
-fn reject(socket: impl AsFd) {
+fn reject(socket: impl AsFd, settings: &Settings) {
+    // A TLS client would report plaintext as a protocol error, so it only sees the socket close.
+    if settings.tls.is_some() {
+        return;
+    }
     // The runtime would not try the write before it has seen the socket become writable.
     let _ = rustix::net::send(socket, TOO_MANY_CLIENTS.as_bytes(), SendFlags::NOSIGNAL);
 }
