@@ -5,10 +5,10 @@
 //! `StreamTransport` with the [`Tcp`] connector.
 //!
 //! Each pair of replicas has one connection per channel. One-sided writes are emulated by sending
-//! frames, whose payload the receiver copies into the target region when it reads the socket. Large
-//! payloads are read directly into the region. Every write goes through the same access check that
-//! an RDMA device would perform. Apart from DNS lookups, all work happens on the caller's thread,
-//! inside `poll`, `flush` and `park`.
+//! frames. The receiver reads payloads of 4 KiB or more from the socket directly into the target
+//! region. Shorter ones share a read, and are copied there. Every write goes through the same
+//! access check that an RDMA device would perform. Apart from DNS lookups, all work happens on the
+//! caller's thread, inside `poll`, `flush` and `park`.
 //!
 //! # Security
 //!

@@ -1,4 +1,15 @@
-//! The receiving side of a connection, which decodes frames and copies payloads into regions.
+//! The receiving side of a connection, which decodes frames and puts payloads into place.
+//!
+//! We only know where a payload belongs once we have its header. Whatever a read returns beyond the
+//! current frame therefore goes to a staging buffer, and has to be copied from there. Reading far
+//! ahead is right for short frames, because one system call fetches many of them. For long writes
+//! it is better to read little more than the header, and let the next read deliver the payload
+//! straight into its region.
+//!
+//! The *read-ahead* adapts to the traffic. A long write resets it to the minimum, and every other
+//! frame increases it by its own length. A connection without long writes thus always uses the
+//! whole staging buffer, and a burst of short frames after a long write doubles the size of each
+//! read.
 
 use crate::Statistics;
 use crate::wire::{
@@ -13,6 +24,10 @@ use std::io::{self, IoSliceMut, Read};
 
 /// Size of the staging buffer, which lets one system call read many small frames.
 const STAGING_BYTES: usize = 64 << 10;
+/// Enough for the rows and acknowledgements between two long writes, and the second one's header.
+const READ_AHEAD_BYTES_MIN: usize = 512;
+/// A write of at least this length is worth a read of its own.
+const LONG_WRITE_BYTES: usize = 4 << 10;
 /// Approximate number of bytes that a poll reads from one connection, for fairness.
 const READ_BYTES_PER_POLL: usize = 2 << 20;
 const MESSAGE_CHUNK_BYTES: usize = 64 << 10;
@@ -80,6 +95,8 @@ pub(crate) struct Receiver {
     staging: Box<[u8]>,
     start: usize,
     end: usize,
+    /// How many bytes beyond the current frame the next read asks for.
+    read_ahead: usize,
     current: Option<Current>,
     /// Number of the last write or message that has started.
     number: u64,
@@ -115,6 +132,7 @@ impl Receiver {
             staging: vec![0; STAGING_BYTES].into_boxed_slice(),
             start: 0,
             end: 0,
+            read_ahead: STAGING_BYTES,
             current: None,
             number: 0,
             applied: 0,
@@ -182,8 +200,8 @@ impl Receiver {
         Ok(true)
     }
 
-    /// Makes one vectored read, which puts the rest of a large payload directly into its target and
-    /// any following bytes into the staging buffer. Returns the number of bytes received and
+    /// Makes one vectored read, which puts the rest of the current payload directly into its target
+    /// and the read-ahead into the staging buffer. Returns the number of bytes received and
     /// requested.
     fn read(
         &mut self,
@@ -195,7 +213,7 @@ impl Receiver {
             (self.start, self.end) = (0, self.end - self.start);
         }
 
-        let staging = &mut self.staging[self.end..];
+        let staging = &mut self.staging[self.end..STAGING_BYTES.min(self.end + self.read_ahead)];
         let target = match &mut self.current {
             None => {
                 let asked = staging.len();
@@ -283,6 +301,7 @@ impl Receiver {
         self.acknowledged = self.acknowledged.max(header.ack);
 
         let length = header.length as usize;
+        self.read_ahead = STAGING_BYTES.min(self.read_ahead + HEADER_BYTES + length);
         let check_length = |limit| {
             if length > limit { Err(ReceiveError::TooLong { length, limit }) } else { Ok(()) }
         };
@@ -290,7 +309,12 @@ impl Receiver {
         match (header.kind, self.channel) {
             (Kind::Write, Channel::Data) => {
                 self.check_number(header.number)?;
-                context.regions.check(self.peer, header.region, header.offset, length)?;
+                match context.regions.admit(self.peer, header.region, header.offset, length) {
+                    Ok(_) if length >= LONG_WRITE_BYTES => self.read_ahead = READ_AHEAD_BYTES_MIN,
+                    // Writes to lent memory are always staged, so shorter reads would gain nothing.
+                    Ok(_) | Err(WriteRefused::Lent(_)) => {}
+                    Err(refused) => return Err(refused.into()),
+                }
                 let region = header.region;
                 let offset = header.offset;
                 let rest = length;

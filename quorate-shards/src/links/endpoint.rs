@@ -99,6 +99,11 @@ impl Transport for ShardTransport {
         self.multiplexer.lock().transport.copy_out(region_of(self.id, region), offset, into);
     }
 
+    fn append_out(&self, region: RegionId, offset: usize, length: usize, into: &mut BytesMut) {
+        let region = region_of(self.id, region);
+        self.multiplexer.lock().transport.append_out(region, offset, length, into);
+    }
+
     fn load(&self, region: RegionId, offset: usize) -> u64 {
         self.multiplexer.lock().transport.load(region_of(self.id, region), offset)
     }

@@ -3,12 +3,14 @@
 use super::B;
 use crate::Statistics;
 use crate::receiver::{ReceiveContext, ReceiveError, Receiver};
-use crate::wire::{Header, Kind};
+use crate::wire::{HEADER_BYTES, Header, Kind};
 use proptest::prelude::*;
 use quorate_consensus::Incarnation;
 use quorate_transport::region::RegionTable;
+use quorate_transport::row::ROW_BYTES;
 use quorate_transport::{Channel, Event, RegionId};
 use std::io::{self, IoSliceMut, Read};
+use std::ops::Range;
 
 const EPOCH: Incarnation = Incarnation(3);
 const GRANTED: RegionId = RegionId(1);
@@ -134,6 +136,97 @@ fn a_write_over_many_polls_is_reported_with_its_last_byte() {
     }
     assert!(polls > 10, "only {polls} polls: the stream was not split");
     assert_eq!(content(&regions, GRANTED), expected);
+}
+
+/// The work that it took to receive a stream.
+#[derive(Default, Debug)]
+struct Cost {
+    reads: usize,
+    /// The bytes that were read into the region, and not into the staging buffer.
+    direct_bytes: usize,
+}
+
+/// A socket that has received `bytes`, and records the cost of reading them.
+struct Metered<'a> {
+    bytes: &'a [u8],
+    region: Range<*const u8>,
+    cost: &'a mut Cost,
+}
+
+impl Read for Metered<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.read_vectored(&mut [IoSliceMut::new(buffer)])
+    }
+
+    fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
+        self.cost.reads += 1;
+        if self.bytes.is_empty() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let available = self.bytes.len();
+        for buffer in buffers {
+            let length = self.bytes.read(buffer)?;
+            if self.region.contains(&buffer.as_ptr()) {
+                self.cost.direct_bytes += length;
+            }
+        }
+        Ok(available - self.bytes.len())
+    }
+}
+
+/// Receives bursts of writes with the given lengths, and returns the cost of each burst.
+fn costs(bursts: &[&[usize]]) -> Vec<Cost> {
+    let writes: Vec<_> = bursts.concat().into_iter().map(|length| (0, length)).collect();
+    let (stream, expected, _) = frames(Channel::Data, &writes);
+    let mut regions = regions();
+    let region = regions.bytes_mut(GRANTED).unwrap().as_ptr_range();
+    let mut receiver = Receiver::new(B, Channel::Data, EPOCH);
+    let mut context = ReceiveContext {
+        regions: &mut regions,
+        events: &mut Vec::new(),
+        statistics: &mut Statistics::default(),
+        side_messages: &mut Vec::new(),
+        sent: 0,
+    };
+
+    let mut rest = &stream[..];
+    let mut costs = Vec::new();
+    for burst in bursts {
+        let length = burst.iter().map(|length| HEADER_BYTES + length).sum();
+        let bytes = rest.split_off(..length).unwrap();
+        let mut cost = Cost::default();
+        let mut socket = Metered { bytes, region: region.clone(), cost: &mut cost };
+        while receiver.receive(&mut socket, false, &mut context).unwrap() {}
+        costs.push(cost);
+    }
+    assert_eq!(receiver.applied(), writes.len() as u64);
+    assert!(content(&regions, GRANTED) == expected);
+    costs
+}
+
+#[test]
+fn long_writes_bypass_staging() {
+    for length in [4 << 10, 32 << 10, 128 << 10] {
+        // The leader's row travels between its records.
+        let burst = [ROW_BYTES, length];
+        for cost in &costs(&[&burst[..]; 5])[1..] {
+            assert!(cost.direct_bytes >= length - 512, "{length} bytes: {cost:?}");
+            assert_eq!(cost.reads, 2, "{length} bytes");
+        }
+    }
+}
+
+#[test]
+fn short_writes_share_a_read() {
+    let costs = costs(&[&[100; 400], &[4_000], &[4_000; 16]]);
+    assert!(costs.iter().all(|cost| cost.reads == 1), "{costs:?}");
+}
+
+#[test]
+fn read_ahead_recovers_quickly() {
+    let costs = costs(&[&[32 << 10], &[100; 440], &[100; 440]]);
+    assert!(costs[1].reads <= 8, "{costs:?}");
+    assert_eq!(costs[2].reads, 1);
 }
 
 fn payloads() -> impl Strategy<Value = Vec<(usize, usize)>> {
