@@ -1,6 +1,5 @@
 //! Rings over a network that tears and delays writes.
 
-use bytes::Bytes;
 use quorate_consensus::{
     Accept, Ballot, Incarnation, Nanos, NodeId, Row, RowFlags, Slot, Value, ValueKind,
 };
@@ -334,9 +333,16 @@ fn payloads_are_shared_with_the_transport_and_copied_once_by_the_reader() {
     rig.turn();
     assert!(rig.take());
     assert_eq!(rig.accept.values, values);
-    // The large value has a buffer of its own.
-    let large = Bytes::from(rig.accept.values.pop().unwrap().bytes).try_into_mut().unwrap();
-    assert_eq!(large.capacity(), 70_000);
+}
+
+#[test]
+fn long_values_reuse_buffers() {
+    let mut rig = Rig::new(1 << 20);
+    let sent = [value(70_000, 1)];
+    let address = rig.pass(&sent)[0].bytes.as_ptr();
+    // If the buffer had been freed, the allocator would use it for one of these.
+    let _others = [(); 8].map(|()| Vec::<u8>::with_capacity(70_000));
+    assert_eq!(rig.pass(&sent)[0].bytes.as_ptr(), address);
 }
 
 #[test]

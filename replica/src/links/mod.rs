@@ -124,6 +124,13 @@ impl Links {
         }
     }
 
+    /// Returns the memory of ring readers whose peers have stopped sending long values.
+    pub(crate) fn free_idle_buffers(&mut self, now: Nanos) {
+        for channels in &mut self.channels {
+            channels.ring_reader.free_idle_buffers(now);
+        }
+    }
+
     /// [`Clock::offset`] of the peer's wall clock, if the peer has sent it.
     pub(crate) fn clock_offset(&self, peer: NodeId) -> Option<i128> {
         self.channels.iter().find(|channels| channels.peer == peer)?.clock_offset

@@ -139,6 +139,7 @@ impl Running<'_> {
         self.exchange_digests();
         self.request_comparison();
         self.parts.links.reset_unidentified(now);
+        self.parts.links.free_idle_buffers(now);
     }
 
     /// Begins a `Leadership` if this replica leads, and ends one whose ballot no longer leads.

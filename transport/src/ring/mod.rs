@@ -49,6 +49,7 @@
 //! the record never arrived. The writer notices that the reader acknowledges later writes but
 //! returns no credit, and resets the channel.
 
+mod free_list;
 mod reader;
 mod writer;
 

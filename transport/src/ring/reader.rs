@@ -1,5 +1,6 @@
 //! The reading end of a ring, at the follower.
 
+use super::free_list::FreeList;
 use super::{
     CHECKSUM_OFFSET, HEADER_BYTES, PAD_MAGIC, RECORD_MAGIC, RECORD_VALUES_MAX, TABLE_ENTRY_BYTES,
     VALUE_BYTES_MAX, check_ring_length, header_checksum, record_bytes, trailer_at,
@@ -18,7 +19,7 @@ pub const MISMATCH_TIMEOUT: Nanos = Nanos::from_millis(1000);
 /// The size of buffers for payloads. A buffer is freed when all values in it are dropped.
 const ARENA_CHUNK_BYTES: usize = 256 << 10;
 /// Payloads of at least this size get their own buffer.
-const OWN_MEMORY_BYTES: usize = ARENA_CHUNK_BYTES / 4;
+const OWN_MEMORY_BYTES: usize = 16 << 10;
 
 /// Reads the records of one peer from a ring. Call [`RingReader::reset`] at each
 /// [`crate::Event::LinkUp`] of the data channel.
@@ -37,6 +38,7 @@ pub struct RingReader {
     mismatch_since: Option<Nanos>,
     table: Vec<u8>,
     arena: BytesMut,
+    free_list: FreeList,
     /// The parts of an incomplete value.
     fragments: BytesMut,
 }
@@ -97,6 +99,7 @@ impl RingReader {
             mismatch_since: None,
             table: Vec::new(),
             arena: BytesMut::new(),
+            free_list: FreeList::default(),
             fragments: BytesMut::new(),
         }
     }
@@ -109,6 +112,12 @@ impl RingReader {
         self.sequence = 1;
         self.mismatch_since = None;
         self.fragments = BytesMut::new();
+    }
+
+    /// Frees the buffers that are kept for long values, if none has arrived for a second. Call this
+    /// periodically.
+    pub fn free_idle_buffers(&mut self, now: Nanos) {
+        self.free_list.trim(now);
     }
 
     /// The absolute position up to which everything was copied.
@@ -321,9 +330,8 @@ impl RingReader {
         }
 
         if length >= OWN_MEMORY_BYTES {
-            let mut own = BytesMut::with_capacity(length);
-            transport.append_out(self.region, offset, length, &mut own);
-            return own.freeze().into();
+            let copy = |own: &mut BytesMut| transport.append_out(self.region, offset, length, own);
+            return self.free_list.bytes_with(length, copy).into();
         }
 
         self.arena.clear();
