@@ -28,6 +28,10 @@ pub enum ConnectError {
 /// A client for a cluster that runs in other processes. Clones share one connection and one
 /// session.
 ///
+/// Create one client per process and cluster, and clone it wherever you need it. Each new client
+/// costs a thread and a connection, and only commands of the same client are sent in batches. A
+/// client without requests sleeps.
+///
 /// The client finds the leader, fails over to another replica when necessary, and retries requests
 /// without ever executing a command twice. Commands are applied in the order in which you propose
 /// them. A command fails with an unknown outcome only if it may actually have been executed.

@@ -18,17 +18,49 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::Receiver;
-use tokio::time::{interval, sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 
 /// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often we check deadlines.
-const TICK: Duration = Duration::from_millis(10);
+/// How much longer a client without requests waits after all addresses have failed. The pause
+/// quadruples each time, up to [`IDLE_PAUSE_MAX`], and a request ends it.
+const IDLE_PAUSE_MIN: Duration = Duration::from_millis(200);
+const IDLE_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// A connection that has completed its handshake, and the name of its transport.
 type Link = (Box<dyn Duplex>, &'static str);
 /// Resolves to a faster connection to the same replica.
 type Upgrade = Pin<Box<dyn Future<Output = Link> + Send>>;
+
+/// The timer for [`ClientState::poll_timeout`].
+struct Alarm {
+    /// The instant that times are measured from.
+    start: Instant,
+    sleep: Pin<Box<Sleep>>,
+    due: Option<Nanos>,
+}
+
+impl Alarm {
+    fn new(start: Instant) -> Self {
+        Self { start, sleep: Box::pin(sleep(Duration::ZERO)), due: None }
+    }
+
+    /// Resolves at `time`, or at an earlier time from a cancelled call. Keeping that time costs at
+    /// most one needless wake-up, whereas moving the timer would cost something for every request.
+    async fn ring_by(&mut self, time: Option<Nanos>) {
+        if let Some(time) = time
+            && self.due.is_none_or(|due| time < due)
+        {
+            self.due = Some(time);
+            self.sleep.as_mut().reset((self.start + Duration::from_nanos(time.0)).into());
+        }
+        if self.due.is_none() {
+            return std::future::pending().await;
+        }
+        self.sleep.as_mut().await;
+        self.due = None;
+    }
+}
 
 pub(super) struct Driver {
     state: ClientState,
@@ -97,6 +129,7 @@ impl Driver {
     /// Tries each address in turn until a replica answers. Returns `None` if the client has been
     /// closed and has nothing left to do.
     async fn connect(&mut self) -> Option<(Box<dyn Duplex>, Option<(IpAddr, StreamOffer)>)> {
+        let mut idle_pause = IDLE_PAUSE_MIN;
         while !self.state.is_done() {
             let address = self.state.address().to_owned();
             let options = self.options.clone();
@@ -107,6 +140,11 @@ impl Driver {
             let greeting = made.as_ref().map(|(_, message, _)| message);
             if let Err(pause) = self.state.on_greeting(greeting) {
                 self.while_serving_callers(sleep(Duration::from_nanos(pause.0))).await;
+                let has_tried_all = pause > Nanos(0);
+                if has_tried_all && !self.state.has_requests() && !self.state.is_done() {
+                    let _ = timeout(idle_pause, self.take_requests()).await;
+                    idle_pause = IDLE_PAUSE_MAX.min(4 * idle_pause);
+                }
             } else if let Ok((socket, ReplicaMessage::Welcome { streams, .. }, ip)) = made {
                 return Some((socket, streams.map(|offer| (ip, offer))));
             }
@@ -117,12 +155,13 @@ impl Driver {
     /// Awaits `future` while still accepting requests and enforcing deadlines.
     async fn while_serving_callers<T>(&mut self, future: impl Future<Output = T>) -> T {
         tokio::pin!(future);
-        let mut tick = interval(TICK);
+        let mut alarm = Alarm::new(self.start);
         loop {
+            let due = self.state.poll_timeout(self.now());
             tokio::select! {
                 done = &mut future => return done,
                 () = self.take_requests() => {}
-                _ = tick.tick() => self.state.on_time(self.now()),
+                () = alarm.ring_by(due) => self.state.on_time(self.now()),
             }
         }
     }
@@ -153,10 +192,11 @@ impl Driver {
         let (mut reader, mut writer) = tokio::io::split(socket);
         let mut incoming = BytesMut::new();
         let mut out = BytesMut::new();
-        let mut tick = interval(TICK);
+        let mut alarm = Alarm::new(self.start);
         let mut is_unflushed = false;
         loop {
-            match self.state.poll_transmit(&mut out, self.now()) {
+            let now = self.now();
+            match self.state.poll_transmit(&mut out, now) {
                 None => is_unflushed |= !out.is_empty(),
                 Some(Disconnect::Close) => {
                     let _ = timeout(CONNECT_TIMEOUT, writer.write_all(&out)).await;
@@ -166,6 +206,7 @@ impl Driver {
                 Some(disconnect) => return disconnect,
             }
 
+            let due = self.state.poll_timeout(now);
             tokio::select! {
                 read = reader.read_buf(&mut incoming) => match read {
                     Ok(0) => return broken(io::Error::other("the replica closed the connection")),
@@ -185,7 +226,7 @@ impl Driver {
                     *upgraded = Some(link);
                     return Disconnect::Upgrade;
                 }
-                _ = tick.tick() => self.state.on_time(self.now()),
+                () = alarm.ring_by(due) => self.state.on_time(self.now()),
             }
         }
     }
@@ -201,4 +242,75 @@ async fn write_some(
         return writer.flush().await.map(|()| true);
     }
     writer.write_buf(out).await.map(|_| false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Replica;
+    use crate::options::StorageBackend;
+    use quorate_replica::Pending;
+    use quorate_rig::machines::Counter;
+    use std::future::poll_fn;
+    use tokio::sync::mpsc::{Sender, channel};
+
+    type Running = Pin<Box<dyn Future<Output = ()>>>;
+
+    fn start(address: String) -> (Sender<Request>, Running) {
+        let (requests, receiver) = channel(1);
+        let driver = Driver::new(ClientOptions::new([address]), receiver, Instant::now());
+        (requests, Box::pin(driver.run()))
+    }
+
+    fn propose(requests: &Sender<Request>, deadline: Nanos) -> Pending {
+        let (request, pending) = Request::new(b"+", None, deadline);
+        requests.try_send(request).unwrap();
+        pending
+    }
+
+    /// Runs `driver` for a minute of tokio's paused clock, and returns how often it was polled.
+    async fn wake_ups_per_minute(driver: &mut Running) -> usize {
+        let mut polls = 0;
+        let counted = poll_fn(|context| {
+            polls += 1;
+            // A timer that follows the real clock would keep the paused one from advancing.
+            assert!(polls < 1_000, "the client does not sleep");
+            driver.as_mut().poll(context)
+        });
+        timeout(Duration::from_secs(60), counted).await.unwrap_err();
+        polls
+    }
+
+    #[test]
+    fn client_sleeps_after_work() {
+        let builder = Replica::builder(1).members(["127.0.0.1:0"]).clients("127.0.0.1:0");
+        let builder = builder.storage_backend(StorageBackend::Memory);
+        let replica = builder.start(Counter::default()).unwrap();
+        quorate_rig::init(&replica.handle());
+        let (requests, mut driver) = start(replica.clients_address().unwrap().to_string());
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let wake_ups = runtime.block_on(async {
+            tokio::select! {
+                reply = propose(&requests, Nanos::from_millis(60_000)) => assert!(reply.is_ok(), "{reply:?}"),
+                () = &mut driver => panic!("the client stopped"),
+            }
+            tokio::time::pause();
+            wake_ups_per_minute(&mut driver).await
+        });
+        assert!(wake_ups < 10, "{wake_ups} wake-ups");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn disconnected_client_sleeps() {
+        let (requests, mut driver) = start("127.0.0.1:0".into());
+        let wake_ups = wake_ups_per_minute(&mut driver).await;
+        assert!(wake_ups < 60, "{wake_ups} wake-ups");
+
+        tokio::select! {
+            reply = propose(&requests, Nanos(0)) => assert!(reply.is_err()),
+            () = &mut driver => panic!("the client stopped"),
+            () = sleep(Duration::from_millis(100)) => panic!("the request did not wake the client"),
+        }
+    }
 }

@@ -56,6 +56,10 @@ pub(super) struct ClientSession {
     id: u64,
     idle: Nanos,
     phase: Phase,
+    /// Whether we have ever tried to open a session. The first attempt doesn't wait for a command,
+    /// which saves that command a round trip. Later ones do, so that an idle client stays silent
+    /// while the cluster is unavailable.
+    has_tried_to_open: bool,
     /// Next sequence number.
     next: u64,
     /// The highest sequence number that ended with an unknown outcome. Cleared when a later command
@@ -93,6 +97,7 @@ impl ClientSession {
             id: id | 1,
             idle,
             phase: Phase::Opening,
+            has_tried_to_open: false,
             next: 1,
             unsettled: None,
             isolated_below: 0,
@@ -145,9 +150,11 @@ impl ClientSession {
             self.replace_session();
         }
 
+        let should_open = !self.has_tried_to_open || !self.submissions.is_empty();
         let group = match self.phase {
             Phase::Open if self.flights.len() < self.groups_max => self.group(id, limit, now)?,
-            Phase::Opening if !self.is_in_flight() => {
+            Phase::Opening if should_open && !self.is_in_flight() => {
+                self.has_tried_to_open = true;
                 self.flights.insert(id, Flight::Open);
                 // The maximum value is reserved for leadership sessions, which a new leader closes.
                 let idle_ms = (self.idle.0 / 1_000_000).min(EPOCH_IDLE_MS - 1);

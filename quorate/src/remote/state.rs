@@ -14,6 +14,8 @@ use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
 use std::collections::BTreeMap;
 
+/// How often we check deadlines while requests are outstanding.
+const TICK: Nanos = Nanos::from_millis(10);
 /// Delay before starting over after all addresses have failed.
 const ROUND_PAUSE: Nanos = Nanos::from_millis(50);
 /// Minimum time between two attempts to switch to the leader. It grows with each failed attempt,
@@ -57,7 +59,7 @@ pub enum Disconnect {
 ///
 /// To drive it, connect to [`ClientState::address`] and pass the replica's final handshake message
 /// to [`ClientState::on_greeting`]. Then exchange bytes until a method returns a [`Disconnect`].
-/// Call [`ClientState::on_time`] every few milliseconds, whether connected or not.
+/// Call [`ClientState::on_time`] when [`ClientState::poll_timeout`] says so.
 #[derive(Debug)]
 pub struct ClientState {
     /// The addresses from the options, followed by those learned from replicas.
@@ -166,7 +168,25 @@ impl ClientState {
     /// Whether the client is closed, and all requests are complete.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.is_closing && self.session.len() == 0 && self.queries.is_empty()
+        self.is_closing && !self.has_requests()
+    }
+
+    /// Whether any caller is waiting for an outcome.
+    #[must_use]
+    pub fn has_requests(&self) -> bool {
+        self.session.len() > 0 || !self.queries.is_empty()
+    }
+
+    /// Returns when to call [`ClientState::on_time`] next, followed by
+    /// [`ClientState::poll_transmit`] if connected. `None` means that nothing is due until a
+    /// request or data arrives.
+    #[must_use]
+    pub fn poll_timeout(&self, now: Nanos) -> Option<Nanos> {
+        if self.has_requests() || self.is_in_flight() {
+            return Some(now + TICK);
+        }
+        // A move that is already due only waits for a connection.
+        self.next_move().map(|(_, at)| at).filter(|at| *at > now)
     }
 
     /// The address of the current connection, or of the next one.
@@ -332,17 +352,25 @@ impl ClientState {
 
     /// Returns the address at which an idle client should look for the leader, or `None` to stay.
     fn leader_address(&self, now: Nanos) -> Option<usize> {
+        let (address, at) = self.next_move()?;
+        (now >= at).then_some(address)
+    }
+
+    /// Returns where to look for the leader and the earliest time to do so, or `None` if the client
+    /// knows of no better address than the current one.
+    fn next_move(&self) -> Option<(usize, Nanos)> {
         let leader = self.leader?;
-        let interval = if self.sought == Some(leader) { self.move_interval } else { MOVE_INTERVAL };
-        let has_just_moved = self.moved_at.is_some_and(|at| now.since(at) < interval);
-        if has_just_moved || self.nodes[self.address] == Some(leader) {
+        if self.nodes[self.address] == Some(leader) {
             return None;
         }
+        let interval = if self.sought == Some(leader) { self.move_interval } else { MOVE_INTERVAL };
+        let at = self.moved_at.map_or(Nanos(0), |moved_at| moved_at + interval);
         let known = self.nodes.iter().position(|node| *node == Some(leader));
         // Otherwise the leader may be at an address that has not replied yet. Continue the search
         // after the current address, because some never reply, such as hosts without our shard.
         let mut others = (self.address..self.nodes.len()).chain(0..self.address);
-        known.or_else(|| others.find(|other| self.nodes[*other].is_none()))
+        let address = known.or_else(|| others.find(|other| self.nodes[*other].is_none()))?;
+        Some((address, at))
     }
 
     fn is_in_flight(&self) -> bool {
@@ -352,7 +380,10 @@ impl ClientState {
     /// Handles received data by consuming all complete messages from `incoming`. Returns a
     /// [`Disconnect`] if the connection should close.
     pub fn on_input(&mut self, incoming: &mut BytesMut, now: Nanos) -> Option<Disconnect> {
-        self.response_timeout.on_reply(now.since(self.received_at));
+        // An announcement to an idle client says nothing about how long replies take.
+        if self.is_in_flight() {
+            self.response_timeout.on_reply(now.since(self.received_at));
+        }
         self.received_at = now;
         self.waited = Nanos(0);
         loop {
@@ -531,6 +562,60 @@ mod tests {
             state.poll_transmit(&mut BytesMut::new(), now).is_some()
         });
         assert!(has_left);
+    }
+
+    #[test]
+    fn only_requests_need_a_timer() {
+        let mut state = opened();
+        assert_eq!(state.poll_timeout(Nanos(0)), None);
+
+        let (request, _pending) = Request::new(b"x", None, Nanos::from_millis(1_000));
+        state.submit(request);
+        assert_eq!(state.poll_timeout(Nanos(0)), Some(TICK));
+        exchange(&mut state, 0, Ok(GroupOutcome::Forgotten { count: 1 }));
+        assert_eq!(state.poll_timeout(Nanos(0)), None);
+    }
+
+    #[test]
+    fn postponed_move_sets_a_timer() {
+        let mut state = opened();
+        state.leader = Some(NodeId(1));
+        state.on_disconnect(Disconnect::To(0), Nanos(0));
+        state.nodes = vec![Some(NodeId(2)), Some(NodeId(1))];
+        assert_eq!(state.poll_timeout(Nanos(0)), Some(MOVE_INTERVAL));
+        let moved = state.poll_transmit(&mut BytesMut::new(), MOVE_INTERVAL);
+        assert_eq!(moved, Some(Disconnect::To(1)));
+    }
+
+    /// Without a leader, every replica refuses to open the session.
+    #[test]
+    fn refused_session_waits_for_commands() {
+        let mut state = ClientState::new(&ClientOptions::new(["a", "b"]), 1);
+        exchange(&mut state, 0, Err(Failure::Rejected(Reason::NoLeader)));
+        state.on_disconnect(Disconnect::Next(Reason::NoLeader), Nanos(0));
+
+        let now = Nanos::from_millis(1_000);
+        let mut out = BytesMut::new();
+        state.poll_transmit(&mut out, now);
+        assert!(out.is_empty());
+        assert_eq!(state.poll_timeout(now), None);
+
+        let (request, _pending) = Request::new(b"x", None, now + now);
+        state.submit(request);
+        state.poll_transmit(&mut out, now);
+        assert!(!out.is_empty());
+    }
+
+    #[test]
+    fn idle_time_is_not_latency() {
+        let mut state = opened();
+        let timeout = state.response_timeout.get();
+        let mut announcement = BytesMut::new();
+        let outcome = Ok(GroupOutcome::NoSession);
+        ReplicaMessage::Outcome { id: 0, leader: None, stamp_ms: 0, outcome }
+            .encode(&mut announcement);
+        state.on_input(&mut announcement, Nanos::from_millis(60_000));
+        assert_eq!(state.response_timeout.get(), timeout);
     }
 
     #[test]
