@@ -39,6 +39,8 @@ pub struct Builder {
     #[cfg(feature = "client")]
     pub(crate) clients: Option<String>,
     #[cfg(feature = "client")]
+    pub(crate) client_threads: usize,
+    #[cfg(feature = "client")]
     pub(crate) guard: crate::remote::Guard,
     pub(crate) is_network_trusted: bool,
     pub(crate) network: Network,
@@ -132,6 +134,8 @@ impl Replica {
             tls: None,
             #[cfg(feature = "client")]
             clients: None,
+            #[cfg(feature = "client")]
+            client_threads: 0,
             #[cfg(feature = "client")]
             guard: crate::remote::Guard::default(),
             is_network_trusted: false,

@@ -2,16 +2,21 @@
 //! leaders, and that they report the right outcome.
 
 #![cfg(feature = "client")]
+use quorate::hosting::{RouteError, Router, Template};
 use quorate::options::StorageBackend;
 use quorate::status::RoleName;
 use quorate::{
-    BytesMut, Client, ClientOptions, Consistency, Context, Failure, Reason, Replica, StateMachine,
+    BytesMut, Client, ClientOptions, Consistency, Context, Failure, Handle, Reason, Replica,
+    StateMachine,
 };
 use quorate_rig::{loopback_addresses, until_probed};
+use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Sender, TryRecvError, channel};
+use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 #[derive(Default)]
@@ -49,6 +54,7 @@ fn cluster(count: u16) -> Vec<Replica> {
             .members(&peers)
             .storage_backend(StorageBackend::Memory)
             .clients("127.0.0.1:0")
+            .client_threads(3)
             .start(Sum::default())
             .inspect(crate::init)
             .unwrap()
@@ -303,6 +309,48 @@ fn client_completes_its_requests_when_dropped_and_other_protocols_are_disconnect
     assert!(matches!(http_client.read(&mut [0; 16]), Ok(0) | Err(_)));
 }
 
+/// Reports the thread that serves each connection.
+struct ThreadProbe(Handle, Sender<ThreadId>);
+
+impl Router for ThreadProbe {
+    fn route(&self, _: Option<u16>) -> Result<Handle, RouteError> {
+        self.1.send(std::thread::current().id()).unwrap();
+        Ok(self.0.clone())
+    }
+}
+
+fn port_template(threads: usize) -> Template {
+    let builder = Replica::builder(1).clients("127.0.0.1:0").client_threads(threads);
+    Template::new(builder, |_| {}, 1 << 20).unwrap()
+}
+
+#[test]
+fn connections_spread_over_threads() {
+    let replicas = cluster(1);
+    let (report, reports) = channel();
+    let probe = ThreadProbe(replicas[0].handle(), report);
+    let port = port_template(4).listen(probe).unwrap().unwrap();
+    let clients = [(); 8].map(|()| Client::connect([port.address().to_string()]).unwrap());
+    for client in &clients {
+        client.propose(b"1").wait().unwrap();
+    }
+
+    let mut connections = HashMap::<ThreadId, usize>::new();
+    for thread in reports.try_iter() {
+        *connections.entry(thread).or_default() += 1;
+    }
+    assert_eq!(Vec::from_iter(connections.into_values()), [2; 4]);
+
+    drop(port);
+    assert_eq!(reports.try_recv(), Err(TryRecvError::Disconnected), "a thread is still running");
+}
+
+#[test]
+fn excessive_thread_count_is_refused() {
+    let error = port_template(257).listen(cluster(1)[0].handle()).unwrap_err();
+    assert!(error.to_string().contains("at most 256"), "{error}");
+}
+
 #[test]
 fn vanished_clients_are_probed() {
     let replicas = cluster(1);
@@ -441,6 +489,7 @@ fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
             .shared_memory(&file)
             .client_secret(secret)
             .clients("127.0.0.1:0")
+            .client_threads(3)
             .start(Sum::default())
             .inspect(crate::init)
     };

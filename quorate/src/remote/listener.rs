@@ -5,6 +5,7 @@ use super::handshake::{Accepted, Destination, Greeting, Guard};
 use super::socket::Socket;
 #[cfg(feature = "rdma")]
 use super::stream_tasks::StreamTasks;
+use super::threads::{Balancer, PortThread, new_runtime};
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
 use super::wire::{
@@ -21,7 +22,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -111,9 +111,11 @@ impl StreamPort {
     }
 }
 
-/// Spawns a connection's tasks on the tokio runtime or, for RDMA streams, on the port's executor.
-#[derive(Clone, Debug, Default)]
+/// Spawns a connection's tasks on a tokio runtime or, for RDMA streams, on the port's executor.
+#[derive(Clone, Debug)]
 struct Spawner {
+    /// The runtime that a TCP connection was assigned to.
+    runtime: Option<Arc<tokio::runtime::Handle>>,
     #[cfg(feature = "rdma")]
     tasks: Option<StreamTasks>,
 }
@@ -121,8 +123,17 @@ struct Spawner {
 impl Spawner {
     fn of(_streams: Option<&StreamPort>) -> Self {
         Self {
+            runtime: None,
             #[cfg(feature = "rdma")]
             tasks: _streams.map(|streams| streams.tasks.clone()),
+        }
+    }
+
+    fn on(runtime: Arc<tokio::runtime::Handle>) -> Self {
+        Self {
+            runtime: Some(runtime),
+            #[cfg(feature = "rdma")]
+            tasks: None,
         }
     }
 
@@ -141,6 +152,7 @@ impl Spawner {
         if let Some(tasks) = &self.tasks {
             return drop(tokio::spawn(tasks.executor().spawn(connection)));
         }
+        let _inside = self.runtime.as_ref().map(|runtime| runtime.enter());
         tokio::spawn(connection);
     }
 
@@ -154,28 +166,31 @@ impl Spawner {
     }
 }
 
-/// A listening port with its thread. Dropping it closes all connections.
+/// A listening port with its threads. Dropping it closes all connections.
 #[derive(Debug)]
 pub struct Listener {
     address: SocketAddr,
     #[cfg(feature = "rdma")]
     spawner: Spawner,
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    /// The first thread also accepts connections, runs their handshakes and polls RDMA streams. It
+    /// is dropped first, so it never passes a connection to a thread that has stopped.
+    _threads: Vec<PortThread>,
 }
 
 impl Listener {
     /// Listens on `address` and `streams`, and routes each client to a replica through `router`.
+    /// TCP connections are spread over `thread_count` threads.
     ///
     /// # Errors
-    /// Fails if the address is in use or the thread cannot be created.
+    /// Fails if the address is in use or a thread cannot be created.
     pub(crate) fn bind(
         address: SocketAddr,
         streams: Option<StreamPort>,
         router: impl Router,
         guard: Guard,
+        thread_count: usize,
     ) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = new_runtime()?;
         let listener = {
             let _inside = runtime.enter();
             sockets::Listener::bind(address, sockets::Port::Clients)?
@@ -185,24 +200,28 @@ impl Listener {
         let port = Port::new(Box::new(router), guard, streams.as_ref().map(StreamPort::offer));
         let spawner = Spawner::of(streams.as_ref());
         let stream_tasks = spawner.clone().run();
-        let (stop, stopped) = oneshot::channel();
-        let thread = quorate_ffi::thread::spawn("quorate-clients", move || {
+        let mut balancer = Balancer::default();
+        balancer.add(&runtime);
+        let mut threads = Vec::new();
+        for _ in 1..thread_count {
+            let runtime = new_runtime()?;
+            balancer.add(&runtime);
+            threads.push(PortThread::start(runtime, std::future::pending())?);
+        }
+        let serve_port = async move {
             let pending_logins = PendingLogins::default();
-            runtime.block_on(async {
-                tokio::select! {
-                    () = accept(listener, streams, port, &pending_logins) => {}
-                    () = pending_logins.expire() => {}
-                    () = stream_tasks => {}
-                    _ = stopped => {}
-                }
-            });
-        })?;
+            tokio::select! {
+                () = accept(listener, streams, port, &balancer, &pending_logins) => {}
+                () = pending_logins.expire() => {}
+                () = stream_tasks => {}
+            }
+        };
+        threads.insert(0, PortThread::start(runtime, serve_port)?);
         Ok(Self {
             address,
             #[cfg(feature = "rdma")]
             spawner,
-            stop: Some(stop),
-            thread: Some(thread),
+            _threads: threads,
         })
     }
 
@@ -219,16 +238,6 @@ impl Listener {
     /// Returns the address that the port listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
-    }
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        self.stop.take();
-        if let Some(thread) = self.thread.take() {
-            // If the thread panicked, the panic hook has already reported it.
-            let _ = thread.join();
-        }
     }
 }
 
@@ -321,19 +330,21 @@ async fn accept(
     listener: sockets::Listener,
     mut streams: Option<StreamPort>,
     port: Arc<Port>,
+    balancer: &Balancer,
     pending_logins: &PendingLogins,
 ) {
     loop {
-        let (accepted, spawner) = match &mut streams {
-            None => (accept_socket(&listener, pending_logins).await, Spawner::default()),
+        let accept_tcp = accept_socket(&listener, pending_logins, balancer);
+        let accepted = match &mut streams {
+            None => accept_tcp.await,
             Some(streams) => tokio::select! {
-                accepted = accept_socket(&listener, pending_logins) => (accepted, Spawner::default()),
+                accepted = accept_tcp => accepted,
                 accepted = streams.accept() => {
-                    (accepted.map(|it| (it, LoginFlag::default())), Spawner::of(Some(streams)))
+                    accepted.map(|it| (it, LoginFlag::default(), Spawner::of(Some(streams))))
                 }
             },
         };
-        let Ok((accepted, login)) = accepted else {
+        let Ok((accepted, login, spawner)) = accepted else {
             // We are probably out of memory or file descriptors, which is usually temporary.
             sleep(Duration::from_millis(50)).await;
             continue;
@@ -349,11 +360,13 @@ async fn accept(
 async fn accept_socket(
     listener: &sockets::Listener,
     pending_logins: &PendingLogins,
-) -> io::Result<(Accepted, LoginFlag)> {
-    let (mut socket, peer) = pending_logins.accept(listener).await;
+    balancer: &Balancer,
+) -> io::Result<(Accepted, LoginFlag, Spawner)> {
+    let (socket, peer) = pending_logins.accept(listener).await;
     let local = Destination::Socket(socket.get_ref().local_addr()?);
+    let (mut socket, runtime) = balancer.assign(socket)?;
     let login = socket.login_flag();
-    Ok((Accepted { stream: Box::new(Socket(socket)), peer, local }, login))
+    Ok((Accepted { stream: Box::new(Socket(socket)), peer, local }, login, Spawner::on(runtime)))
 }
 
 /// Runs the handshake, then starts serving the connection if the port has capacity for it.

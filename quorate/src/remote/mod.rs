@@ -44,6 +44,7 @@ mod socket;
 mod state;
 #[cfg(feature = "rdma")]
 mod stream_tasks;
+mod threads;
 #[cfg(feature = "rdma")]
 mod upgrade;
 mod wire;

@@ -6,6 +6,9 @@ use crate::options::NodeOptions;
 use crate::{Builder, Secret, StartError};
 use std::net::SocketAddr;
 
+/// The limit for [`Builder::client_threads`].
+const THREADS_MAX: usize = 256;
+
 impl Builder {
     /// Sets the secret that [`crate::Client`]s must authenticate with.
     ///
@@ -30,6 +33,34 @@ impl Builder {
     pub fn client_alias(mut self, address: SocketAddr) -> Self {
         self.guard.aliases.push(address);
         self
+    }
+
+    /// Sets how many threads serve the TCP connections of [`crate::Client`]s, up to 256. Each new
+    /// connection goes to the thread that has the fewest. The port's limits apply to all threads
+    /// together.
+    ///
+    /// The default, 0, uses all available CPUs but one, with at least one thread and at most four.
+    #[must_use]
+    pub fn client_threads(mut self, count: usize) -> Self {
+        self.client_threads = count;
+        self
+    }
+
+    fn client_thread_count(&self) -> Result<usize, StartError> {
+        match self.client_threads {
+            0 => {
+                let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+                Ok(quorate_ffi::thread::default_client_threads(cpus))
+            }
+            count @ 1..=THREADS_MAX => Ok(count),
+            count => Err(StartError::option(
+                "client_threads",
+                format!(
+                    "client_threads is {count}, but must be at most {THREADS_MAX}: lower it, or \
+                     use 0 to choose from the available CPUs"
+                ),
+            )),
+        }
     }
 
     /// Tells the replica which address to publish for its clients.
@@ -98,7 +129,7 @@ impl Builder {
         };
         #[cfg(not(feature = "rdma"))]
         let streams = None;
-        Listener::bind(resolved, streams, router, guard)
+        Listener::bind(resolved, streams, router, guard, self.client_thread_count()?)
             .map_err(|source| StartError::ClientPort { address: address.into(), source })
     }
 }

@@ -27,8 +27,6 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
-/// Maximum number of front-end threads if the configuration does not set it.
-const THREADS_MAX: usize = 4;
 /// With at least this many CPUs, client threads do all client I/O by default. That takes load off
 /// the replica's thread but uses about a third more CPU time in total, so it only pays off with
 /// spare cores.
@@ -89,11 +87,11 @@ struct ClientThreads {
 }
 
 impl ClientThreads {
-    /// `configured` is `client.threads`. The default leaves one CPU to the replica's thread.
+    /// `configured` is `client.threads`.
     fn choose(configured: usize, cpus: usize) -> Self {
         match configured {
             0 => Self {
-                count: (cpus - 1).clamp(1, THREADS_MAX),
+                count: quorate_ffi::thread::default_client_threads(cpus),
                 uses_replica_thread: cpus < LARGE_HOST_CPUS,
             },
             count => Self { count, uses_replica_thread: count == 1 },
