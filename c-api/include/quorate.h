@@ -328,8 +328,9 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 // rdma_traffic_class                  The DSCP and two ECN bits. By default, the host's setting.
 // rdma_stall_timeout          1s      How long the NIC may leave a request unanswered before the
 //                                     connection is reset. At least 50ms.
-// rdma_buffer_pool_bytes      0       Pinned memory from which the leader sends commands of 256KiB
-//                                     or more without copying them again.
+// rdma_buffer_pool_bytes      32MiB   Pinned memory from which the leader sends commands without
+//                                     copying them again. Unless you set this, it is only pinned
+//                                     if the locked memory limit leaves plenty of room.
 // ring_bytes                  16MiB   The receive buffer for each peer. A multiple of 64.
 //
 // request_timeout             5s      See quorate_queue_set_timeout().

@@ -91,7 +91,7 @@ impl Options {
                 return Err(format!("it must be at least {STALL_TIMEOUT_MIN:?}").into());
             }
             "rdma_stall_timeout" => self.adapter.stall = Some(duration()?),
-            "rdma_buffer_pool_bytes" => self.adapter.buffer_pool_bytes = size()?.try_into()?,
+            "rdma_buffer_pool_bytes" => self.adapter.buffer_pool_bytes = Some(size()?.try_into()?),
             "ring_bytes" => node.ring_bytes = size()?.try_into()?,
 
             "request_timeout" => node.request_timeout = duration()?,
@@ -244,8 +244,9 @@ pub unsafe extern "C" fn quorate_options_add_member(
 /// rdma_traffic_class                  The DSCP and two ECN bits. By default, the host's setting.
 /// rdma_stall_timeout          1s      How long the NIC may leave a request unanswered before the
 ///                                     connection is reset. At least 50ms.
-/// rdma_buffer_pool_bytes      0       Pinned memory from which the leader sends commands of 256KiB
-///                                     or more without copying them again.
+/// rdma_buffer_pool_bytes      32MiB   Pinned memory from which the leader sends commands without
+///                                     copying them again. Unless you set this, it is only pinned
+///                                     if the locked memory limit leaves plenty of room.
 /// ring_bytes                  16MiB   The receive buffer for each peer. A multiple of 64.
 ///
 /// request_timeout             5s      See quorate_queue_set_timeout().

@@ -93,11 +93,20 @@ impl GroupHeader {
     /// Appends the header.
     #[inline]
     pub fn encode(&self, out: &mut BytesMut) {
+        out.extend_from_slice(&self.to_bytes());
+    }
+
+    /// The encoded header.
+    #[inline]
+    #[must_use]
+    pub fn to_bytes(&self) -> [u8; GROUP_HEADER_BYTES] {
         let count = if self.is_one_request { self.count | ONE_REQUEST } else { self.count };
         let sizes = u64::from(self.length) << 32 | u64::from(count);
         let words =
             [self.session, self.first_sequence, self.acknowledged_below, self.deadline_ms, sizes];
-        out.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        let mut bytes = [0; GROUP_HEADER_BYTES];
+        bytes.copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        bytes
     }
 
     #[inline]

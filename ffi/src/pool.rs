@@ -1,5 +1,5 @@
 //! [`BufferPool`] hands out buffers from a single mapping that a device can send from without a
-//! copy.
+//! copy. Its pages are never returned to the kernel, so reusing a buffer causes no page faults.
 //!
 //! You get ordinary references to these bytes, which [`SharedMemory`] normally doesn't allow. That
 //! is sound because nothing else can write to them. The pool lends each range to only one
@@ -23,12 +23,21 @@ pub struct BufferPool {
     free: Mutex<BTreeMap<usize, usize>>,
 }
 
-/// A buffer from a [`BufferPool`]. Its memory returns to the pool when it is dropped.
+/// Exclusive access to a range of memory, from a [`BufferPool`] or the heap.
+///
+/// A buffer can be split into parts, which different threads may then write. The memory is released
+/// when the last part is dropped.
 #[derive(Debug)]
 pub struct Buffer {
-    pool: Arc<BufferPool>,
-    offset: usize,
+    allocation: Arc<Allocation>,
+    address: usize,
     length: usize,
+}
+
+#[derive(Debug)]
+enum Allocation {
+    Pool { pool: Arc<BufferPool>, offset: usize, length: usize },
+    Heap { _bytes: Vec<u8> },
 }
 
 impl BufferPool {
@@ -54,7 +63,11 @@ impl BufferPool {
         if found > needed {
             free.insert(offset + needed, found - needed);
         }
-        Some(Buffer { pool: Arc::clone(self), offset, length })
+        drop(free);
+
+        let allocation = Allocation::Pool { pool: Arc::clone(self), offset, length: needed };
+        let address = self.memory.address() as usize + offset;
+        Some(Buffer { allocation: Arc::new(allocation), address, length })
     }
 
     /// Use this only to register the pool. Writing through it would change bytes that are behind a
@@ -70,23 +83,79 @@ impl BufferPool {
 }
 
 impl Buffer {
+    /// Allocates `length` bytes from `pool`, or from the heap if there is no pool or it is full.
+    /// The buffer may contain data from earlier buffers.
+    #[must_use]
+    pub fn new(length: usize, pool: Option<&Arc<BufferPool>>) -> Self {
+        if let Some(buffer) = pool.and_then(|pool| pool.allocate(length)) {
+            return buffer;
+        }
+        let mut bytes = vec![0; length];
+        let address = bytes.as_mut_ptr().expose_provenance();
+        Self { allocation: Arc::new(Allocation::Heap { _bytes: bytes }), address, length }
+    }
+
+    /// Removes the first `length` bytes, and returns them as a buffer of their own.
+    ///
+    /// # Panics
+    /// If the buffer is shorter than that.
+    #[inline]
+    #[must_use]
+    pub fn split_to(&mut self, length: usize) -> Self {
+        assert!(length <= self.length, "cannot split a buffer beyond its end");
+        let front = Self { allocation: Arc::clone(&self.allocation), length, ..*self };
+        self.address += length;
+        self.length -= length;
+        front
+    }
+
+    /// Whether `next` is the part of the same allocation that starts where this one ends.
+    #[inline]
+    #[must_use]
+    pub fn precedes(&self, next: &Self) -> bool {
+        self.address + self.length == next.address
+            && Arc::ptr_eq(&self.allocation, &next.allocation)
+    }
+
+    /// If this buffer [precedes](Buffer::precedes) `next`, takes over its first `length` bytes
+    /// without copying them. Returns whether it did, which also requires that `next` is that long.
+    #[inline]
+    pub fn absorb(&mut self, next: &mut Self, length: usize) -> bool {
+        let is_possible = self.precedes(next) && length <= next.length;
+        if is_possible {
+            self.length += length;
+            next.address += length;
+            next.length -= length;
+        }
+        is_possible
+    }
+
+    #[inline]
     fn start(&self) -> *mut u8 {
-        core::ptr::with_exposed_provenance_mut(self.pool.memory.address() as usize + self.offset)
+        core::ptr::with_exposed_provenance_mut(self.address)
+    }
+}
+
+impl Default for Buffer {
+    fn default() -> Self {
+        Self::new(0, None)
     }
 }
 
 impl Deref for Buffer {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         // SAFETY: `from_raw_parts` requires initialized memory that is valid and unchanged as long
-        // as the slice. The range is part of a zeroed mapping, which `self` keeps. The pool has
-        // lent it to this buffer alone, which changes it only through an exclusive reference.
+        // as the slice. The range is part of a zeroed allocation, which `self` keeps. It belongs
+        // to this buffer alone, which changes it only through an exclusive reference.
         unsafe { core::slice::from_raw_parts(self.start(), self.length) }
     }
 }
 
 impl DerefMut for Buffer {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; `self` is borrowed exclusively, so no other slice of it exists.
         unsafe { core::slice::from_raw_parts_mut(self.start(), self.length) }
@@ -99,15 +168,16 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
-impl Drop for Buffer {
+impl Drop for Allocation {
     fn drop(&mut self) {
-        let mut free = self.pool.free();
-        let mut end = self.offset + self.length.next_multiple_of(GRANULE_BYTES);
+        let Self::Pool { ref pool, offset, length } = *self else { return };
+        let mut free = pool.free();
+        let mut end = offset + length;
         end += free.remove(&end).unwrap_or(0);
 
-        let before = free.range(..self.offset).next_back();
-        let adjacent = before.filter(|(offset, length)| **offset + **length == self.offset);
-        let start = adjacent.map_or(self.offset, |(offset, _)| *offset);
+        let before = free.range(..offset).next_back();
+        let adjacent = before.filter(|(start, length)| **start + **length == offset);
+        let start = adjacent.map_or(offset, |(start, _)| *start);
         free.insert(start, end - start);
     }
 }
@@ -136,5 +206,29 @@ mod tests {
         lent.clear();
         assert!([0, BYTES + 1, usize::MAX].iter().all(|length| pool.allocate(*length).is_none()));
         assert_eq!(pool.allocate(BYTES).unwrap().len(), BYTES);
+    }
+
+    #[test]
+    fn only_adjacent_parts_join() {
+        let pool = BufferPool::new(2 * GRANULE_BYTES).unwrap();
+        let [mut first, mut other] = [(); 2].map(|()| pool.allocate(GRANULE_BYTES).unwrap());
+        assert!(!first.absorb(&mut other, 1), "they are adjacent, but are freed separately");
+
+        let [mut a, mut b, mut c] = [1, 2, 3].map(|length| first.split_to(length));
+        a.fill(b'a');
+        b.fill(b'b');
+        assert!(!a.absorb(&mut c, 1) && !b.absorb(&mut a, 1) && !a.absorb(&mut b, 3));
+        assert!(a.absorb(&mut b, 2));
+        assert_eq!((&a[..], b.len()), (&b"abb"[..], 0));
+    }
+
+    #[test]
+    fn last_part_frees_the_memory() {
+        let pool = BufferPool::new(GRANULE_BYTES).unwrap();
+        let part = pool.allocate(GRANULE_BYTES).unwrap().split_to(1);
+        assert!(pool.allocate(1).is_none());
+        assert_eq!(Buffer::new(3, Some(&pool))[..], [0; 3], "the heap takes over");
+        drop(part);
+        assert!(pool.allocate(1).is_some());
     }
 }

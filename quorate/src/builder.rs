@@ -357,7 +357,7 @@ impl Builder {
     }
 
     /// Like [`Builder::rdma`], but lets you choose the device, port and class of service, or
-    /// register memory for [`crate::Handle::propose_with`].
+    /// the size of the buffer pool.
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma_with(mut self, adapter: quorate_transport_rdma::AdapterOptions) -> Self {

@@ -1,4 +1,4 @@
-//! Chunked buffers. Batches, replies and messages are slices of a shared chunk, so they don't each
+//! Chunked buffers. Replies and messages are slices of a shared chunk, so they don't each
 //! need an allocation.
 
 use bytes::{Bytes, BytesMut};

@@ -1,21 +1,60 @@
-//! Explores all interleavings of the lock-free protocols between a replica's threads, under the C11
-//! memory model. These are the production modules, compiled with loom's atomics.
+//! Explores all interleavings of the protocols between a replica's threads and its callers, under
+//! the C11 memory model. These are the production modules, compiled with loom's atomics.
 //!
 //! Loom reports a thread that blocks forever as a deadlock.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![allow(unreachable_pub, reason = "the modules are public in the product")]
+#![allow(dead_code, reason = "the product uses more of the modules")]
 
+#[path = "../src/client/batches.rs"]
+mod batches;
+#[path = "../src/client/commands.rs"]
+mod commands;
+#[path = "../src/client/completion.rs"]
+mod completion;
 #[path = "../src/threads/handover.rs"]
 mod handover;
 #[path = "../src/threads/parking.rs"]
 mod parking;
 
+mod outcome {
+    pub use quorate_replica::{Failure, Reason};
+}
+
+/// Loom's primitives, and a wait that is short enough to explore.
+mod sync {
+    pub use loom::sync::{MutexGuard, atomic};
+
+    pub const SPINS_MAX: u32 = 1;
+
+    pub fn spin_loop() {}
+
+    /// Has the interface of `parking_lot`.
+    #[derive(Debug, Default)]
+    pub struct Mutex<T>(loom::sync::Mutex<T>);
+
+    impl<T> Mutex<T> {
+        pub fn new(value: T) -> Self {
+            Self(loom::sync::Mutex::new(value))
+        }
+
+        pub fn lock(&self) -> MutexGuard<'_, T> {
+            self.0.lock().unwrap()
+        }
+    }
+}
+
 use atomic::{AtomicBool, Ordering};
+use batches::SharedBatches;
+use bytes::Bytes;
+use completion::{Completer, Ticket};
 use handover::{Handover, State};
 use loom::sync::{Arc, Condvar, Mutex, atomic};
 use loom::thread;
 use parking::Parking;
+use std::collections::VecDeque;
+use std::task::{Context, Poll, Wake, Waker};
 
 /// Something for a thread to block on. As with a transport, a wake-up before the wait makes it
 /// return immediately.
@@ -37,6 +76,12 @@ impl Blocker {
     fn wake(&self) {
         *self.is_woken.lock().unwrap() = true;
         self.changed.notify_all();
+    }
+}
+
+impl Wake for Blocker {
+    fn wake(self: std::sync::Arc<Self>) {
+        Blocker::wake(&self);
     }
 }
 
@@ -66,9 +111,7 @@ impl Parked {
 #[test]
 #[ignore = "slow"]
 fn a_replica_never_blocks_with_a_request_in_its_queue() {
-    let mut model = loom::model::Builder::new();
-    model.preemption_bound = Some(3);
-    model.check(|| {
+    check_bounded(3, || {
         let replica = Arc::new(Parked::default());
         let queued = Arc::new([AtomicBool::new(false), AtomicBool::new(false)]);
         for client in 0..2 {
@@ -144,5 +187,116 @@ fn a_task_that_never_ends_is_taken_over_even_from_a_dormant_standby_thread() {
             }
         }
         main.join().unwrap();
+    });
+}
+
+fn check_bounded(preemptions: usize, test: impl Fn() + Send + Sync + 'static) {
+    let mut model = loom::model::Builder::new();
+    model.preemption_bound = Some(preemptions);
+    model.check(test);
+}
+
+fn wait(mut ticket: Ticket) -> Bytes {
+    let blocker = std::sync::Arc::new(Blocker::default());
+    let waker = Waker::from(std::sync::Arc::clone(&blocker));
+    loop {
+        match ticket.poll(&Context::from_waker(&waker)) {
+            Poll::Ready(outcome) => return outcome.unwrap(),
+            Poll::Pending => blocker.wait(),
+        }
+    }
+}
+
+/// Takes the batches, and replies to each command with itself. Returns their items.
+fn echo(batches: &SharedBatches<()>) -> Vec<u8> {
+    let mut taken = VecDeque::new();
+    batches.take(&mut taken);
+    let mut log = Vec::new();
+    for batch in taken {
+        assert_eq!(batch.commands.len(), 2 * batch.count as usize);
+        log.extend_from_slice(&batch.commands);
+        batch.callers.reply(Bytes::copy_from_slice(&batch.commands));
+    }
+    log
+}
+
+/// Two callers race with each other and with the replica. Each command is taken once, in its
+/// caller's order, and its caller gets its reply.
+#[test]
+#[ignore = "slow"]
+fn racing_callers_keep_their_order() {
+    check_bounded(2, || {
+        let batches = Arc::new(SharedBatches::new(None, 1 << 10));
+        let callers = [b"ab", b"xy"].map(|[first, second]| {
+            let batches = Arc::clone(&batches);
+            thread::spawn(move || {
+                let written = batches.append_with((), 1, |place| place[0] = *first);
+                [(*first, written), (*second, batches.append((), &[*second]))]
+            })
+        });
+
+        let mut log = echo(&batches);
+        let tickets = callers.map(|caller| caller.join().unwrap());
+        log.extend(echo(&batches));
+
+        assert_eq!(log.len(), 8);
+        for [first, second] in tickets {
+            let position = |command| log.iter().position(|byte| *byte == command).unwrap();
+            assert!(position(first.0) < position(second.0));
+            for (command, ticket) in [first, second] {
+                assert_eq!(wait(ticket)[..], [1, command]);
+            }
+        }
+    });
+}
+
+/// The writer only continues once the other caller's command has been answered.
+#[test]
+fn stalled_writer_blocks_nobody() {
+    check_bounded(2, || {
+        let batches = Arc::new(SharedBatches::new(None, 1 << 10));
+        let resume = Arc::new(Blocker::default());
+        let writer = thread::spawn({
+            let (batches, resume) = (Arc::clone(&batches), Arc::clone(&resume));
+            move || batches.append_with((), 1, |_| resume.wait())
+        });
+
+        let ticket = batches.append((), b"a");
+        assert_eq!(echo(&batches), b"\x01a");
+        assert_eq!(wait(ticket)[..], *b"\x01a");
+        Blocker::wake(&resume);
+        drop(writer.join().unwrap());
+        assert!(!batches.is_empty());
+    });
+}
+
+#[test]
+fn reply_races_with_its_callers() {
+    check_bounded(2, || {
+        let mut completer = Completer::default();
+        let [mut leaving, staying] = [(); 2].map(|()| completer.add_caller());
+        assert!(leaving.poll(&Context::from_waker(Waker::noop())).is_pending());
+        let threads = [
+            thread::spawn(move || drop(leaving)),
+            thread::spawn(move || assert_eq!(wait(staying)[..], *b"\x01b")),
+        ];
+
+        completer.reply(Bytes::from_static(b"\x01a\x01b"));
+        threads.into_iter().for_each(|thread| thread.join().unwrap());
+    });
+}
+
+#[test]
+fn split_batch_wakes_each_caller() {
+    check_bounded(2, || {
+        let mut completer = Completer::default();
+        let callers = [b"\x01a", b"\x01b"].map(|reply| {
+            let ticket = completer.add_caller();
+            thread::spawn(move || assert_eq!(wait(ticket)[..], *reply))
+        });
+
+        completer.split_to(1).reply(Bytes::from_static(b"\x01a"));
+        completer.reply(Bytes::from_static(b"\x01b"));
+        callers.into_iter().for_each(|caller| caller.join().unwrap());
     });
 }

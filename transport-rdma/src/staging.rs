@@ -145,22 +145,29 @@ impl Staged {
 }
 
 impl Staging {
-    pub(crate) fn new(
-        domain: &ProtectionDomain,
-        pool: Option<&BufferPool>,
-    ) -> Result<Self, VerbsError> {
+    pub(crate) fn new(domain: &ProtectionDomain) -> Result<Self, VerbsError> {
         let memory = SharedMemory::new(STAGING_BYTES)
             .map_err(|source| VerbsError::Register { length: STAGING_BYTES, source })?;
         let region = domain.register(&memory, Access::Source)?;
         Ok(Self {
             region,
-            pool: pool.map(|pool| domain.register_pool(pool)).transpose()?,
+            pool: None,
             chunks: (0..CHUNKS).map(|_| Chunk::default()).collect(),
             free: (0..CHUNKS).rev().collect(),
             current: None,
             copies: HashMap::new(),
             copied: 0,
         })
+    }
+
+    /// Pins `pool`, so that the payloads in it are no longer copied.
+    pub(crate) fn register_pool(
+        &mut self,
+        domain: &ProtectionDomain,
+        pool: &BufferPool,
+    ) -> Result<(), VerbsError> {
+        self.pool = Some(domain.register_pool(pool)?);
+        Ok(())
     }
 
     /// Returns a source for `bytes` if they are in the buffer pool and so don't need to be copied.

@@ -18,14 +18,14 @@ use quorate_transport::codec::MESSAGE_BYTES_MAX;
 use quorate_transport::integrity::Randomness;
 use quorate_transport::region::{LentMemory, RegionTable};
 use quorate_transport::{
-    Channel, Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Signaling,
-    Transport, Wake,
+    BufferPool, Channel, Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
+    Signaling, Transport, Wake,
 };
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// Maximum number of readiness events per system call.
@@ -36,6 +36,9 @@ const RECENT_EVENT: Duration = Duration::from_micros(100);
 /// Waits shorter than this use a nanosecond timeout, which costs a second system call. Longer ones
 /// use `epoll_wait`, which rounds up to whole milliseconds.
 const PRECISE_WAIT_MAX: Duration = Duration::from_millis(4);
+/// Enough for the batches in flight, and for those that a leader keeps while a follower is down.
+/// Pages that were never needed take no memory.
+const POOL_BYTES: usize = 128 << 20;
 /// Maximum length of a write: the capacity of a send queue.
 const WRITE_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX - HEADER_BYTES;
 
@@ -133,6 +136,8 @@ pub struct StreamTransport<C: ?Sized> {
     /// The addresses from the options, including those of peers that have since been removed.
     configured: Vec<(NodeId, String)>,
     regions: RegionTable,
+    /// Mapped on first use, because an RDMA transport has its own.
+    buffer_pool: OnceLock<Option<Arc<BufferPool>>>,
     /// Events for the end of this poll or the start of the next.
     pub(crate) events: Vec<Event>,
     /// Side messages that were not taken yet.
@@ -169,6 +174,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             tls,
             recovered_from: None,
             address: String::new(),
+            buffer_pool: OnceLock::new(),
             connector,
             poller: Poller {
                 poll,
@@ -681,6 +687,10 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
         }
         self.wait(timeout);
         self.poller.polled = true;
+    }
+
+    fn buffer_pool(&self) -> Option<Arc<BufferPool>> {
+        self.buffer_pool.get_or_init(|| BufferPool::new(POOL_BYTES).ok()).clone()
     }
 
     fn waker(&self) -> Arc<dyn Wake> {

@@ -477,8 +477,8 @@ pub trait Transport: Send {
         pieces: &[Bytes],
     ) -> Result<OpNumber, PostError>;
 
-    /// Returns a pool of buffers that [`Transport::write`] can send without copying, if this
-    /// transport has to copy ordinary memory.
+    /// Returns the pool in which replicas should build their batches. With RDMA, it is the only
+    /// memory that [`Transport::write`] can send without a copy.
     #[doc(hidden)]
     fn buffer_pool(&self) -> Option<Arc<BufferPool>> {
         None

@@ -1,40 +1,57 @@
 //! [`Commands`], the payload of a proposal.
 //!
-//! # Large values
+//! Commands are written behind some headroom, where the leader later puts the batch headers. Their
+//! buffer then becomes the log entry without a copy.
 //!
-//! For large values, copying takes most of the CPU time. Without sharing, the leader would copy a
-//! value four times: into a command, a batch, the log and the store. A large command is therefore
-//! encoded with headroom for the batch headers, and its buffer becomes the log entry. That buffer
-//! is then shared by the consensus core's window of recent entries, the state machine, and the log
-//! if it is kept in memory. A reference keeps the whole buffer alive, so we only share buffers that
-//! are at most twice the size of their contents.
+//! A large entry is shared by the consensus core's window of recent entries, the state machine, and
+//! the log if it is kept in memory. A reference keeps the whole buffer alive, so a large entry's
+//! buffer is at most twice the size of its contents.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, put_item, put_varint};
-use quorate_consensus::{Payload, Value};
-use quorate_transport::{Buffer, BufferPool};
+use quorate_consensus::Value;
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, take_item};
+use quorate_transport::Buffer;
 use std::ops::Deref;
-use std::sync::Arc;
 
 /// The maximum size of an item's length prefix.
 pub(crate) const LENGTH_BYTES_MAX: usize = 5;
 /// The headers of a batch with one group.
-const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
+pub(crate) const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
+
+/// The size of the item for a command of `length` bytes.
+#[inline]
+pub(crate) fn item_bytes(length: usize) -> usize {
+    length + (length | 1).ilog2() as usize / 7 + 1
+}
+
+/// Writes `length` in LEB128 at the start of `item`, and returns the rest of it.
+#[inline]
+fn put_prefix(item: &mut [u8], mut length: usize) -> &mut [u8] {
+    let mut at = 0;
+    while length >= 0x80 {
+        item[at] = length as u8 | 0x80;
+        length >>= 7;
+        at += 1;
+    }
+    item[at] = length as u8;
+    &mut item[at + 1..]
+}
 
 /// Commands for [`crate::Handle::propose_items`], each a length-prefixed item.
-///
-/// The replica copies them into a batch, unless they are large and come from [`Commands::encode`]
-/// or [`crate::Handle::propose_with`].
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct Commands {
-    buffer: Payload,
-    /// A buffer from the transport's pool, used instead of `buffer` until the headers are written.
-    /// We only turn it into a payload then, because `Bytes` over foreign memory can never become
-    /// mutable again.
-    pooled: Option<Box<Buffer>>,
-    /// Bytes before the first item.
+    storage: Storage,
+    /// Bytes before the first item: [`HEADROOM_BYTES`] or 0.
     headroom: usize,
+}
+
+#[derive(Debug)]
+enum Storage {
+    /// We only turn this into `Bytes` once the headers are written, because `Bytes` over foreign
+    /// memory can never become mutable again.
+    Writable(Buffer),
+    Shared(Bytes),
 }
 
 impl Commands {
@@ -48,98 +65,119 @@ impl Commands {
         let mut buffer = BytesMut::with_capacity(HEADROOM_BYTES + capacity);
         buffer.put_bytes(0, HEADROOM_BYTES);
         write(&mut buffer);
-        Self {
-            headroom: HEADROOM_BYTES.min(buffer.len()),
-            buffer: buffer.freeze().into(),
-            pooled: None,
-        }
+        let headroom = if buffer.len() < HEADROOM_BYTES { 0 } else { HEADROOM_BYTES };
+        Self { headroom, storage: Storage::Shared(buffer.freeze()) }
     }
 
-    /// Builds one command of `length` bytes, which `write` fills in. A large command is built in
-    /// `pool` if there is space.
-    pub(crate) fn build(
-        length: usize,
-        pool: Option<&Arc<BufferPool>>,
-        write: impl FnOnce(&mut [u8]),
-    ) -> Self {
-        let mut prefix = BytesMut::new();
-        put_varint(&mut prefix, length as u64);
-        let item_bytes = prefix.len() + length;
-        let fill = |item: &mut [u8]| {
-            item[..prefix.len()].copy_from_slice(&prefix);
-            write(&mut item[prefix.len()..]);
+    /// Builds one command of `length` bytes at the end of `buffer`, by calling `write`. The buffer
+    /// must fit the command's item exactly, either with or without headroom.
+    #[inline]
+    pub(crate) fn write(mut buffer: Buffer, length: usize, write: impl FnOnce(&mut [u8])) -> Self {
+        let headroom = buffer.len() - item_bytes(length);
+        debug_assert!(headroom == 0 || headroom == HEADROOM_BYTES);
+        write(put_prefix(&mut buffer[headroom..], length));
+        Self { storage: Storage::Writable(buffer), headroom }
+    }
+
+    /// Adds a copy of `command` by growing into `space`. See [`Commands::can_grow_into`].
+    #[inline]
+    pub(crate) fn append(&mut self, command: &[u8], space: &mut Buffer) {
+        let bytes = item_bytes(command.len());
+        put_prefix(&mut space[..bytes], command.len()).copy_from_slice(command);
+        let has_grown = match &mut self.storage {
+            Storage::Writable(own) => own.absorb(space, bytes),
+            Storage::Shared(_) => false,
         };
-
-        let pool = pool.filter(|_| item_bytes >= Self::LARGE_BYTES);
-        if let Some(mut pooled) = pool.and_then(|pool| pool.allocate(HEADROOM_BYTES + item_bytes)) {
-            fill(&mut pooled[HEADROOM_BYTES..]);
-            let pooled = Some(Box::new(pooled));
-            return Self { buffer: Payload::default(), pooled, headroom: HEADROOM_BYTES };
-        }
-        Self::encode(item_bytes, |out| {
-            out.put_bytes(0, item_bytes);
-            fill(&mut out[HEADROOM_BYTES..]);
-        })
+        assert!(has_grown, "the space follows these commands");
     }
 
-    /// One command. A short one needs no allocation.
+    /// The command, if `count` is 1 and these are exactly one item.
     #[inline]
-    pub(crate) fn single(command: &[u8]) -> Self {
-        if command.len() >= <Payload>::INLINE_BYTES_MAX {
-            // With spare capacity, freezing the buffer would allocate a second time.
-            let prefix_bytes = (command.len() | 1).ilog2() as usize / 7 + 1;
-            return Self::encode(prefix_bytes + command.len(), |out| put_item(out, command));
-        }
-        let buffer = Payload::inline_with(1 + command.len(), |item| {
-            // A length below 128 is one byte.
-            item[0] = command.len() as u8;
-            item[1..].copy_from_slice(command);
-        });
-        Self { buffer, pooled: None, headroom: 0 }
+    pub(crate) fn only_command(&self, count: u32) -> Option<&[u8]> {
+        let mut rest = &self[..];
+        let command = take_item(&mut rest)?;
+        (count == 1 && rest.is_empty()).then_some(command)
     }
 
-    /// Whether [`Commands::prepend_headers`] may succeed.
+    /// Whether these commands can become a log entry that continues in `space`.
     #[inline]
-    pub(crate) fn is_large(&self) -> bool {
-        self.headroom > 0 && self.len() >= Self::LARGE_BYTES
+    pub(crate) fn can_grow_into(&self, space: &Buffer) -> bool {
+        self.headroom > 0 && matches!(&self.storage, Storage::Writable(it) if it.precedes(space))
+    }
+
+    /// Takes over `next`'s items if they directly follow these in memory. Returns whether they do.
+    #[inline]
+    pub(crate) fn absorb(&mut self, next: &mut Self) -> bool {
+        match (&mut self.storage, &mut next.storage) {
+            (Storage::Writable(own), Storage::Writable(its)) => {
+                next.headroom == 0 && own.absorb(its, its.len())
+            }
+            _ => false,
+        }
+    }
+
+    /// Removes the items in the first `length` bytes, and returns them along with the headroom.
+    pub(crate) fn split_to(&mut self, length: usize) -> Self {
+        let headroom = std::mem::take(&mut self.headroom);
+        let storage = match &mut self.storage {
+            Storage::Writable(buffer) => Storage::Writable(buffer.split_to(headroom + length)),
+            Storage::Shared(bytes) => Storage::Shared(bytes.split_to(headroom + length)),
+        };
+        Self { storage, headroom }
+    }
+
+    /// Moves the items out of the chunk that they share with their neighbours. Commands that
+    /// outlive their neighbours would otherwise keep far more memory alive than they account for.
+    pub(crate) fn detach(&mut self) {
+        if matches!(self.storage, Storage::Writable(_)) && self.len() < Self::LARGE_BYTES {
+            *self = Bytes::copy_from_slice(self).into();
+        }
     }
 
     /// Writes `headers` in front of the items and returns both. Returns `None` if the items have to
-    /// be copied instead, because they are small, their buffer is too large to keep, or an earlier
-    /// batch still uses it.
-    pub(crate) fn prepend_headers(&mut self, headers: impl FnOnce() -> BytesMut) -> Option<Bytes> {
-        if let Some(mut pooled) = self.pooled.take() {
-            pooled[..HEADROOM_BYTES].copy_from_slice(&headers());
-            self.buffer = Bytes::from_owner(*pooled).into();
-            return self.buffer.as_shared().cloned();
-        }
-        if !self.is_large() || !self.buffer.as_shared()?.is_unique() {
+    /// be copied instead, because they have no headroom, their buffer is too large to keep, or an
+    /// earlier batch still uses it.
+    pub(crate) fn prepend_headers(&mut self, headers: &[u8; HEADROOM_BYTES]) -> Option<Bytes> {
+        let is_reusable = match &self.storage {
+            Storage::Writable(_) => true,
+            Storage::Shared(bytes) => bytes.len() >= Self::LARGE_BYTES && bytes.is_unique(),
+        };
+        if self.headroom == 0 || !is_reusable {
             return None;
         }
 
-        let mut buffer = BytesMut::from(Bytes::from(std::mem::take(&mut self.buffer)));
-        // A reference keeps the whole buffer alive, so it may be at most twice its contents.
-        let is_compact = buffer.capacity() <= 2 * buffer.len();
-        buffer[..HEADROOM_BYTES].copy_from_slice(&headers());
-        self.buffer = buffer.freeze().into();
-        if is_compact { self.buffer.as_shared().cloned() } else { None }
+        let storage = std::mem::replace(&mut self.storage, Storage::Shared(Bytes::new()));
+        let (batch, is_compact) = match storage {
+            Storage::Writable(mut buffer) => {
+                buffer[..HEADROOM_BYTES].copy_from_slice(headers);
+                (Bytes::from_owner(buffer), true)
+            }
+            Storage::Shared(bytes) => {
+                let mut buffer = BytesMut::from(bytes);
+                buffer[..HEADROOM_BYTES].copy_from_slice(headers);
+                let is_compact = buffer.capacity() <= 2 * buffer.len();
+                (buffer.freeze(), is_compact)
+            }
+        };
+        self.storage = Storage::Shared(batch.clone());
+        is_compact.then_some(batch)
     }
 }
 
 impl From<Bytes> for Commands {
-    fn from(buffer: Bytes) -> Self {
-        Self { buffer: buffer.into(), pooled: None, headroom: 0 }
+    fn from(bytes: Bytes) -> Self {
+        Self { storage: Storage::Shared(bytes), headroom: 0 }
     }
 }
 
 impl Deref for Commands {
     type Target = [u8];
 
-    #[inline]
+    #[inline(always)]
     fn deref(&self) -> &[u8] {
-        match &self.pooled {
-            None => &self.buffer[self.headroom..],
-            Some(pooled) => &pooled[self.headroom..],
+        match &self.storage {
+            Storage::Writable(buffer) => &buffer[self.headroom..],
+            Storage::Shared(bytes) => &bytes[self.headroom..],
         }
     }
 }

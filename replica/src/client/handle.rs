@@ -1,11 +1,11 @@
 //! [`Handle`], the interface for clients in the replica's own process.
 
-use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
+use crate::client::batches::{JOINING_BYTES_MAX, SharedBatches};
+use crate::client::commands::{Commands, LENGTH_BYTES_MAX, item_bytes};
 use crate::client::operations::Operation;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::{Pending, PendingReplies, ReplySender};
-use crate::client::request::Caller;
-use crate::client::request::{Body, Consistency, Proposal, Queries, Request, Shared, Terms};
+use crate::client::request::{BatchKey, Body, Consistency, Queries, Request, Shared, Terms};
 use crate::client::subscription::Subscription;
 use crate::client::view::{Reader, View};
 use crate::clock;
@@ -41,18 +41,15 @@ impl Handle {
     /// [`crate::NodeOptions::request_timeout`]. This is as cheap as a clone, so each request can
     /// have its own timeout: `handle.with_timeout(left).propose(command)`.
     ///
-    /// The timeout starts when the replica's thread picks up the request, and is checked every 20
-    /// ms.
+    /// The timeout is rounded up to whole milliseconds. It starts when the replica's thread picks
+    /// up the request, and is checked every 20 ms.
     ///
     /// Some operations take longer as the state grows: [`ready`](Self::ready),
     /// [`checkpoint`](Self::checkpoint), [`backup`](Self::backup), and waiting for a new member to
     /// catch up. They ignore the default timeout, but do honour one that you set here.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self {
-            terms: Terms { timeout: nanos(timeout), is_explicit: true, ..self.terms },
-            ..self.clone()
-        }
+        Self { terms: self.terms.with_timeout(timeout), ..self.clone() }
     }
 
     /// Returns a handle for relaying requests from clients that could fail over to another replica,
@@ -78,7 +75,7 @@ impl Handle {
         Self { terms: Terms { is_relayed: true, renewable_ms, ..self.terms }, ..self.clone() }
     }
 
-    /// All of a handle's requests go through here.
+    /// All of a handle's requests go through here, except for its own commands.
     #[inline]
     pub(super) fn submit<T>(&self, body: impl FnOnce(ReplySender<T>) -> Body) -> Pending<T> {
         let (reply, receiver) = oneshot::channel();
@@ -109,36 +106,36 @@ impl Handle {
         .await
     }
 
-    pub(super) fn propose_under(
-        &self,
-        fence: Option<Ballot>,
-        count: u32,
-        commands: Commands,
-    ) -> Pending {
-        self.submit(|reply| {
-            Body::Proposal(Proposal { count, commands, fence, caller: Caller::Handle(reply) })
-        })
+    #[inline]
+    fn batch_key(&self, fence: Option<Ballot>) -> BatchKey {
+        BatchKey { terms: self.terms, fence }
+    }
+
+    /// Proposes one command, and resolves to its reply as an item.
+    #[inline]
+    pub(super) fn propose_under(&self, fence: Option<Ballot>, command: &[u8]) -> Pending {
+        let key = self.batch_key(fence);
+        let length = item_bytes(command.len());
+        Pending::batched(self.shared.propose(length, |batches| batches.append(key, command)))
     }
 
     /// Proposes one command. Resolves to its reply once a majority has persisted the command and
     /// this replica has applied it.
+    ///
+    /// The command is copied into the batch that the replica will send next, so commands that are
+    /// proposed at about the same time share most of their cost.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
-        if command.len() >= Commands::LARGE_BYTES && self.shared.buffer_pool.is_some() {
-            return self.propose_with(command.len(), |place| place.copy_from_slice(command));
-        }
-        self.propose_items(1, Commands::single(command)).single()
+        self.propose_under(None, command).single()
     }
 
-    /// Like [`Handle::propose`], but lets `write` build a command of `length` bytes in place.
-    /// `write` runs before this method returns, and must fill the whole buffer, which may still
-    /// contain parts of earlier commands. It is not called if `length` exceeds
-    /// [`Handle::command_bytes_max`]. If it panics, nothing is proposed.
+    /// Like [`Handle::propose`], but lets `write` build a command of `length` bytes directly in the
+    /// batch. On an RDMA leader, the NIC then sends those very bytes to all followers.
     ///
-    /// For commands of at least 256 KiB, the buffer itself becomes the leader's
-    /// log entry. With RDMA and `AdapterOptions::buffer_pool_bytes`, the buffer is in registered
-    /// memory, so the NIC sends it to all followers without any copy. Both only apply on the
-    /// leader, because a follower has to copy the command to forward it.
+    /// `write` runs before this method returns, and must fill the whole buffer, which may still
+    /// contain parts of earlier commands. It is not called if the command is rejected at once, for
+    /// example because `length` exceeds [`Handle::command_bytes_max`]. If it panics, nothing is
+    /// proposed. Other callers don't wait for a slow `write`.
     ///
     /// ```
     /// # fn store(replica: &quorate_replica::Handle, image: &std::fs::File) {
@@ -154,16 +151,15 @@ impl Handle {
         // Check before allocating. The limit is checked again later, including the length prefix.
         let limit = self.command_bytes_max();
         if length > limit {
-            let (reply, receiver) = oneshot::channel();
-            let _ = reply.send(Err(Failure::Rejected(Reason::TooLarge { length, limit })));
-            return Pending::receiving(receiver);
+            return Pending::batched(Err(Reason::TooLarge { length, limit }));
         }
 
-        let commands = Commands::build(length, self.shared.buffer_pool.as_ref(), write);
-        self.propose_items(1, commands).single()
+        let key = self.batch_key(None);
+        let add = |batches: &SharedBatches<_>| batches.append_with(key, length, write);
+        Pending::batched(self.shared.propose(item_bytes(length), add)).single()
     }
 
-    /// Proposes several commands as one request, which is much cheaper than one request per
+    /// Proposes several commands as one request, which costs the caller less than one request per
     /// command. They are applied in order, in a single slot, with no other command in between.
     /// There must be at least one command, and [`Handle::command_bytes_max`] limits their total
     /// size.
@@ -195,7 +191,15 @@ impl Handle {
     #[must_use]
     #[doc(hidden)]
     pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
-        self.propose_under(None, count, commands.into())
+        let commands = commands.into();
+        if let Some(command) = commands.only_command(count)
+            && command.len() <= JOINING_BYTES_MAX
+        {
+            return self.propose_under(None, command);
+        }
+        let key = self.batch_key(None);
+        let length = commands.len();
+        Pending::batched(self.shared.propose(length, |batches| batches.push(key, count, commands)))
     }
 
     /// Proposes one complete command group (a header and its commands, see [`batch`]). This is for

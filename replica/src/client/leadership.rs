@@ -1,6 +1,5 @@
 //! [`Leadership`], for work that only the leader may do.
 
-use crate::client::commands::Commands;
 use crate::client::handle::Handle;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::Pending;
@@ -73,7 +72,7 @@ impl Leadership {
     /// otherwise.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
-        self.handle.propose_under(Some(self.ballot), 1, Commands::single(command)).single()
+        self.handle.propose_under(Some(self.ballot), command).single()
     }
 
     /// Whether this replica has noticed that the leadership has ended.

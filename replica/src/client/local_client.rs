@@ -1,14 +1,17 @@
 //! [`LocalClient`], which proposes commands for a service that runs on the replica's thread.
 
+use crate::client::batches::{Batch, Batches, JOINING_BYTES_MAX};
 use crate::client::commands::Commands;
+use crate::client::completion::Framing;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::request::{Body, Caller, Proposal, Request, Terms};
-use crate::options::nanos;
+use crate::client::request::{Body, Caller, LocalIds, Proposal, Request, Terms};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::take_item;
 use quorate_consensus::{Nanos, ReplyPayload};
+use quorate_transport::BufferPool;
 use std::collections::VecDeque;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The ID of a proposal, and its reply or failure.
@@ -20,13 +23,25 @@ pub(crate) type LocalOutcome = (u64, Result<Reply, Failure>);
 /// one outcome unless the replica stops, and its timeout starts when [`crate::FrontEnd::run`]
 /// returns. Commands are applied in the order in which you propose them, but are not ordered
 /// relative to requests from a `Handle`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LocalClient {
-    /// A request's timeout is only used if it is explicit. Otherwise the replica applies its
-    /// default.
-    pub(crate) proposals: VecDeque<Request>,
-    timeout: Option<Nanos>,
+    batches: Batches<(Terms, Framing), LocalIds>,
+    /// The timeout is only used if it is explicit. Otherwise the replica applies its default.
+    terms: Terms,
+    /// Whether `batches` uses the replica's pool and batch size.
+    is_attached: bool,
     pub(crate) outcomes: VecDeque<LocalOutcome>,
+}
+
+impl Default for LocalClient {
+    fn default() -> Self {
+        Self {
+            batches: Batches::new(None, JOINING_BYTES_MAX),
+            terms: Terms::new(Nanos(0)),
+            is_attached: false,
+            outcomes: VecDeque::new(),
+        }
+    }
 }
 
 /// The reply to a [`LocalClient`] proposal. Short replies need no allocation.
@@ -35,30 +50,70 @@ pub struct Reply(ReplyPayload);
 
 impl LocalClient {
     /// Queues one command, which is proposed when [`crate::FrontEnd::run`] returns. You choose
-    /// `id`, which is only used to match the outcome to the proposal. Commands of up to 125 bytes
-    /// need no allocation.
+    /// `id`, which is only used to match the outcome to the proposal. A lone command of up to 75
+    /// bytes needs no allocation.
     #[inline]
     pub fn propose(&mut self, id: u64, command: &[u8]) {
-        self.push(Caller::Local { id, is_single: true }, 1, Commands::single(command));
+        self.append(id, command, Framing::Bare);
     }
 
     /// Proposes `count` commands as items: see [`crate::Handle::propose_items`].
     #[doc(hidden)]
     pub fn propose_items(&mut self, id: u64, count: u32, commands: impl Into<Commands>) {
-        self.push(Caller::Local { id, is_single: false }, count, commands.into());
+        let commands = commands.into();
+        match commands.only_command(count) {
+            Some(command) if command.len() <= JOINING_BYTES_MAX => {
+                self.append(id, command, Framing::Items);
+            }
+            _ => self.start_batch(id, count, commands, Framing::Items),
+        }
     }
 
     #[inline]
-    fn push(&mut self, caller: Caller, count: u32, commands: Commands) {
-        let timeout = self.timeout.unwrap_or_default();
-        let terms = Terms { is_explicit: self.timeout.is_some(), ..Terms::new(timeout) };
-        let body = Body::Proposal(Proposal { count, commands, fence: None, caller });
-        self.proposals.push_back(Request { terms, body });
+    fn append(&mut self, id: u64, command: &[u8], framing: Framing) {
+        match self.batches.append(&(self.terms, framing), command) {
+            Ok(ids) => ids.rest.push_back(id),
+            Err(first) => self.start_batch(id, 1, first, framing),
+        }
+    }
+
+    #[inline]
+    fn start_batch(&mut self, id: u64, count: u32, commands: Commands, framing: Framing) {
+        let callers = LocalIds { first: id, rest: VecDeque::new(), framing };
+        let key = (self.terms, framing);
+        self.batches.queue.push_back(Batch { key, count, commands, callers });
     }
 
     /// Sets the timeout of the following proposals: see [`crate::Handle::with_timeout`].
     pub fn set_timeout(&mut self, timeout: Duration) {
-        self.timeout = Some(nanos(timeout));
+        self.terms = self.terms.with_timeout(timeout);
+    }
+
+    #[inline]
+    pub(crate) fn has_proposals(&self) -> bool {
+        !self.batches.queue.is_empty()
+    }
+
+    /// Takes the oldest batch, for a replica whose requests time out after `default_timeout`.
+    #[inline]
+    pub(crate) fn next_request(&mut self, default_timeout: Nanos) -> Option<Request> {
+        let Batch { key: (mut terms, _), count, commands, callers } =
+            self.batches.queue.pop_front()?;
+        if !terms.is_explicit {
+            terms.timeout = default_timeout;
+        }
+        let proposal = Proposal { count, commands, fence: None, caller: Caller::Local(callers) };
+        Some(Request { terms, body: Body::Proposal(proposal) })
+    }
+
+    /// Builds all further batches for a replica with this pool and batch size. Call it only when
+    /// there are no proposals.
+    #[inline]
+    pub(crate) fn attach(&mut self, pool: Option<&Arc<BufferPool>>, bytes_max: usize) {
+        if !self.is_attached {
+            self.batches = Batches::new(pool.cloned(), bytes_max);
+            self.is_attached = true;
+        }
     }
 
     /// Returns the ID and outcome of an earlier proposal. A failure can arrive before the outcomes
@@ -105,13 +160,27 @@ impl Callers {
     /// Sends `items`, which is a slice of `replies`.
     #[inline]
     pub(crate) fn reply(&mut self, caller: Caller, replies: &ReplyPayload, mut items: &[u8]) {
-        match caller {
-            Caller::Local { id, is_single } => {
-                let part = if is_single { take_item(&mut items) } else { Some(items) };
-                let reply = part.map(|part| Reply(replies.slice_ref(part)));
-                self.outcomes.push_back((id, reply.ok_or(Failure::Unknown(Reason::Malformed))));
-            }
-            Caller::Handle(sender) => drop(sender.send(Ok(self.share(replies, items)))),
+        let LocalIds { first, rest, framing } = match caller {
+            Caller::Local(ids) => ids,
+            Caller::Handle(completer) => return completer.reply(self.share(replies, items)),
+        };
+
+        // Only a sole caller can have several commands.
+        let is_sole = rest.is_empty();
+        let mut reply_to = |id| {
+            let start = items;
+            let content = take_item(&mut items);
+            let part = match framing {
+                Framing::Bare => content,
+                Framing::Items if is_sole => Some(start),
+                Framing::Items => Some(&start[..start.len() - items.len()]),
+            };
+            let reply = part.map(|part| Reply(replies.slice_ref(part)));
+            self.outcomes.push_back((id, reply.ok_or(Failure::Unknown(Reason::Malformed))));
+        };
+        reply_to(first);
+        if !is_sole {
+            rest.into_iter().for_each(reply_to);
         }
     }
 
@@ -126,19 +195,14 @@ impl Callers {
         body.fail(failure);
     }
 
-    /// Like [`Callers::reject`], for a [`LocalClient`] proposal.
-    #[cold]
-    pub(crate) fn reject_local(&mut self, body: &Body, reason: Reason) {
-        if let Body::Proposal(Proposal { caller: Caller::Local { id, is_single }, .. }) = *body {
-            self.fail(Caller::Local { id, is_single }, Failure::Rejected(reason));
-        }
-    }
-
     pub(crate) fn fail(&mut self, caller: Caller, failure: Failure) {
-        self.failed += 1;
+        self.failed += u64::from(caller.count());
         match caller {
-            Caller::Local { id, .. } => self.outcomes.push_back((id, Err(failure))),
-            Caller::Handle(sender) => drop(sender.send(Err(failure))),
+            Caller::Local(LocalIds { first, rest, .. }) => {
+                let ids = std::iter::once(first).chain(rest);
+                self.outcomes.extend(ids.map(|id| (id, Err(failure.clone()))));
+            }
+            Caller::Handle(completer) => completer.fail(failure),
         }
     }
 

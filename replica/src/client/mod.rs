@@ -1,11 +1,14 @@
 //! Carries requests from clients in this process to the replica, and the replies back.
 //!
 //! [`handle::Handle`], [`leadership::Leadership`] and [`local_client::LocalClient`] only build a
-//! [`request::Request`], and the request types do not depend on them. All admission rules are in
+//! [`request::Request`], and the request types do not depend on them. Commands are collected in
+//! [`batches`], each of which counts as a single request from then on. All admission rules are in
 //! `node/requests/inbox.rs`.
 
 pub(crate) mod admin;
+pub(crate) mod batches;
 pub(crate) mod commands;
+pub(crate) mod completion;
 pub(crate) mod deadlines;
 pub(crate) mod handle;
 pub(crate) mod leadership;
@@ -16,3 +19,13 @@ pub(crate) mod pending;
 pub(crate) mod request;
 pub(crate) mod subscription;
 pub(crate) mod view;
+
+/// What `batches` and `completion` synchronize with. `tests/loom.rs` substitutes its own versions.
+mod sync {
+    pub(super) use parking_lot::{Mutex, MutexGuard};
+    pub(super) use std::hint::spin_loop;
+    pub(super) use std::sync::atomic;
+
+    /// How long to wait for a caller that is writing its command: 5 to 10 µs.
+    pub(super) const SPINS_MAX: u32 = 200;
+}

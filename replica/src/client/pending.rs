@@ -1,5 +1,6 @@
 //! Replies that clients wait for.
 
+use crate::client::completion::{Framing, Ticket};
 use crate::client::outcome::{Failure, Reason};
 use crate::state::guard;
 use bytes::Bytes;
@@ -7,7 +8,8 @@ use quorate_consensus::batch;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Wake, ready};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
@@ -41,6 +43,9 @@ pub trait WaitingWork: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 enum Outcome<T> {
     Receiving(oneshot::Receiver<Result<T, Failure>>),
+    /// Only for `T = Bytes`. The function is the identity, and proves that. The ticket does
+    /// the work of `finish` itself.
+    Batched(Ticket, fn(Bytes) -> T),
     Known(Result<T, Failure>),
 }
 
@@ -77,8 +82,23 @@ impl Pending {
         Self { work, ..self }
     }
 
+    /// The replies to a request that has joined a batch, unless it was rejected.
+    #[inline]
+    pub(crate) fn batched(ticket: Result<Ticket, Reason>) -> Self {
+        let outcome = match ticket {
+            Ok(ticket) => Outcome::Batched(ticket, std::convert::identity),
+            Err(reason) => Outcome::Known(Err(Failure::Rejected(reason))),
+        };
+        Self { outcome, finish: Ok, work: None }
+    }
+
     /// For a reply with a single item: resolves to that item's content.
-    pub(crate) fn single(self) -> Self {
+    #[inline]
+    pub(crate) fn single(mut self) -> Self {
+        if let Outcome::Batched(ticket, _) = &mut self.outcome {
+            ticket.framing = Framing::Bare;
+            return self;
+        }
         let finish = |replies: Bytes| {
             let item = batch::take_item(&mut &replies[..]).map(|item| replies.slice_ref(item));
             item.ok_or(Failure::Unknown(Reason::Malformed))
@@ -119,7 +139,8 @@ impl<T> Pending<T> {
         self.work_while_waiting(std::thread::yield_now);
         let outcome = match self.outcome {
             Outcome::Known(outcome) => outcome,
-            Outcome::Receiving(_) if !guard::may_block() => Err(WOULD_DEADLOCK),
+            _ if !guard::may_block() => Err(WOULD_DEADLOCK),
+            Outcome::Batched(ticket, convert) => block_on(ticket).map(convert),
             Outcome::Receiving(receiver) => receiver.blocking_recv().unwrap_or(Err(LOST)),
         };
         outcome.and_then(self.finish)
@@ -137,6 +158,17 @@ impl<T> Pending<T> {
     pub fn spin_wait(mut self, limit: Duration) -> Result<T, Failure> {
         let start = Instant::now();
         self.work_while_waiting(std::hint::spin_loop);
+        while let Outcome::Batched(ticket, convert) = &mut self.outcome
+            && guard::may_block()
+        {
+            if let Some(outcome) = ticket.try_redeem() {
+                self.outcome = Outcome::Known(outcome.map(*convert));
+            } else if start.elapsed() >= limit {
+                break;
+            } else {
+                std::hint::spin_loop();
+            }
+        }
         while let Outcome::Receiving(receiver) = &mut self.outcome
             && guard::may_block()
         {
@@ -151,6 +183,31 @@ impl<T> Pending<T> {
     }
 }
 
+struct Unparker(Thread);
+
+impl Wake for Unparker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+fn block_on(mut ticket: Ticket) -> Result<Bytes, Failure> {
+    // Like all of tokio's blocking calls, this panics inside a runtime. Blocking there would stall
+    // other tasks.
+    drop(tokio::sync::Mutex::new(()).blocking_lock());
+
+    if let Some(outcome) = ticket.try_redeem() {
+        return outcome;
+    }
+    let waker = Arc::new(Unparker(std::thread::current())).into();
+    loop {
+        match ticket.poll(&Context::from_waker(&waker)) {
+            Poll::Ready(outcome) => return outcome,
+            Poll::Pending => std::thread::park(),
+        }
+    }
+}
+
 impl<T: Unpin> Future for Pending<T> {
     type Output = Result<T, Failure>;
 
@@ -160,7 +217,8 @@ impl<T: Unpin> Future for Pending<T> {
         }
         let outcome = match &mut self.outcome {
             Outcome::Known(outcome) => std::mem::replace(outcome, Err(LOST)),
-            Outcome::Receiving(_) if guard::is_executing() => Err(WOULD_DEADLOCK),
+            _ if guard::is_executing() => Err(WOULD_DEADLOCK),
+            Outcome::Batched(ticket, convert) => return ticket.poll(context).map_ok(*convert),
             Outcome::Receiving(receiver) => {
                 ready!(Pin::new(receiver).poll(context)).unwrap_or(Err(LOST))
             }

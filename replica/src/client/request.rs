@@ -1,6 +1,8 @@
 //! The queue between this process's clients and the replica's thread.
 
+use crate::client::batches::{Batch, SharedBatches};
 use crate::client::commands::Commands;
+use crate::client::completion::{Completer, Framing, Ticket};
 use crate::client::operations::Operation;
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
@@ -10,14 +12,15 @@ use crate::status::{Availability, Problem, SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
-use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES};
+use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES, take_item};
 use quorate_consensus::{Ballot, Nanos, NodeId, RoleName, Slot};
 use quorate_transport::{BufferPool, Wake};
+use std::collections::VecDeque;
 use std::sync::atomic::{
     AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering,
 };
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, broadcast, watch};
 
 /// Maximum number of payload bytes in the request queue.
@@ -96,7 +99,7 @@ pub(crate) struct Request {
 }
 
 /// How long a caller is willing to wait.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Terms {
     /// When the replica's thread picked up the request. The timeout starts then.
     pub(crate) arrived_at: Nanos,
@@ -130,7 +133,7 @@ pub(crate) enum Body {
     Operation(Box<Operation>),
 }
 
-/// Commands from a caller in this process.
+/// Commands from this process: either one from each of several callers, or any number from one.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) count: u32,
@@ -138,6 +141,73 @@ pub(crate) struct Proposal {
     /// If set, the commands may only take effect under this leadership (rule S11).
     pub(crate) fence: Option<Ballot>,
     pub(crate) caller: Caller,
+}
+
+/// What the commands of a batch have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct BatchKey {
+    pub(crate) terms: Terms,
+    /// See [`Proposal::fence`].
+    pub(crate) fence: Option<Ballot>,
+}
+
+impl From<Batch<BatchKey, Completer>> for Request {
+    #[inline]
+    fn from(Batch { key, count, commands, callers }: Batch<BatchKey, Completer>) -> Self {
+        let caller = Caller::Handle(callers);
+        let proposal = Proposal { count, commands, fence: key.fence, caller };
+        Self { terms: key.terms, body: Body::Proposal(proposal) }
+    }
+}
+
+impl Request {
+    /// See [`Proposal::for_each_caller`].
+    pub(crate) fn for_each_caller(self, mut take: impl FnMut(Self)) {
+        let Self { terms, body } = self;
+        match body {
+            Body::Proposal(all) => {
+                all.for_each_caller(|single| take(Self { terms, body: Body::Proposal(single) }));
+            }
+            body => take(Self { terms, body }),
+        }
+    }
+
+    /// See [`Commands::detach`].
+    pub(crate) fn detach(&mut self) {
+        if let Body::Proposal(proposal) = &mut self.body {
+            proposal.commands.detach();
+        }
+    }
+}
+
+impl Proposal {
+    /// Whether it has several callers, and can therefore be split.
+    #[inline]
+    pub(crate) fn is_shared(&self) -> bool {
+        self.caller.count() > 1
+    }
+
+    /// Removes the first `count` commands of a shared proposal, and returns them with their
+    /// callers.
+    pub(crate) fn split_to(&mut self, count: u32) -> Self {
+        debug_assert!(0 < count && count < self.caller.count());
+        let mut rest = &self.commands[..];
+        for _ in 0..count {
+            take_item(&mut rest);
+        }
+        let commands = self.commands.split_to(self.commands.len() - rest.len());
+        self.count -= count;
+        Self { count, commands, fence: self.fence, caller: self.caller.split_to(count) }
+    }
+
+    /// Splits it into one proposal per caller, in order, for when their commands may end
+    /// differently.
+    pub(crate) fn for_each_caller(mut self, mut take: impl FnMut(Self)) {
+        while self.is_shared() {
+            take(self.split_to(1));
+        }
+        take(self);
+    }
 }
 
 /// Queries that run against the same state. A read barrier or a view has no queries.
@@ -155,20 +225,52 @@ impl Queries {
     }
 }
 
-/// Where the outcome of a submission goes.
+/// Where the outcome of a proposal goes.
 #[derive(Debug)]
 pub(crate) enum Caller {
-    Handle(ReplySender),
-    /// If `is_single` is set, the caller expects one item's content rather than a list of items.
-    Local {
-        id: u64,
-        is_single: bool,
-    },
+    Handle(Completer),
+    Local(LocalIds),
+}
+
+/// The IDs that a front end has given to the commands of a proposal.
+#[derive(Debug)]
+pub(crate) struct LocalIds {
+    /// Separate from the rest, so that a lone command needs no allocation.
+    pub(crate) first: u64,
+    pub(crate) rest: VecDeque<u64>,
+    pub(crate) framing: Framing,
 }
 
 impl Caller {
+    /// The number of requests that wait for this outcome.
+    #[inline]
+    pub(crate) fn count(&self) -> u32 {
+        match self {
+            Self::Handle(completer) => completer.callers(),
+            Self::Local(ids) => 1 + ids.rest.len() as u32,
+        }
+    }
+
+    /// Whether all of them have dropped their [`crate::Pending`].
     pub(crate) fn is_gone(&self) -> bool {
-        matches!(self, Self::Handle(sender) if sender.is_closed())
+        matches!(self, Self::Handle(completer) if completer.gone() == completer.callers())
+    }
+
+    /// Whether some of them have dropped their [`crate::Pending`], but not all.
+    pub(crate) fn is_partly_gone(&self) -> bool {
+        matches!(self, Self::Handle(it) if (1..it.callers()).contains(&it.gone()))
+    }
+
+    fn split_to(&mut self, count: u32) -> Self {
+        match self {
+            Self::Handle(completer) => Self::Handle(completer.split_to(count)),
+            Self::Local(ids) => {
+                let rest = ids.rest.drain(..count as usize - 1).collect();
+                let next = ids.rest.pop_front().expect("a split leaves at least one caller");
+                let first = std::mem::replace(&mut ids.first, next);
+                Self::Local(LocalIds { first, rest, framing: ids.framing })
+            }
+        }
     }
 }
 
@@ -190,6 +292,13 @@ impl Terms {
             is_relayed: false,
             is_explicit: false,
         }
+    }
+
+    /// Sets an explicit timeout. Only commands with equal terms share a batch, so we round it up to
+    /// whole milliseconds for callers that compute it from a deadline.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        let timeout = nanos(timeout).0.checked_next_multiple_of(1_000_000).unwrap_or(u64::MAX);
+        Self { timeout: Nanos(timeout), is_explicit: true, ..self }
     }
 
     /// The deadline for an operation that takes longer as the state grows. Only an explicit timeout
@@ -230,6 +339,12 @@ impl Body {
         }
     }
 
+    /// The number of requests that it stands for.
+    #[inline]
+    pub(crate) fn requests(&self) -> u32 {
+        if let Self::Proposal(proposal) = self { proposal.caller.count() } else { 1 }
+    }
+
     /// Whether the caller has dropped its [`crate::Pending`].
     pub(crate) fn is_abandoned(&self) -> bool {
         match self {
@@ -245,9 +360,9 @@ impl Body {
     /// Replies with an error. As with every reply, the client may already be gone.
     pub(crate) fn fail(self, failure: Failure) {
         match self {
-            Self::Proposal(Proposal { caller: Caller::Local { .. }, .. }) => {}
-            Self::Proposal(Proposal { caller: Caller::Handle(reply), .. }) => {
-                drop(reply.send(Err(failure)))
+            Self::Proposal(Proposal { caller: Caller::Local(_), .. }) => {}
+            Self::Proposal(Proposal { caller: Caller::Handle(completer), .. }) => {
+                completer.fail(failure);
             }
             Self::Read { queries, .. } => queries.reply.fail(failure),
             Self::Group { reply, .. } => drop(reply.send(Err(failure))),
@@ -259,20 +374,36 @@ impl Body {
 /// Limits the requests that are waiting, first in the [`Shared`] queue and then in the inbox.
 #[derive(Debug)]
 pub(crate) struct Quota {
-    used_bytes: AtomicUsize,
-    /// The minimum size that a request counts as, so that a single sum limits both their number and
-    /// their size.
-    request_bytes_min: usize,
+    /// The number of requests and their total size, in one word so that one atomic operation
+    /// updates both. See [`usage`].
+    used: AtomicU64,
+    requests_max: u64,
     /// The cluster's limit as of the applied slot, or the limit from the options until the cluster
     /// has one.
     command_bytes_max: AtomicUsize,
 }
 
+const USAGE_BYTES_BITS: u32 = 40;
+
+#[inline]
+fn usage(requests: u32, bytes: usize) -> u64 {
+    (u64::from(requests) << USAGE_BYTES_BITS) + bytes as u64
+}
+
+/// Quota that is released again unless its request is queued, for example after a panic.
+struct Reservation<'a>(&'a Quota, u64);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.used.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
 impl Quota {
     pub(crate) fn new(requests_max: usize, command_bytes_max: usize) -> Self {
         Self {
-            used_bytes: AtomicUsize::new(0),
-            request_bytes_min: (REQUEST_BYTES_MAX / requests_max.max(1)).max(1),
+            used: AtomicU64::new(0),
+            requests_max: requests_max.clamp(1, 1 << 23) as u64,
             command_bytes_max: AtomicUsize::new(command_bytes_max),
         }
     }
@@ -282,33 +413,46 @@ impl Quota {
         self.command_bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Counts a new waiting request, or rejects it if it would exceed a limit.
+    /// Counts the requests in `body` as waiting, or rejects them all if that would exceed a limit.
     #[inline]
     pub(crate) fn reserve(&self, body: &Body) -> Result<(), Reason> {
-        let length = body.length();
+        self.try_reserve(body.requests(), body.length()).map(std::mem::forget)
+    }
+
+    #[inline]
+    fn try_reserve(&self, requests: u32, length: usize) -> Result<Reservation<'_>, Reason> {
         let limit = self.command_bytes_max();
         if length > limit {
             return Err(Reason::TooLarge { length, limit });
         }
-        let bytes = length.max(self.request_bytes_min);
-        if self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > REQUEST_BYTES_MAX {
-            self.release(body);
+        let added = usage(requests, length);
+        let used = self.used.fetch_add(added, Ordering::Relaxed) + added;
+        let reservation = Reservation(self, added);
+        let (requests, bytes) = (used >> USAGE_BYTES_BITS, used % (1 << USAGE_BYTES_BITS));
+        if requests > self.requests_max || bytes > REQUEST_BYTES_MAX as u64 {
             return Err(Reason::Busy);
         }
-        Ok(())
+        Ok(reservation)
     }
 
-    /// Releases the quota of a request that is no longer waiting.
+    /// Releases the quota of requests that are no longer waiting.
     #[inline]
     pub(crate) fn release(&self, body: &Body) {
-        self.used_bytes.fetch_sub(body.length().max(self.request_bytes_min), Ordering::Relaxed);
+        self.used.fetch_sub(usage(body.requests(), body.length()), Ordering::Relaxed);
+    }
+
+    /// The number of waiting requests.
+    pub(crate) fn requests(&self) -> usize {
+        (self.used.load(Ordering::Relaxed) >> USAGE_BYTES_BITS) as usize
     }
 }
 
 /// State that the replica's thread shares with its clients.
 pub(crate) struct Shared {
-    /// Requests from all threads, in order. A fixed array for the default limit would use 10 MiB
-    /// per shard, whereas this queue allocates one block per 31 requests.
+    /// Commands from all threads, in order.
+    pub(crate) batches: SharedBatches<BatchKey>,
+    /// All other requests, in order. A fixed array for the default limit would use 10 MiB per
+    /// shard, whereas this queue allocates one block per 31 requests.
     pub(crate) requests: SegQueue<Request>,
     pub(crate) quota: Quota,
     /// [`NodeOptions::request_timeout`].
@@ -346,13 +490,13 @@ pub(crate) struct Shared {
     /// The start of the driver thread's monotonic clock, if there is such a thread.
     pub(crate) clock_start: OnceLock<Instant>,
     pub(crate) waker: Arc<dyn Wake>,
-    /// Memory from which the transport sends without a copy.
+    /// See [`quorate_transport::Transport::buffer_pool`].
     pub(crate) buffer_pool: Option<Arc<BufferPool>>,
 }
 
 impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("queued", &self.requests.len()).finish_non_exhaustive()
+        f.debug_struct("Shared").field("queued", &self.quota.requests()).finish_non_exhaustive()
     }
 }
 
@@ -370,6 +514,7 @@ impl Shared {
         options: &NodeOptions,
     ) -> Arc<Self> {
         Arc::new(Self {
+            batches: SharedBatches::new(buffer_pool.clone(), options.unstable.batch_bytes_max),
             requests: SegQueue::new(),
             quota: Quota::new(options.unstable.requests_max, options.command_bytes_max),
             request_timeout: nanos(options.request_timeout),
@@ -435,12 +580,40 @@ impl Shared {
             return request.body.fail(Failure::Rejected(reason));
         }
         self.requests.push(request);
-        self.wake();
+        self.on_queued();
+    }
 
-        // The thread may have exited between the check above and the push.
+    /// Calls `add` to queue one request with `length` bytes of commands, and wakes the replica's
+    /// thread. If the request is rejected, `add` is not called.
+    #[inline]
+    pub(crate) fn propose(
+        &self,
+        length: usize,
+        add: impl FnOnce(&SharedBatches<BatchKey>) -> Ticket,
+    ) -> Result<Ticket, Reason> {
+        if self.stopping.load(Ordering::Acquire) {
+            return Err(Reason::Stopped);
+        }
+        let reservation = self.quota.try_reserve(1, length)?;
+        let ticket = add(&self.batches);
+        std::mem::forget(reservation);
+        self.on_queued();
+        Ok(ticket)
+    }
+
+    #[inline]
+    fn on_queued(&self) {
+        self.wake();
+        // The thread may have exited since we checked that it was not stopping.
         if self.stopped.load(Ordering::Acquire) {
             self.reject_queued();
         }
+    }
+
+    /// Whether there are requests that the replica's thread has not taken yet.
+    #[inline]
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.batches.is_empty() || !self.requests.is_empty()
     }
 
     /// Asks the replica to stop.
@@ -473,12 +646,16 @@ impl Shared {
 
     /// Fails all queued requests after the replica's thread has exited.
     pub(crate) fn reject_queued(&self) {
-        while let Some(request) = self.requests.pop() {
+        let mut batches = VecDeque::new();
+        self.batches.take(&mut batches);
+        let others = std::iter::from_fn(|| self.requests.pop());
+        for request in batches.into_iter().map(Request::from).chain(others) {
             request.body.fail(Failure::Rejected(Reason::Stopped));
         }
     }
 
     /// Wakes the replica's thread if it is blocked.
+    #[inline]
     pub(crate) fn wake(&self) {
         if self.parking.needs_wake() {
             self.waker.wake();

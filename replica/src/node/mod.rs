@@ -196,10 +196,10 @@ impl Node {
         if links.has_hints() {
             return links.has_events()
                 || links.find_input()
-                || !env.shared.requests.is_empty()
+                || env.shared.has_requests()
                 || checkpoints.worker().has_results();
         }
-        self.can_react = links.find_input() || !env.shared.requests.is_empty();
+        self.can_react = links.find_input() || env.shared.has_requests();
         self.can_react || links.has_events() || checkpoints.worker().has_results()
     }
 
@@ -210,10 +210,10 @@ impl Node {
         let Parts { inbox, env, clients, application, .. } = &mut self.parts;
         application.on_front_end_call(env.now());
         let callers = &mut clients.sessions.callers;
-        if !client.proposals.is_empty() {
+        if client.has_proposals() {
             self.is_settled = false;
-            let Shared { quota, request_timeout, .. } = &*env.shared;
-            inbox.take_undated(&mut client.proposals, *request_timeout, quota, callers);
+            inbox.take_undated(client, &env.shared, callers);
+            client.attach(env.shared.buffer_pool.as_ref(), env.options.unstable.batch_bytes_max);
         }
 
         let outcomes = &mut callers.outcomes;

@@ -63,7 +63,7 @@ impl Running<'_> {
             return false;
         }
         self.core.update_time(now);
-        skips_input || self.take_input(true) || !self.parts.env.shared.requests.is_empty()
+        skips_input || self.take_input(true) || self.parts.env.shared.has_requests()
     }
 
     /// Passes all input to the core: records and rows, finished fsyncs, and the checkpoint worker's
@@ -381,20 +381,9 @@ impl Parts {
     /// Moves requests from other threads to the inbox.
     #[inline]
     pub(crate) fn take_requests(&mut self) {
-        // Popping from an empty queue costs a memory fence.
-        if !self.env.shared.requests.is_empty() {
-            self.take_queued_requests();
-        }
-    }
-
-    /// Requests that arrive during this call wait for the next iteration. Otherwise fast callers
-    /// could prolong this one indefinitely.
-    #[inline(never)]
-    fn take_queued_requests(&mut self) {
-        self.has_late_arrivals = true;
-        let requests = &self.env.shared.requests;
-        for request in (0..requests.len()).map_while(|_| requests.pop()) {
-            self.inbox.push(request, self.env.now());
+        if self.env.shared.has_requests() {
+            self.has_late_arrivals = true;
+            self.inbox.take_shared(&self.env.shared, self.env.now());
         }
     }
 

@@ -117,19 +117,25 @@ impl Distribution {
     /// Adds a value. 0 counts as 1.
     #[inline]
     pub(crate) fn record(&mut self, value: u64) {
+        self.record_many(value, 1);
+    }
+
+    /// Adds a value `times` times.
+    #[inline]
+    pub(crate) fn record_many(&mut self, value: u64, times: u64) {
         match usize::try_from(value).ok().and_then(|value| self.small.get_mut(value)) {
-            Some(count) => *count += 1,
-            None => self.record_large(value),
+            Some(count) => *count += times,
+            None => self.record_large(value, times),
         }
     }
 
     #[inline(never)]
-    fn record_large(&mut self, value: u64) {
+    fn record_large(&mut self, value: u64, times: u64) {
         match self.runs.last_mut() {
-            Some((last, times)) if *last == value => *times += 1,
+            Some((last, count)) if *last == value => *count += times,
             _ => {
                 self.merge_runs();
-                self.runs.push((value, 1));
+                self.runs.push((value, times));
             }
         }
     }

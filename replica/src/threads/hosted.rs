@@ -62,7 +62,7 @@ impl Hosted {
     #[must_use]
     pub fn announce_park(&self) -> bool {
         self.guard.0.parking.announce();
-        self.guard.0.requests.is_empty()
+        !self.guard.0.has_requests()
     }
 
     /// Records that the replica is running again, so clients no longer need to wake it.
@@ -120,7 +120,7 @@ impl Replicas for Hosted {
 
     fn end_turn(&mut self, busy: bool) -> Turn {
         let turn = self.node.end_turn(busy);
-        Turn { busy: turn.busy || !self.guard.0.requests.is_empty(), ..turn }
+        Turn { busy: turn.busy || self.guard.0.has_requests(), ..turn }
     }
 
     fn take_readable(&mut self) -> bool {

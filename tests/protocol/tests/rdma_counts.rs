@@ -280,8 +280,8 @@ fn a_large_command_is_sent_from_where_it_was_built_or_else_copied_once() {
     let leader = cluster.leader().unwrap();
     let handle = cluster.node(leader).handle();
 
-    // The log in memory keeps each command, so that the pool fills up.
-    let fitting = fake_device::POOL_BYTES / LENGTH;
+    // The log in memory keeps each command, so that the pool fills up. The batcher has one chunk.
+    let fitting = (fake_device::POOL_BYTES - (256 << 10)) / LENGTH;
     for number in 0..fitting + 2 {
         let _reply = handle.propose_with(LENGTH, |place| place.fill(number as u8));
         cluster.until("all have applied it", |_| {
@@ -295,6 +295,28 @@ fn a_large_command_is_sent_from_where_it_was_built_or_else_copied_once() {
     }
 
     let _too_large = handle.propose_with(usize::MAX, |_| panic!("no memory is allocated for it"));
+}
+
+#[test]
+fn callers_bytes_are_not_staged() {
+    let mut cluster =
+        fake_device::three(Fabric::new(14), |_| {}, |below| below, CommandLog::default);
+    let leader = cluster.leader().unwrap();
+    let handle = cluster.node(leader).handle();
+
+    // In total this is twice the size of the pool, so its memory must be reused.
+    let (waves, commands) = (64, fake_device::POOL_BYTES / 32 / 4096);
+    for wave in 1..=waves {
+        let _replies: Vec<_> = (0..commands).map(|_| handle.propose(&[7; 4096])).collect();
+        let applied = |node: &quorate_replica::Node| node.status().counters.commands_applied;
+        cluster.until("all have applied them", |cluster| {
+            (0..3).all(|at| applied(cluster.node(at)) >= (wave * commands) as u64)
+        });
+    }
+
+    let peers = cluster.node(leader).status().peers;
+    let staged: u64 = peers.iter().map(|peer| peer.link.staged_bytes).sum();
+    assert!(staged < 64 * (waves * commands) as u64, "{staged} bytes were copied");
 }
 
 /// Counts the operations for two sizes of commands.

@@ -136,9 +136,9 @@ pub(crate) struct Clients {
     pub(crate) leased_reads: (u64, u64),
     pub(crate) epochs: Epochs,
     pub(crate) limits: crate::limits::LimitChanges,
-    /// The last random request, if it should go through its replica's front end instead of the
+    /// The last random requests that should go through their replica's front end instead of the
     /// handle.
-    pub(crate) local_proposal: Option<Proposal>,
+    pub(crate) local_proposals: Vec<Proposal>,
     /// Number of requests so far.
     pub(crate) requests: u32,
     /// Number of completed linearizable reads.
@@ -315,7 +315,7 @@ impl Clients {
             };
         }
         let (proposal, pending) = Proposal::new(count, items);
-        self.local_proposal = Some(proposal);
+        self.local_proposals.push(proposal);
         pending
     }
 

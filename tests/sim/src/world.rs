@@ -620,7 +620,7 @@ impl World {
     /// Runs the front end of `node`: submits a new local proposal, and delivers outcomes.
     fn exchange(&mut self, node: usize) {
         let Some(process) = &mut self.replicas[node].process else { return };
-        if let Some(proposal) = self.clients.local_proposal.take() {
+        for proposal in self.clients.local_proposals.drain(..) {
             process.front_end.propose(proposal);
             self.coverage.inject(Row::FL1);
         }
@@ -666,7 +666,14 @@ impl World {
         let at = self.replica_state(node);
         self.clients.own_records = self.replicas[node].medium.newest_records();
         self.clients.own_records.extend_from_slice(&self.net.lock().newest_record);
-        self.clients.send_random(client, &handle, &self.shape, &mut self.client_random, at);
+        // Commands only share a batch if they arrive between two iterations, so a replica's clients
+        // often send at the same moment.
+        let are_together = self.client_random.chance(400_000);
+        for other in 0..self.clients.all.len() {
+            if other == client || are_together && self.clients.all[other].node == node {
+                self.clients.send_random(other, &handle, &self.shape, &mut self.client_random, at);
+            }
+        }
         self.exchange(node);
         self.after_clients(Vec::new());
         self.wake(node);

@@ -59,14 +59,13 @@ pub struct AdapterOptions {
     pub stall: Option<Duration>,
     /// The packets' traffic class: the DSCP followed by 2 ECN bits. Defaults to the host's setting.
     pub traffic_class: Option<u8>,
-    /// Size in bytes of the pool of registered memory in which `Handle::propose_with` builds large
-    /// commands, so that they can be sent without a copy. The pool is pinned, and there is none by
-    /// default.
+    /// Size in bytes of the pinned memory in which the leader builds its batches, so that the NIC
+    /// can send them without a copy. While it is full, each batch is copied once instead, which
+    /// shows up in `LinkStatus::staged_bytes`.
     ///
-    /// A command uses pool memory for as long as the replica keeps it: in the 64 MiB cache, in a
-    /// log with `memory` storage, or in the state machine. While the pool is full, each command
-    /// is copied once instead, which shows up in `LinkStatus::staged_bytes`.
-    pub buffer_pool_bytes: usize,
+    /// Defaults to 32 MiB, which is only pinned if the locked memory limit leaves plenty of room
+    /// for the connections. If you set a size and it cannot be pinned, the replica does not start.
+    pub buffer_pool_bytes: Option<usize>,
     /// Whether the device must pass the fence test before it is used.
     #[doc(hidden)]
     pub fence_proof: FenceProof,

@@ -12,10 +12,14 @@ use crate::setup::reaper::Reaper;
 use crate::setup::tasks::{Task, Tasks};
 use crate::staging::Staging;
 use crate::{Adapter, AdapterOptions, StartError};
-use quorate_ffi::verbs::{Library, ProtectionDomain, VerbsError};
+use quorate_ffi::verbs::{Library, ProtectionDomain, VerbsError, memlock_limit};
 use quorate_transport::BufferPool;
+use rustix::process::{Resource, getrlimit};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// The most that a replica's own callers can have in flight.
+const DEFAULT_POOL_BYTES: usize = 32 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Hardware {
@@ -55,15 +59,39 @@ impl Open {
         pool: Option<&BufferPool>,
     ) -> Result<Self, StartError> {
         let adapter = Adapter::open(library, options)?;
-        let staging = Staging::new(adapter.domain(), pool)?;
+        let mut staging = Staging::new(adapter.domain())?;
         proof::prove(library, &adapter)?;
+
+        if let Some(pool) = pool {
+            let mut pin = || staging.register_pool(adapter.domain(), pool);
+            if options.buffer_pool_bytes.is_some() {
+                pin()?;
+            } else if would_starve_links(getrlimit(Resource::Memlock).current) || pin().is_err() {
+                tracing::info!(
+                    limit = memlock_limit(),
+                    "locked memory is short, so as the leader this replica copies each batch once \
+                     before it sends it; raise the locked memory limit to avoid that"
+                );
+            }
+        }
         Ok(Self { adapter: Arc::new(adapter), staging })
     }
 }
 
+/// Whether pinning the default pool could leave too little of the locked memory `limit` for rings
+/// and client connections, which are pinned later and matter more.
+///
+/// If the pool alone exceeds the limit, it is safe to try. That only succeeds for a process that is
+/// exempt from the limit (`CAP_IPC_LOCK`).
+fn would_starve_links(limit: Option<u64>) -> bool {
+    const SPARE_BYTES: u64 = 256 << 20;
+    let pool_bytes = DEFAULT_POOL_BYTES as u64;
+    limit.is_some_and(|limit| (pool_bytes..pool_bytes + SPARE_BYTES).contains(&limit))
+}
+
 impl Hardware {
     pub(crate) fn open(library: &Library, options: &AdapterOptions) -> Result<Self, StartError> {
-        let length = options.buffer_pool_bytes;
+        let length = options.buffer_pool_bytes.unwrap_or(DEFAULT_POOL_BYTES);
         let pool = (length > 0).then(|| BufferPool::new(length)).transpose();
         let pool = pool.map_err(|source| VerbsError::Register { length, source })?;
 
@@ -178,5 +206,16 @@ impl Hardware {
             State::Lost { retry_at } => Some(*retry_at),
             _ => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pool_leaves_room_for_links() {
+        let limits = [None, Some(8 << 20), Some(64 << 20), Some(1 << 30)];
+        assert_eq!(limits.map(would_starve_links), [false, false, true, false]);
     }
 }

@@ -20,6 +20,7 @@ impl Group {
     fn new(fabric: &Fabric, readers: u16, buffer_pool_bytes: usize) -> Self {
         let device = Some(fabric.name().to_owned());
         let stall = Some(Duration::from_secs(600));
+        let buffer_pool_bytes = Some(buffer_pool_bytes);
         let adapter = AdapterOptions { device, stall, buffer_pool_bytes, ..Default::default() };
         let ends = connected(&Fabric::library(), &adapter, 1 + readers).unwrap();
         let mut ends = ends.into_iter().map(|mut transport| {

@@ -3,15 +3,15 @@
 //! It does not access any other part of the replica. The event loop tells it what may be proposed,
 //! and proposes what it returns (see `proposals.rs`).
 //!
-//! The commands are copied once, into one contiguous value, and checksummed there. RDMA has to send
-//! from registered memory, so one copy is needed anyway. A large submission skips this copy and
-//! becomes a batch of its own.
+//! If the local session's next commands are worth a slot of their own, the buffer that their
+//! callers wrote becomes the log entry. Otherwise the waiting groups from all sources are copied
+//! into one entry. Both kinds of buffer come from the transport's pool.
 
-use crate::arena;
+use crate::node::requests::batch_buffer::BatchBuffer;
 use crate::node::requests::sessions::{Moment, Sessions};
 use crate::options::COMMAND_BYTES_LIMIT;
 use crate::state::resolution::has_unresolved;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quorate_consensus::batch::{BATCH_HEADER_BYTES, Part, take_group};
 use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
 use std::collections::VecDeque;
@@ -29,7 +29,7 @@ pub(crate) struct Batcher {
     /// Groups that followers have forwarded, and their size.
     forwarded: VecDeque<Bytes>,
     forwarded_bytes: usize,
-    buffer: BytesMut,
+    buffer: BatchBuffer,
     /// Newest timestamp that this replica assigned as leader, in milliseconds since 1970.
     stamp_ms: u64,
     /// Recognizes commands that the leader resolves before it proposes them (rule S13).
@@ -90,8 +90,8 @@ enum Held {
 }
 
 impl Batcher {
-    pub(crate) fn new(is_unresolved: Option<fn(&[u8]) -> bool>) -> Self {
-        Self { is_unresolved, ..Self::default() }
+    pub(crate) fn new(is_unresolved: Option<fn(&[u8]) -> bool>, buffer: BatchBuffer) -> Self {
+        Self { is_unresolved, buffer, ..Self::default() }
     }
 
     /// Queues complete groups from another sender. Returns false if there is no space for them.
@@ -198,10 +198,10 @@ impl Batcher {
             match source {
                 Source::Local if !local.is_due() => {}
                 Source::Local => {
-                    // A large submission becomes a batch in its own buffer, without a copy. It
-                    // cannot be split, and the other sources come first in later batches.
+                    // Nothing can be added to such a batch, but the other sources come first in
+                    // later ones.
                     if self.buffer.is_empty()
-                        && let Some((bytes, taken)) = local.take_in_place(at)
+                        && let Some((bytes, taken)) = local.take_in_place(sources.len() - 1, at)
                     {
                         local.on_sent(taken, at);
                         return (bytes.into(), taken.commands.into());
@@ -247,12 +247,11 @@ impl Batcher {
     /// batch, for a session that then writes into the buffer itself.
     #[inline(always)]
     fn put(&mut self, groups: &[u8]) {
-        let is_first = self.buffer.is_empty();
-        arena::reserve(&mut self.buffer, usize::from(is_first) * BATCH_HEADER_BYTES + groups.len());
-        if is_first {
-            self.buffer.extend_from_slice(&self.stamp_ms.to_le_bytes());
+        if self.buffer.is_empty() {
+            self.buffer.put([&self.stamp_ms.to_le_bytes(), groups]);
+        } else {
+            self.buffer.put([groups]);
         }
-        self.buffer.extend_from_slice(groups);
     }
 
     #[inline]
@@ -260,7 +259,7 @@ impl Batcher {
         if self.buffer.is_empty() {
             self.put(&[]);
         }
-        arena::take_payload(&mut self.buffer)
+        self.buffer.take_payload()
     }
 
     /// Whether `length` more bytes fit the batch. An empty batch accepts any length.
@@ -362,6 +361,7 @@ impl Batcher {
 mod tests {
     use super::*;
     use crate::node::requests::sessions::fixtures::{self, at, items};
+    use bytes::BytesMut;
     use quorate_consensus::Nanos;
     use quorate_consensus::batch::GroupHeader;
 
@@ -408,7 +408,7 @@ mod tests {
     // Rule S13.
     #[test]
     fn a_batch_is_resolved_again_if_its_slot_was_taken() {
-        let mut batcher = Batcher::new(Some(|command| command == b"s"));
+        let mut batcher = Batcher::new(Some(|command| command == b"s"), BatchBuffer::default());
         batcher.take_forwarded(group("s"));
         assert!(next(&mut batcher, 1, 100).is_none() && !batcher.can_build(true));
         assert!(batcher.begin_resolution(false).is_none());

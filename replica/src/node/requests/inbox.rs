@@ -4,10 +4,12 @@
 //! ways to build a request, and both the Redis front end and the port for remote clients use a
 //! `Handle`. A request that fails here has had no effect, so it always fails as `Rejected`.
 
-use crate::client::local_client::Callers;
+use crate::client::batches::Batch;
+use crate::client::completion::Completer;
+use crate::client::local_client::{Callers, LocalClient};
 use crate::client::operations::{Init, Operation};
 use crate::client::outcome::Reason;
-use crate::client::request::{Body, Quota, Request};
+use crate::client::request::{BatchKey, Body, Quota, Request, Shared};
 use crate::node::requests::sessions::{Expiry, Sessions, parse_group};
 use crate::state::guard::guard;
 use crate::state::state_machine::CommandFilter;
@@ -25,6 +27,8 @@ pub(crate) struct Inbox {
     others: VecDeque<Request>,
     /// The number of writes at the back of the queue whose arrival time is not set yet.
     undated: usize,
+    /// An empty queue, which we swap for the callers' batches so that neither side allocates.
+    spare: VecDeque<Batch<BatchKey, Completer>>,
 }
 
 /// The parts of the replica's state that affect admission.
@@ -47,7 +51,10 @@ impl Conditions<'_> {
     fn refusal_of_write(&self, body: &Body) -> Option<Reason> {
         match body {
             Body::Proposal(proposal) => {
-                if proposal.count == 0 || !has_items(&proposal.commands, proposal.count) {
+                // We have framed the commands of a shared proposal ourselves.
+                let is_whole =
+                    proposal.is_shared() || has_items(&proposal.commands, proposal.count);
+                if proposal.count == 0 || !is_whole {
                     return Some(Reason::Malformed);
                 }
                 if proposal.fence.is_some() && proposal.fence != self.leads {
@@ -117,32 +124,52 @@ impl Inbox {
         }
     }
 
+    /// Takes the requests from other threads. Those that arrive during this call wait for the next
+    /// iteration, or fast callers could prolong this one indefinitely.
+    pub(crate) fn take_shared(&mut self, shared: &Shared, now: Nanos) {
+        // Count the others first. A caller's command is then never picked up later than a request
+        // that it makes afterwards.
+        let others = shared.requests.len();
+        if !shared.batches.is_empty() {
+            shared.batches.take(&mut self.spare);
+            while let Some(batch) = self.spare.pop_front() {
+                self.push(batch.into(), now);
+            }
+        }
+        for request in (0..others).map_while(|_| shared.requests.pop()) {
+            self.push(request, now);
+        }
+    }
+
     /// Queues a front end's commands between two iterations, when the replica does not know the
     /// time. Rejects any that exceed the quota.
     #[inline]
     pub(crate) fn take_undated(
         &mut self,
-        requests: &mut VecDeque<Request>,
-        default_timeout: Nanos,
-        quota: &Quota,
+        client: &mut LocalClient,
+        shared: &Shared,
         callers: &mut Callers,
     ) {
-        requests.retain_mut(|Request { terms, body }| {
-            if !terms.is_explicit {
-                terms.timeout = default_timeout;
+        let before = self.writes.len();
+        while let Some(request) = client.next_request(shared.request_timeout) {
+            match shared.quota.reserve(&request.body) {
+                Ok(()) => self.writes.push_back(request),
+                Err(_) => self.reserve_each(request, &shared.quota, callers),
             }
-            let Err(reason) = quota.reserve(body) else { return true };
-            callers.reject_local(body, reason);
-            false
-        });
-
-        self.undated += requests.len();
-        // A request spans several cache lines, so avoid moving it if possible.
-        if self.writes.is_empty() {
-            std::mem::swap(&mut self.writes, requests);
-        } else {
-            self.writes.append(requests);
         }
+        self.undated += self.writes.len() - before;
+    }
+
+    /// Queues as many of a batch's commands as the quota allows, and rejects the others.
+    #[cold]
+    fn reserve_each(&mut self, request: Request, quota: &Quota, callers: &mut Callers) {
+        request.for_each_caller(|mut single| match quota.reserve(&single.body) {
+            Ok(()) => {
+                single.detach();
+                self.writes.push_back(single);
+            }
+            Err(reason) => callers.reject(single.body, reason),
+        });
     }
 
     /// At the start of an iteration, sets the arrival time of the commands that were queued since
@@ -172,10 +199,20 @@ impl Inbox {
     ) {
         // During an outage, a relayed command stays here until it is rejected, so its outcome is
         // never unknown. After a failure, capacity will never free up.
-        while let Some(request) = self.writes.pop_front_if(|next| {
+        while let Some(next) = self.writes.front_mut() {
             let is_held = conditions.is_outage && next.terms.is_relayed;
-            sessions.has_room(&next.body) && !is_held || conditions.failure.is_some()
-        }) {
+            if (is_held || !sessions.has_room(&next.body)) && conditions.failure.is_none() {
+                return;
+            }
+            let request = if let Body::Proposal(proposal) = &mut next.body
+                && let Some(count) = sessions.admissible_part(proposal)
+            {
+                Request { terms: next.terms, body: Body::Proposal(proposal.split_to(count)) }
+            } else if let Some(whole) = self.writes.pop_front() {
+                whole
+            } else {
+                return;
+            };
             quota.release(&request.body);
             match conditions.refusal_of_write(&request.body) {
                 None => sessions.submit(request, now),
@@ -238,6 +275,20 @@ impl Inbox {
         quota: &Quota,
         callers: &mut Callers,
     ) {
+        // A relayed command ends when its own caller has gone, and not with the rest of its batch.
+        let is_partly_gone = |Request { terms, body }: &Request| {
+            terms.is_relayed && matches!(body, Body::Proposal(it) if it.caller.is_partly_gone())
+        };
+        if self.writes.iter().any(is_partly_gone) {
+            for request in std::mem::take(&mut self.writes) {
+                if is_partly_gone(&request) {
+                    request.for_each_caller(|single| self.writes.push_back(single));
+                } else {
+                    self.writes.push_back(request);
+                }
+            }
+        }
+
         let verdict = |Request { terms, body }: &Request| {
             let waited = expiry.now.since(terms.arrived_at + terms.paused);
             let is_late = is_congested && waited.0 >= terms.timeout.0 / 2;
@@ -270,7 +321,8 @@ impl Inbox {
                 quota.release(&request.body);
                 callers.reject(request.body, reason);
             }
-            for request in kept.into_iter().rev() {
+            for mut request in kept.into_iter().rev() {
+                request.detach();
                 queue.push_front(request);
             }
         }

@@ -24,6 +24,10 @@
 //! fails. Above the dashed line, a failed request has had no effect. Below the line, its outcome is
 //! unknown.
 //!
+//! Commands arrive in batches (`client/batches.rs`), and all of these components handle a batch as
+//! one request. A batch is only split if its commands may end differently: when the session's
+//! window has no room for all of them, when some are deferred, or when a relayed caller leaves.
+//!
 //! During an outage, a request from this process waits for its whole timeout, because its caller
 //! has no other replica to go to. A request that is relayed for a remote client is rejected after
 //! 200 ms, so that the client can fail over.
@@ -39,6 +43,7 @@
 mod activation;
 mod admission;
 pub(super) mod availability;
+pub(super) mod batch_buffer;
 pub(super) mod batcher;
 pub(super) mod clients;
 pub(super) mod command_limit;

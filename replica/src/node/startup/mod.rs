@@ -17,6 +17,7 @@ use crate::node::integrity::scrub::Scrub;
 use crate::node::log::ReplicaLog;
 use crate::node::parts::{Parts, Running};
 use crate::node::requests::availability::{BusyTimer, Monitor};
+use crate::node::requests::batch_buffer::BatchBuffer;
 use crate::node::requests::batcher::Batcher;
 use crate::node::requests::clients::Clients;
 use crate::node::requests::inbox::Inbox;
@@ -85,12 +86,13 @@ impl Parts {
         let request_timeout = shared.request_timeout;
         let owner = options.internal.node.0;
         let limits = (request_timeout, options.unstable.window_bytes_max);
-        let sessions = Sessions::new(session, owner, limits, shared.epoch.clone());
+        let buffer = || BatchBuffer::new(shared.buffer_pool.clone());
+        let sessions = Sessions::new(session, owner, limits, shared.epoch.clone(), buffer());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
             monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max())),
             busy_timer: BusyTimer::default(),
-            batcher: Batcher::new(capabilities.unresolved),
+            batcher: Batcher::new(capabilities.unresolved, buffer()),
             application: Application::new(machine, capabilities, &options.internal.buggify),
             env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
             links,

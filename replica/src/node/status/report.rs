@@ -220,9 +220,8 @@ impl Node {
         status.log_blocked = self.parts.log.is_full() || self.parts.log.has_failed();
         status.diverged = !self.parts.divergence.is_trusted();
         status.problem = self.parts.problem(&self.phase);
-        status.waiting_requests = self.parts.inbox.len()
-            + self.parts.clients.reads.len()
-            + self.parts.env.shared.requests.len();
+        status.waiting_requests =
+            self.parts.env.shared.quota.requests() + self.parts.clients.reads.len();
         let sessions = &self.parts.clients.sessions;
         status.commands_in_flight = sessions.local.in_flight() as usize;
         status.counters.requests_failed += sessions.callers.failed;

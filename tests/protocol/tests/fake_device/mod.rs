@@ -20,8 +20,11 @@ fn transports(fabric: &'static Fabric) -> Vec<RdmaTransport> {
         let listen = addresses[at].parse().unwrap();
         let tcp = TcpOptions::new(local, listen, peers, 0);
         let device = Some(fabric.name().to_owned());
-        let adapter =
-            AdapterOptions { device, buffer_pool_bytes: POOL_BYTES, ..AdapterOptions::default() };
+        let adapter = AdapterOptions {
+            device,
+            buffer_pool_bytes: Some(POOL_BYTES),
+            ..AdapterOptions::default()
+        };
         RdmaTransport::bind(&Fabric::library(), RdmaOptions { tcp, adapter }).unwrap()
     };
     members().into_iter().enumerate().map(transport).collect()

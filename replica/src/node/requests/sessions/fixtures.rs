@@ -1,16 +1,28 @@
 //! Requests and times for testing the components that handle requests.
 
 use super::{Expiry, Moment, Sessions};
+use crate::client::completion::{Completer, Ticket};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::Caller;
 use crate::client::request::EpochState;
 use crate::client::request::Proposal;
+use crate::node::requests::batch_buffer::BatchBuffer;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::put_item;
-use tokio::sync::{oneshot, watch};
+use std::task::{Context, Poll, Waker};
+use tokio::sync::watch;
 
-pub(crate) type Outcome = oneshot::Receiver<Result<Bytes, Failure>>;
+pub(crate) struct Outcome(Ticket);
+
+impl Outcome {
+    pub(crate) fn try_recv(&mut self) -> Option<Result<Bytes, Failure>> {
+        match self.0.poll(&Context::from_waker(Waker::noop())) {
+            Poll::Ready(outcome) => Some(outcome),
+            Poll::Pending => None,
+        }
+    }
+}
 
 pub(crate) fn items(texts: &[&str]) -> Bytes {
     let mut out = BytesMut::new();
@@ -20,11 +32,23 @@ pub(crate) fn items(texts: &[&str]) -> Bytes {
     out.freeze()
 }
 
+/// One caller's commands.
 pub(crate) fn proposal(texts: &[&str]) -> (Proposal, Outcome) {
-    let (reply, outcome) = oneshot::channel();
+    let (proposal, [outcome]) = with_callers(texts);
+    (proposal, outcome)
+}
+
+/// A batch with one caller for each command.
+pub(crate) fn batch<const N: usize>(texts: [&str; N]) -> (Proposal, [Outcome; N]) {
+    with_callers(&texts)
+}
+
+fn with_callers<const N: usize>(texts: &[&str]) -> (Proposal, [Outcome; N]) {
+    let mut completer = Completer::default();
+    let outcomes = [(); N].map(|()| Outcome(completer.add_caller()));
     let commands = items(texts).into();
-    let caller = Caller::Handle(reply);
-    (Proposal { count: texts.len() as u32, commands, fence: None, caller }, outcome)
+    let caller = Caller::Handle(completer);
+    (Proposal { count: texts.len() as u32, commands, fence: None, caller }, outcomes)
 }
 
 /// Both clocks show `ms`.
@@ -44,5 +68,6 @@ pub(crate) fn sessions() -> Sessions {
         1,
         (Nanos::from_millis(1_000), usize::MAX),
         watch::Sender::new(EpochState::None),
+        BatchBuffer::default(),
     )
 }

@@ -32,15 +32,14 @@
 //! the leader instead.
 
 use super::expiry::{Expiry, Moment};
-use crate::arena;
-use crate::client::commands::Commands;
+use crate::client::commands::HEADROOM_BYTES;
 use crate::client::local_client::Callers;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::request::Caller;
 use crate::client::request::{Proposal, Terms};
-use bytes::{Bytes, BytesMut};
+use crate::node::requests::batch_buffer::BatchBuffer;
+use bytes::Bytes;
 use quorate_consensus::batch::{
-    GROUP_HEADER_BYTES, GroupHeader, SessionCommand, padding, take_item,
+    BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, GroupHeader, SessionCommand, padding, take_item,
 };
 use quorate_consensus::flow::{FlowWindow, RetryTimeout};
 use quorate_consensus::session::{EPOCH_IDLE_MS, SessionTable};
@@ -58,9 +57,10 @@ const PROBE_AFTER: Nanos = Nanos::from_millis(250);
 const RESEND_DELAY: Nanos = Nanos::from_millis(200);
 /// More than a jumbo frame.
 const PROBE_BYTES_MAX: usize = 10 << 10;
-/// Single commands share a group, and the earliest of their deadlines, if their deadlines are this
-/// close.
-const SHARED_DEADLINE: Nanos = Nanos::from_millis(16);
+/// Shorter commands are copied even if nothing else is waiting, as the transports would do anyway.
+const IN_PLACE_BYTES_MIN: usize = 256;
+/// Copying this much takes about as long as another slot does.
+const SLOT_COST_BYTES: usize = 32 << 10;
 
 /// Creates a flow control window for client commands. It only admits as much as can be answered
 /// within a fifth of the request timeout, so that an overloaded cluster does not work for callers
@@ -85,33 +85,31 @@ enum Delivery {
     ProbeSent,
 }
 
-/// Commands of one client request.
+/// A proposal with its sequence numbers. It is sent as one group.
 #[derive(Debug)]
 struct Submission {
     /// Sequence number of the first command.
     first: u64,
-    count: u32,
-    commands: Commands,
-    caller: Caller,
+    proposal: Proposal,
     terms: Terms,
 }
 
 impl Submission {
     /// Sequence number after the last command.
+    #[inline]
     fn end(&self) -> u64 {
-        self.first + u64::from(self.count)
+        self.first + u64::from(self.proposal.count)
     }
 
+    /// The size of its commands.
+    #[inline]
+    fn len(&self) -> usize {
+        self.proposal.commands.len()
+    }
+
+    #[inline]
     fn window_bytes(&self) -> usize {
-        window_bytes(self.count, self.commands.len())
-    }
-
-    /// Whether this submission can be command number `index` in a group that starts with `first`.
-    fn joins(&self, first: &Self, index: usize) -> bool {
-        let deadlines = first.terms.deadline()..=first.terms.deadline() + SHARED_DEADLINE;
-        self.count == 1
-            && self.first == first.first + index as u64
-            && deadlines.contains(&self.terms.deadline())
+        window_bytes(self.proposal.count, self.len())
     }
 }
 
@@ -230,6 +228,15 @@ impl LocalSession {
         self.open && self.bytes < self.window.limit()
     }
 
+    /// How many commands of a shared proposal fit, if not all of them do. The window may be
+    /// exceeded by a quarter, so that we only split batches for a really slow cluster.
+    pub(crate) fn admissible_part(&self, proposal: &Proposal) -> Option<u32> {
+        let room = (self.window.limit() + self.window.limit() / 4).saturating_sub(self.bytes);
+        let needed = window_bytes(proposal.count, proposal.commands.len());
+        (needed > room)
+            .then(|| (u64::from(proposal.count) * room as u64 / needed as u64).max(1) as u32)
+    }
+
     /// How much of the window the commands in flight use.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -252,11 +259,33 @@ impl LocalSession {
             self.window.begin(now);
             self.silent_since.get_or_insert(now);
         }
-        let Proposal { count, commands, caller, .. } = proposal;
-        let first = self.next_sequence;
-        self.next_sequence += u64::from(count);
-        self.bytes += window_bytes(count, commands.len());
-        self.submissions.push_back(Submission { first, count, commands, caller, terms });
+        let submission = Submission { first: self.next_sequence, proposal, terms };
+        self.next_sequence = submission.end();
+        self.bytes += submission.window_bytes();
+        self.submissions.push_back(submission);
+    }
+
+    /// Gives each caller of the selected submissions a submission of its own, so that their
+    /// commands can end differently.
+    #[cold]
+    fn split_where(&mut self, is_selected: impl Fn(&Submission) -> bool) {
+        let is_split = |it: &Submission| it.proposal.is_shared() && is_selected(it);
+        if !self.submissions.iter().any(is_split) {
+            return;
+        }
+        let sent_end = self.sent_end();
+        for submission in std::mem::take(&mut self.submissions) {
+            if !is_split(&submission) {
+                self.submissions.push_back(submission);
+                continue;
+            }
+            let Submission { mut first, proposal, terms } = submission;
+            proposal.for_each_caller(|proposal| {
+                self.submissions.push_back(Submission { first, proposal, terms });
+                first += 1;
+            });
+        }
+        self.sent = self.submissions.partition_point(|it| it.first < sent_end);
     }
 
     /// Whether commands wait to be sent to the leader.
@@ -285,7 +314,7 @@ impl LocalSession {
 
     /// Length of the next submission to send.
     pub(crate) fn due_bytes(&self) -> usize {
-        self.submissions.get(self.sent).map_or(0, |submission| submission.commands.len())
+        self.submissions.get(self.sent).map_or(0, Submission::len)
     }
 
     /// Arrival of the oldest commands that wait to be sent.
@@ -296,7 +325,7 @@ impl LocalSession {
     /// Appends the groups that are [due](LocalSession::is_due) to `out`, up to about `bytes_max`
     /// bytes. Call [`LocalSession::on_sent`] once they have been sent.
     #[inline]
-    pub(crate) fn take_due(&self, out: &mut BytesMut, bytes_max: usize, at: Moment) -> Taken {
+    pub(crate) fn take_due(&self, out: &mut BatchBuffer, bytes_max: usize, at: Moment) -> Taken {
         if !self.open {
             self.put_open_command(out);
             return Taken { submissions: 0, commands: 1 };
@@ -306,68 +335,45 @@ impl LocalSession {
             return Taken::default();
         }
 
-        if self.sent + 1 == self.sendable() {
-            let next = &self.submissions[self.sent];
-            arena::reserve(out, GROUP_HEADER_BYTES + next.commands.len());
-            self.header_of(next, at).encode(out);
-            out.extend_from_slice(&next.commands);
-            return Taken { submissions: 1, commands: next.count };
-        }
-
-        let mut end = self.sent;
+        let mut taken = Taken::default();
         let mut length = 0;
-        for submission in self.submissions.range(self.sent..self.sendable()) {
-            length += submission.commands.len();
-            if end > self.sent && length > bytes_max {
+        for index in self.sent..self.sendable() {
+            let submission = &self.submissions[index];
+            length += GROUP_HEADER_BYTES + submission.len();
+            if taken.submissions > 0 && length > bytes_max {
                 break;
             }
-            end += 1;
-        }
-
-        let mut taken = Taken::default();
-        while self.sent + taken.submissions < end {
-            let group = self.put_group(self.sent + taken.submissions, end, out, at);
-            taken.submissions += group.submissions;
-            taken.commands += group.commands;
+            out.put([&self.header_of(submission, at).to_bytes(), &submission.proposal.commands]);
+            taken.submissions += 1;
+            taken.commands += submission.proposal.count;
         }
         taken
     }
 
-    /// Appends a group that starts with submission `start` and ends no later than `end`. Single
-    /// commands share a group. A submission with several commands needs its own group, which marks
-    /// them as one request.
-    fn put_group(&self, start: usize, end: usize, out: &mut BytesMut, at: Moment) -> Taken {
-        let first = &self.submissions[start];
-        let candidates = self.submissions.range(start..end).enumerate();
-        let singles = candidates.take_while(|(index, next)| next.joins(first, *index)).count();
-        let submissions = singles.max(1);
-        let members = self.submissions.range(start..start + submissions);
-        let count = members.clone().map(|member| member.count).sum();
-        let length: usize = members.clone().map(|member| member.commands.len()).sum();
-
-        arena::reserve(out, GROUP_HEADER_BYTES + length);
-        GroupHeader { count, length: length as u32, ..self.header_of(first, at) }.encode(out);
-        for member in members {
-            out.extend_from_slice(&member.commands);
-        }
-        Taken { submissions, commands: count }
-    }
-
     /// Returns the next submission as a complete batch with the timestamp in `at`, if that is
-    /// possible without a copy. Call [`LocalSession::on_sent`] once it has been sent.
+    /// possible without a copy and worth a slot. `other_sources` is the number of other senders
+    /// that might have shared the slot. Call [`LocalSession::on_sent`] once it has been sent.
     #[inline]
-    pub(crate) fn take_in_place(&mut self, at: Moment) -> Option<(Bytes, Taken)> {
-        let next = self.submissions.get(self.sent).filter(|next| next.commands.is_large())?;
-        if self.delivery != Delivery::Trusted || !self.is_due() {
+    pub(crate) fn take_in_place(
+        &mut self,
+        other_sources: usize,
+        at: Moment,
+    ) -> Option<(Bytes, Taken)> {
+        let next = self.submissions.get(self.sent)?;
+        if next.len() < IN_PLACE_BYTES_MIN || self.delivery != Delivery::Trusted || !self.is_due() {
+            return None;
+        }
+        // The more submissions are waiting, the more slots we save by copying them into one.
+        let others = self.sendable() - self.sent - 1;
+        if next.len() < SLOT_COST_BYTES && (other_sources > 0 || next.len() < others << 10) {
             return None;
         }
 
         let header = self.header_of(next, at);
-        let batch = self.submissions[self.sent].commands.prepend_headers(|| {
-            let mut headers = BytesMut::from(&at.stamp_ms.to_le_bytes()[..]);
-            header.encode(&mut headers);
-            headers
-        })?;
+        let mut headers = [0; HEADROOM_BYTES];
+        headers[..BATCH_HEADER_BYTES].copy_from_slice(&at.stamp_ms.to_le_bytes());
+        headers[BATCH_HEADER_BYTES..].copy_from_slice(&header.to_bytes());
+        let batch = self.submissions[self.sent].proposal.commands.prepend_headers(&headers)?;
         Some((batch, Taken { submissions: 1, commands: header.count }))
     }
 
@@ -384,10 +390,11 @@ impl LocalSession {
 
     #[inline]
     fn header_of(&self, submission: &Submission, at: Moment) -> GroupHeader {
+        let proposal = &submission.proposal;
         GroupHeader {
-            count: submission.count,
-            length: submission.commands.len() as u32,
-            is_one_request: submission.count > 1,
+            count: proposal.count,
+            length: submission.len() as u32,
+            is_one_request: proposal.count > 1 && !proposal.is_shared(),
             ..self.header(submission.first, at.deadline_ms(submission.terms.deadline()))
         }
     }
@@ -408,16 +415,16 @@ impl LocalSession {
     }
 
     #[cold]
-    fn put_probe(&self, deadline_ms: u64, out: &mut BytesMut) {
+    fn put_probe(&self, deadline_ms: u64, out: &mut BatchBuffer) {
         if self.pads_next_probe() {
-            out.extend_from_slice(&padding(self.lost_bytes.min(PROBE_BYTES_MAX)));
+            out.put([&padding(self.lost_bytes.min(PROBE_BYTES_MAX))]);
         }
-        self.header(self.sent_end(), deadline_ms).encode(out);
+        out.put([&self.header(self.sent_end(), deadline_ms).to_bytes()]);
     }
 
-    fn put_open_command(&self, out: &mut BytesMut) {
+    fn put_open_command(&self, out: &mut BatchBuffer) {
         let Self { id: session, owner, idle_ms, .. } = *self;
-        out.extend_from_slice(&SessionCommand::Open { session, owner, idle_ms }.to_group());
+        out.put([&SessionCommand::Open { session, owner, idle_ms }.to_group()]);
     }
 
     /// Records that the groups that [`LocalSession::take_due`] built for `at` were sent.
@@ -550,6 +557,8 @@ impl LocalSession {
     pub(crate) fn on_deferred(&mut self, now: Nanos) {
         self.sent_max = 1;
         if self.delivery == Delivery::Trusted {
+            let sent_below = self.sent_below;
+            self.split_where(|it| it.first < sent_below);
             self.probe(now);
         }
     }
@@ -597,14 +606,15 @@ impl LocalSession {
                     submission.first = self.next_sequence;
                     self.next_sequence = submission.end();
                 }
+                submission.proposal.commands.detach();
                 self.submissions.push_back(submission);
                 continue;
             };
             has_doubt |= was_sent;
-            self.lost_bytes += if was_sent { submission.commands.len() } else { 0 };
+            self.lost_bytes += if was_sent { submission.len() } else { 0 };
             self.sent -= usize::from(submission.first < sent_end);
             self.bytes -= submission.window_bytes();
-            let Submission { caller, terms, .. } = submission;
+            let Submission { proposal: Proposal { caller, .. }, terms, .. } = submission;
             if !was_sent {
                 callers.fail(caller, Failure::Rejected(reason));
             } else if terms.is_relayed && reason != Reason::TimedOut {
@@ -620,7 +630,8 @@ impl LocalSession {
     }
 
     /// Called when `count` commands, starting at sequence number `first`, were applied with these
-    /// replies. Calls `record` with each submission's latency in microseconds.
+    /// replies. Calls `record` with each submission's latency in microseconds and its number of
+    /// callers.
     pub(crate) fn on_applied(
         &mut self,
         first: u64,
@@ -628,30 +639,40 @@ impl LocalSession {
         replies: &ReplyPayload,
         now: Nanos,
         callers: &mut Callers,
-        mut record: impl FnMut(u64),
+        mut record: impl FnMut(u64, u64),
     ) {
         let end = first + u64::from(count);
         let mut rest = &replies[..];
         let mut sequence = first;
 
-        while self.submissions.front().is_some_and(|oldest| oldest.end() <= end) {
-            let Some(submission) = self.submissions.pop_front() else { break };
-            debug_assert!(submission.first >= sequence, "groups contain whole submissions");
+        while let Some(oldest) = self.submissions.front()
+            && oldest.first < end
+        {
+            if oldest.end() > end {
+                // The batch's budget ran out in the middle of this submission (rule S7).
+                self.split_where(|it| it.first < end);
+            }
+            let Some(submission) = self.submissions.pop_front_if(|it| it.end() <= end) else {
+                break;
+            };
+            debug_assert!(submission.first >= sequence, "no reply is skipped");
 
             // Skip the replies to submissions that were already answered or abandoned.
             while sequence < submission.first && take_item(&mut rest).is_some() {
                 sequence += 1;
             }
-            let start = rest;
-            let mut taken = 0;
-            while taken < submission.count && take_item(&mut rest).is_some() {
-                taken += 1;
+            let mut items = rest;
+            if submission.end() < end {
+                while sequence < submission.end() && take_item(&mut rest).is_some() {
+                    sequence += 1;
+                }
+                items = &items[..items.len() - rest.len()];
             }
-            sequence += u64::from(taken);
 
             self.on_completed(&submission, now);
-            record(now.since(submission.terms.arrived_at).0 / 1_000);
-            callers.reply(submission.caller, replies, &start[..start.len() - rest.len()]);
+            let caller = submission.proposal.caller;
+            record(now.since(submission.terms.arrived_at).0 / 1_000, caller.count().into());
+            callers.reply(caller, replies, items);
         }
     }
 
@@ -679,13 +700,15 @@ impl LocalSession {
         };
         self.open = true;
 
+        // The table may have the replies to only some commands of a batch.
+        self.split_where(|it| it.first < next);
         while self.submissions.front().is_some_and(|oldest| oldest.end() <= next) {
             let Some(submission) = self.submissions.pop_front() else { break };
             self.on_completed(&submission, now);
-            let replies = table.outcomes(self.id, submission.first, submission.count);
-            match replies.map(ReplyPayload::from) {
-                Some(replies) => callers.reply(submission.caller, &replies, &replies),
-                None => callers.fail(submission.caller, Failure::Unknown(Reason::ReplyDropped)),
+            let Proposal { count, caller, .. } = submission.proposal;
+            match table.outcomes(self.id, submission.first, count).map(ReplyPayload::from) {
+                Some(replies) => callers.reply(caller, &replies, &replies),
+                None => callers.fail(caller, Failure::Unknown(Reason::ReplyDropped)),
             }
         }
         // The checkpoint may cover the answer to a probe, too.
@@ -715,8 +738,8 @@ impl LocalSession {
     fn renew_timeouts(&mut self, now: Nanos) {
         let sent_below = self.sent_below;
         let sent = self.submissions.iter_mut().take_while(|it| it.first < sent_below);
-        for Submission { terms, caller, .. } in sent {
-            if now >= terms.deadline() && !caller.is_gone() {
+        for Submission { terms, proposal, .. } in sent {
+            if now >= terms.deadline() && !proposal.caller.is_gone() {
                 terms.renew(now);
             }
         }
@@ -732,13 +755,15 @@ impl LocalSession {
         if self.resend_from.take_if(|from| now >= *from).is_some() {
             self.on_new_route(now);
         }
+        // A relayed command ends when its own caller has gone, and not with the rest of its batch.
+        self.split_where(|it| it.terms.is_relayed && it.proposal.caller.is_partly_gone());
         self.renew_timeouts(now);
 
-        let verdict = |Submission { terms, caller, .. }: &Submission, was_sent| {
+        let verdict = |Submission { terms, proposal, .. }: &Submission, was_sent| {
             if was_sent {
-                expiry.of_sent(terms, || caller.is_gone())
+                expiry.of_sent(terms, || proposal.caller.is_gone())
             } else {
-                expiry.of(terms, || caller.is_gone())
+                expiry.of(terms, || proposal.caller.is_gone())
             }
         };
         if self.give_up(verdict, callers) {

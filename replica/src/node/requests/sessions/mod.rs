@@ -22,13 +22,13 @@ pub(crate) use outcome::Outcome;
 pub use proxy::GROUPS_MAX;
 pub(crate) use proxy::parse as parse_group;
 
-use crate::arena;
 use crate::client::local_client::Callers;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::EpochState;
 use crate::client::request::{Body, Proposal, Request};
+use crate::node::requests::batch_buffer::BatchBuffer;
 use crate::node::status::report::Metrics;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use epoch::Epochs;
 use local::LocalSession;
 use proxy::SessionProxy;
@@ -61,7 +61,7 @@ pub(crate) struct Sessions {
     /// The last route that had a target. The commands in flight were sent along it.
     used_route: Route,
     /// For the groups that are forwarded.
-    buffer: BytesMut,
+    buffer: BatchBuffer,
 }
 
 impl Sessions {
@@ -72,6 +72,7 @@ impl Sessions {
         owner: u16,
         (request_timeout, window_bytes_max): (Nanos, usize),
         epoch: watch::Sender<EpochState>,
+        buffer: BatchBuffer,
     ) -> Self {
         Self {
             local: LocalSession::new(id, owner, request_timeout),
@@ -83,7 +84,7 @@ impl Sessions {
             bytes_max: (window_bytes_max / 2).max(IN_FLIGHT_BYTES_MIN),
             route: Route::default(),
             used_route: Route::default(),
-            buffer: BytesMut::new(),
+            buffer,
         }
     }
 
@@ -97,6 +98,16 @@ impl Sessions {
             Body::Proposal(_) => self.epochs.session().is_none_or(LocalSession::has_room),
             _ => self.proxy.has_room(),
         }
+    }
+
+    /// How many of `proposal`'s commands to admit now, if not all of them.
+    #[inline]
+    pub(crate) fn admissible_part(&self, proposal: &Proposal) -> Option<u32> {
+        if !proposal.is_shared() {
+            return None;
+        }
+        let session = if proposal.fence.is_none() { &self.local } else { self.epochs.session()? };
+        session.admissible_part(proposal)
     }
 
     /// Takes commands that the inbox has admitted.
@@ -179,7 +190,7 @@ impl Sessions {
     ) {
         while self.local.is_due() {
             let taken = self.local.take_due(&mut self.buffer, bytes_max, at);
-            if !send(arena::take(&mut self.buffer)) {
+            if !send(self.buffer.take()) {
                 return;
             }
             self.local.on_sent(taken, at);
@@ -256,7 +267,7 @@ impl Sessions {
                 counters.commands_applied += u64::from(count);
                 counters.commands_deduplicated += u64::from(duplicates);
                 if let Some((session, callers)) = self.own(session) {
-                    let record = |micros| histograms.request.record(micros);
+                    let record = |micros, times| histograms.request.record_many(micros, times);
                     session.on_applied(first, count, &replies, at.now, callers, record);
                 }
             }

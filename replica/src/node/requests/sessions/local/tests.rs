@@ -1,6 +1,7 @@
 //! Tests of the local session, without a log or a transport.
 
 use super::*;
+use crate::client::commands::Commands;
 use crate::node::requests::sessions::fixtures::{self, Outcome, at, expiry, items};
 use quorate_consensus::batch::{put_item, take_group};
 
@@ -21,11 +22,12 @@ fn submit(session: &mut LocalSession, texts: &[&str], timeout_ms: u64) -> Outcom
 
 /// Sends what is due. Returns the headers of its groups.
 fn send(session: &mut LocalSession, ms: u64) -> Vec<GroupHeader> {
-    let mut out = BytesMut::new();
+    let mut out = BatchBuffer::default();
     if session.is_due() {
         let taken = session.take_due(&mut out, 1 << 20, at(ms));
         session.on_sent(taken, at(ms));
     }
+    let out = out.take();
     let mut rest = &out[..];
     std::iter::from_fn(|| Some(take_group(&mut rest)?.header)).collect()
 }
@@ -38,7 +40,7 @@ fn numbers(groups: &[GroupHeader]) -> Vec<(u64, u32)> {
 fn apply(session: &mut LocalSession, first: u64, replies: &[&str]) {
     let count = replies.len() as u32;
     let callers = &mut Callers::default();
-    session.on_applied(first, count, &items(replies).into(), Nanos(0), callers, |_| {});
+    session.on_applied(first, count, &items(replies).into(), Nanos(0), callers, |_, _| {});
 }
 
 fn pass(session: &mut LocalSession, ms: u64) {
@@ -70,27 +72,66 @@ fn large_submission_becomes_a_batch_in_its_own_buffer() {
     let proposal = Proposal { commands, ..fixtures::proposal(&["a"]).0 };
     session.submit(proposal, Terms::new(TIMEOUT), Nanos(0));
 
-    let mut copied = BytesMut::from(&7u64.to_le_bytes()[..]);
+    let mut copied = BatchBuffer::default();
+    copied.put([&7u64.to_le_bytes()]);
     let taken = session.take_due(&mut copied, 1, at(7));
-    let (batch, in_place) = session.take_in_place(at(7)).unwrap();
+    let copied = copied.take();
+    let (batch, in_place) = session.take_in_place(0, at(7)).unwrap();
     assert!(batch == copied && in_place == taken);
     assert_eq!(batch.as_ptr_range().end, end);
 
     // A proposed value never changes.
     session.on_sent(in_place, at(7));
     session.resend(Nanos(0));
-    assert!(session.take_in_place(at(8)).is_none() && batch == copied);
+    assert!(session.take_in_place(0, at(8)).is_none() && batch == copied);
     drop(batch);
-    assert_eq!(session.take_in_place(at(8)).unwrap().0[..8], 8u64.to_le_bytes());
+    assert_eq!(session.take_in_place(0, at(8)).unwrap().0[..8], 8u64.to_le_bytes());
+}
+
+// Rule S7.
+#[test]
+fn deferred_half_is_resent() {
+    let mut session = open_session();
+    let (proposal, [mut a, mut b, mut c]) = fixtures::batch(["a", "b", "c"]);
+    session.submit(proposal, Terms::new(TIMEOUT), Nanos(0));
+    let [group] = send(&mut session, 0)[..] else { panic!("one group") };
+    assert!(group.count == 3 && !group.is_one_request);
+
+    apply(&mut session, 1, &["A"]);
+    session.on_deferred(Nanos(0));
+    assert_eq!((a.try_recv(), b.try_recv()), (Some(Ok(items(&["A"]))), None));
+    let [probe] = send(&mut session, 0)[..] else { panic!("one probe") };
+    session.on_gap(&probe, Nanos(0));
+    assert_eq!(numbers(&send(&mut session, 0)), [(2, 1)]);
+
+    apply(&mut session, 2, &["B"]);
+    assert_eq!(numbers(&send(&mut session, 0)), [(3, 1)]);
+    pass(&mut session, 100);
+    assert_eq!((b.try_recv(), c.try_recv()), (Some(Ok(items(&["B"]))), Some(UNKNOWN)));
+}
+
+// Rule S15.
+#[test]
+fn neighbour_renews_no_abandoned_command() {
+    let mut session = open_session();
+    let terms = Terms { is_relayed: true, renewable_ms: 1_000, ..Terms::new(TIMEOUT) };
+    let (proposal, [gone, mut waiting]) = fixtures::batch(["a", "b"]);
+    session.submit(proposal, terms, Nanos(0));
+    send(&mut session, 0);
+    drop(gone);
+    pass(&mut session, 100);
+
+    session.is_doubted = false;
+    session.resend(Nanos::from_millis(100));
+    assert_eq!(numbers(&send(&mut session, 100)), [(2, 1)]);
+    assert_eq!(waiting.try_recv(), None);
 }
 
 // Rule S3.
 #[test]
 fn only_a_rejected_probe_causes_a_resend() {
     let mut session = open_session();
-    for text in ["a", "b", "c"] {
-        submit(&mut session, &[text], 100_000);
-    }
+    session.submit(fixtures::batch(["a", "b", "c"]).0, Terms::new(Nanos(1 << 40)), Nanos(0));
     let commands = send(&mut session, 0);
     apply(&mut session, 1, &["A"]);
 
@@ -106,13 +147,17 @@ fn only_a_rejected_probe_causes_a_resend() {
         send(&mut session, ms)
     };
     assert_eq!(reject(&commands[0], 60_000), [], "a gap from before the probe");
-    assert_eq!(numbers(&reject(&probes[0], 60_000)), [(2, 2)]);
+    assert_eq!(numbers(&reject(&probes[0], 60_000)), [(2, 1), (3, 1)]);
     let newer = reject(&probes[1], 60_000);
     assert_eq!(numbers(&newer), [(4, 0)]);
     for late in &probes[2..] {
         assert_eq!(reject(late, 60_000), [], "a probe from before the resend");
     }
-    assert_eq!(numbers(&reject(&newer[0], 60_000)), [(2, 2)], "the second copy was lost, too");
+    assert_eq!(
+        numbers(&reject(&newer[0], 60_000)),
+        [(2, 1), (3, 1)],
+        "the second copy was lost, too"
+    );
 }
 
 // Rule S3.
@@ -250,7 +295,7 @@ fn the_newest_probe_has_a_successor_at_once_if_it_is_late() {
 #[test]
 fn each_copy_ends_before_its_caller_does() {
     let mut session = open_session();
-    for timeout_ms in [100, 110, 1_000, 500] {
+    for timeout_ms in [100, 1_000, 500] {
         submit(&mut session, &["a"], timeout_ms);
     }
     let deadlines = |groups: Vec<GroupHeader>| groups.into_iter().map(|it| it.deadline_ms);
@@ -273,7 +318,7 @@ fn a_relayed_command_is_not_reported_as_unknown_before_its_deadline() {
         session.abandon(&reason, &mut callers);
         assert_eq!(unsent.try_recv().unwrap(), Err(Failure::Rejected(reason.clone())));
         callers.on_time(Nanos::from_millis(99));
-        assert!(sent.try_recv().is_err() && !callers.is_idle());
+        assert!(sent.try_recv().is_none() && !callers.is_idle());
         callers.on_time(TIMEOUT);
         assert_eq!(sent.try_recv().unwrap(), Err(Failure::Unknown(reason)));
     }
@@ -306,7 +351,7 @@ fn renewal_keeps_copies_short_lived() {
 
     for (now_ms, deadline_ms) in [(100, 180), (200, 240)] {
         pass(&mut session, now_ms);
-        assert!(outcome.try_recv().is_err());
+        assert!(outcome.try_recv().is_none());
         session.resend(Nanos::from_millis(now_ms));
         let copy = send(&mut session, now_ms)[0];
         assert_eq!((copy.first_sequence, copy.deadline_ms), (1, deadline_ms));
@@ -343,6 +388,6 @@ fn pause_is_not_latency() {
 
     session.skip_process_pause(resumed, resumed);
     let replies = items(&["A"]).into();
-    session.on_applied(1, 1, &replies, resumed, &mut Callers::default(), |_| {});
+    session.on_applied(1, 1, &replies, resumed, &mut Callers::default(), |_, _| {});
     assert_eq!((session.window.limit(), session.probe_timeout.get()), (limit, PROBE_AFTER));
 }

@@ -1,0 +1,292 @@
+//! The outcome that the callers of one batch share.
+//!
+//! The replica holds the [`Completer`], and each caller holds a [`Ticket`]. Normally the replica
+//! sets one outcome for the whole batch, and each caller picks out its own reply. If the commands
+//! of a batch end differently, the replica splits the completer and leaves an outcome for each
+//! caller.
+//!
+//! # Why the replica wakes every caller itself
+//!
+//! It could wake one caller and let that one wake the others from its own thread. But then a caller
+//! that is never polled, or that blocks its executor's thread, would hold up the rest of its batch.
+//! We measured no gain from that either, because batches grow while the replica is waking.
+//!
+//! `tests/loom.rs` checks this file under all interleavings.
+
+use super::outcome::{Failure, Reason};
+use super::sync::Mutex;
+use super::sync::atomic::{AtomicBool, Ordering};
+use bytes::Bytes;
+use quorate_consensus::Value;
+use quorate_consensus::batch::take_item;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
+
+/// A reply below this length is copied out of a large buffer, which it would otherwise keep alive.
+const SHORT_REPLY_BYTES: usize = 4 << 10;
+
+type Outcome = Result<Bytes, Failure>;
+
+/// The form in which a caller expects its reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Framing {
+    /// One reply, without its length prefix.
+    Bare,
+    Items,
+}
+
+#[derive(Debug, Default)]
+struct Completion {
+    /// The outcome for all callers. It is never set if the completer was split.
+    outcome: OnceLock<Result<Replies, Failure>>,
+    states: Mutex<States>,
+    /// Whether any caller has dropped its ticket early.
+    has_gone: AtomicBool,
+}
+
+/// The replies to a batch, as items.
+#[derive(Debug)]
+struct Replies {
+    items: Bytes,
+    /// Where the replies of the second and later callers start.
+    starts: Vec<u32>,
+}
+
+/// Indexed by the caller's position in the batch, and only as long as needed.
+#[derive(Debug, Default)]
+struct States(Vec<State>);
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Idle,
+    Waiting(Waker),
+    /// This caller has its own outcome.
+    Done(Box<Outcome>),
+    Gone,
+}
+
+/// The replica's end of a completion. If it is dropped unused, its callers' outcome is unknown.
+#[derive(Debug, Default)]
+pub(crate) struct Completer {
+    completion: Arc<Completion>,
+    /// The positions of the callers that it has yet to answer.
+    callers: Range<u32>,
+    is_split: bool,
+}
+
+/// One caller's end of a completion.
+#[derive(Debug)]
+pub(crate) struct Ticket {
+    completion: Arc<Completion>,
+    position: u32,
+    /// [`Framing::Items`] unless the caller changes it.
+    pub(crate) framing: Framing,
+    is_redeemed: bool,
+}
+
+impl Replies {
+    fn new(items: Bytes, callers: u32) -> Self {
+        let mut rest = &items[..];
+        let next_start = |_| {
+            take_item(&mut rest);
+            (items.len() - rest.len()) as u32
+        };
+        let starts = (1..callers).map(next_start).collect();
+        Self { items, starts }
+    }
+
+    /// The reply for one caller. Only a batch's sole caller can have several items.
+    #[inline(always)]
+    fn of(&self, position: u32, framing: Framing) -> Outcome {
+        let position = position as usize;
+        let start = if position == 0 { 0 } else { self.starts[position - 1] as usize };
+        let end = self.starts.get(position).map_or(self.items.len(), |end| *end as usize);
+        let mut items = &self.items[start..end];
+        let length = match framing {
+            Framing::Items => items.len(),
+            Framing::Bare => {
+                take_item(&mut items).ok_or(Failure::Unknown(Reason::Malformed))?.len()
+            }
+        };
+        if self.items.len() >= Value::LARGE_BYTES && length < SHORT_REPLY_BYTES {
+            return Ok(Bytes::copy_from_slice(&self.items[end - length..end]));
+        }
+        Ok(self.items.slice(end - length..end))
+    }
+}
+
+impl States {
+    /// Returns the old state. Drop it only after unlocking, because a waker runs foreign code.
+    #[inline]
+    fn replace(&mut self, position: u32, state: State) -> State {
+        let position = position as usize;
+        if position >= self.0.len() {
+            self.0.resize_with(position + 1, State::default);
+        }
+        std::mem::replace(&mut self.0[position], state)
+    }
+}
+
+impl State {
+    fn wake(self) {
+        if let Self::Waiting(waker) = self {
+            // One caller's broken executor must not stop the replica. The panic hook reports it.
+            let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
+        }
+    }
+}
+
+impl Completer {
+    /// Adds a caller behind the others.
+    #[inline]
+    pub(crate) fn add_caller(&mut self) -> Ticket {
+        let position = self.callers.end;
+        self.callers.end += 1;
+        let completion = Arc::clone(&self.completion);
+        Ticket { completion, position, framing: Framing::Items, is_redeemed: false }
+    }
+
+    /// The number of callers.
+    #[inline]
+    pub(crate) fn callers(&self) -> u32 {
+        self.callers.end - self.callers.start
+    }
+
+    /// Removes the first `count` callers, and returns a completer for them.
+    pub(crate) fn split_to(&mut self, count: u32) -> Self {
+        let callers = self.callers.start..self.callers.start + count;
+        self.callers.start = callers.end;
+        self.is_split = true;
+        Self { completion: Arc::clone(&self.completion), callers, is_split: true }
+    }
+
+    /// The number of callers that have dropped their tickets.
+    pub(crate) fn gone(&self) -> u32 {
+        if !self.completion.has_gone.load(Ordering::Relaxed) {
+            return 0;
+        }
+        let states = self.completion.states.lock();
+        let is_gone = |at: &u32| matches!(states.0.get(*at as usize), Some(State::Gone));
+        self.callers.clone().filter(is_gone).count() as u32
+    }
+
+    /// Sends the replies, as items.
+    pub(crate) fn reply(mut self, items: Bytes) {
+        let replies = Replies::new(items, self.callers());
+        self.complete(Ok(replies));
+    }
+
+    pub(crate) fn fail(mut self, failure: Failure) {
+        self.complete(Err(failure));
+    }
+
+    fn complete(&mut self, outcome: Result<Replies, Failure>) {
+        let completion = &*self.completion;
+        let positions = std::mem::take(&mut self.callers);
+        if self.is_split {
+            for (index, position) in (0..).zip(positions) {
+                let own = match &outcome {
+                    Ok(replies) => replies.of(index, Framing::Items),
+                    Err(failure) => Err(failure.clone()),
+                };
+                let old = completion.states.lock().replace(position, State::Done(Box::new(own)));
+                old.wake();
+            }
+            return;
+        }
+
+        // A caller checks the outcome under the lock before it waits. Since we take the lock after
+        // setting the outcome, either it sees the outcome or we see its waker.
+        let _ = completion.outcome.set(outcome);
+        let States(states) = std::mem::take(&mut *completion.states.lock());
+        states.into_iter().for_each(State::wake);
+    }
+}
+
+impl Drop for Completer {
+    #[inline]
+    fn drop(&mut self) {
+        if !self.callers.is_empty() {
+            self.complete(Err(Failure::Unknown(Reason::Stopped)));
+        }
+    }
+}
+
+impl Ticket {
+    /// Returns this caller's replies if the whole batch has its outcome. Until then it takes no
+    /// lock, so it is cheap to spin on.
+    #[inline]
+    pub(crate) fn try_redeem(&mut self) -> Option<Outcome> {
+        let outcome = self.completion.outcome.get()?;
+        self.is_redeemed = true;
+        Some(match outcome {
+            Ok(replies) => replies.of(self.position, self.framing),
+            Err(failure) => Err(failure.clone()),
+        })
+    }
+
+    /// Resolves to this caller's replies.
+    #[inline]
+    pub(crate) fn poll(&mut self, context: &Context<'_>) -> Poll<Outcome> {
+        match self.try_redeem() {
+            Some(outcome) => Poll::Ready(outcome),
+            None => self.register(context),
+        }
+    }
+
+    fn register(&mut self, context: &Context<'_>) -> Poll<Outcome> {
+        let waker = context.waker().clone();
+        let mut states = self.completion.states.lock();
+        if self.completion.outcome.get().is_some() {
+            drop(states);
+            return self.poll(context);
+        }
+        let old = states.replace(self.position, State::Waiting(waker));
+        let State::Done(outcome) = old else {
+            drop(states);
+            return Poll::Pending;
+        };
+        let _waker = states.replace(self.position, State::Idle);
+        drop(states);
+        self.is_redeemed = true;
+        Poll::Ready(outcome.and_then(|items| Replies::new(items, 1).of(0, self.framing)))
+    }
+
+    #[cold]
+    fn abandon(&self) {
+        if self.completion.outcome.get().is_none() {
+            let _old = self.completion.states.lock().replace(self.position, State::Gone);
+            self.completion.has_gone.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Ticket {
+    #[inline]
+    fn drop(&mut self) {
+        if !self.is_redeemed {
+            self.abandon();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::BytesMut;
+    use quorate_consensus::batch::put_item;
+
+    #[test]
+    fn short_reply_frees_its_neighbours() {
+        let mut items = BytesMut::new();
+        put_item(&mut items, b"short");
+        put_item(&mut items, &vec![0; Value::LARGE_BYTES]);
+        let items = items.freeze();
+
+        let short = Replies::new(items.clone(), 2).of(0, Framing::Bare);
+        assert!(short.is_ok_and(|reply| reply == "short" && items.is_unique()));
+    }
+}
