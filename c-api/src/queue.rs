@@ -18,6 +18,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -135,6 +136,8 @@ impl Wake for SlotWaker {
 struct Signal {
     readiness: Mutex<Readiness>,
     raised: Condvar,
+    /// Whether [`Readiness::woken`] has entries, so that submitting a request needs no lock.
+    has_woken: AtomicBool,
 }
 
 #[derive(Default)]
@@ -150,6 +153,7 @@ impl Signal {
     fn raise(&self, woken: Option<usize>) {
         let mut readiness = self.readiness.lock();
         readiness.woken.extend(woken);
+        self.has_woken.store(!readiness.woken.is_empty(), Ordering::Relaxed);
         if !std::mem::replace(&mut readiness.is_raised, true) {
             if let Some(descriptor) = &readiness.descriptor {
                 let _ = rustix::io::write(descriptor, &1u64.to_ne_bytes());
@@ -233,7 +237,10 @@ impl Requests {
 
     fn advance_woken(&mut self, signal: &Signal) {
         let spare = std::mem::take(&mut self.spare);
-        let mut woken = std::mem::replace(&mut signal.readiness.lock().woken, spare);
+        let mut readiness = signal.readiness.lock();
+        let mut woken = std::mem::replace(&mut readiness.woken, spare);
+        signal.has_woken.store(false, Ordering::Relaxed);
+        drop(readiness);
         for index in woken.drain(..) {
             match index {
                 COMMANDS => self.advance_commands(),
@@ -272,7 +279,9 @@ impl Queue {
         reject_in_callback()?;
         let requests = &mut *self.requests.lock();
         // Replies count towards the limit even if the caller never polls.
-        requests.advance_woken(&self.signal);
+        if self.signal.has_woken.load(Ordering::Relaxed) {
+            requests.advance_woken(&self.signal);
+        }
         let count = requests.slots.len() - requests.free_slots.len() + requests.finished.len();
         if count + requests.commands.len() >= REQUESTS_MAX
             || requests.finished_bytes >= UNPOLLED_BYTES_MAX
