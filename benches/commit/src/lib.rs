@@ -2,19 +2,23 @@
 //! follower with a CPU core each, an empty state machine, and 64-byte commands.
 //!
 //! The client runs inside the leader as a [`quorate::front_end::FrontEnd`]. [`measure`] reports the
-//! latency that it sees. [`run_lockstep`] runs the workload whose instructions `.ci/instructions`
-//! counts.
+//! latency that it sees. [`run_lockstep`] and [`run_waves`] run the workloads whose instructions
+//! `.ci/instructions` counts, and [`serve_loads`] runs those of `benches/nics/run`.
 #![forbid(unsafe_code)]
 
 mod cluster;
 mod latency;
 mod lockstep;
+mod nics;
 mod shards;
+mod waves;
 
 pub use cluster::{Mode, Nothing, two_cores};
 pub use latency::{Latency, Load, follow, measure};
 pub use lockstep::run_lockstep;
+pub use nics::serve_loads;
 pub use shards::measure_shard;
+pub use waves::run_waves;
 
 /// The command that every measurement proposes.
 pub const COMMAND: [u8; 64] = [7; 64];

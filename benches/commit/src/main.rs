@@ -2,7 +2,9 @@
 #![forbid(unsafe_code)]
 
 use anyhow::{Result, bail};
-use quorate_benches_commit::{Latency, Load, follow, measure, measure_shard, run_lockstep};
+use quorate_benches_commit::{
+    Latency, Load, follow, measure, measure_shard, run_lockstep, run_waves, serve_loads,
+};
 use std::process::Command;
 use std::time::Duration;
 
@@ -12,6 +14,8 @@ const USAGE: &str = "usage: quorate-benches-commit COMMAND
   shards IDLE SECONDS          Measure one shard next to IDLE idle ones
   lockstep MODE COMMITS        Alternate the replicas, for .ci/instructions. With --pause, wait for
                                a line of input after the warm-up
+  waves COMMANDS WAVES         Commit full batches of empty commands, for .ci/instructions
+  nics ID ADDRESS...           Run one replica for benches/nics/run
 
 MODE is memory, emulated or passive.";
 
@@ -32,6 +36,8 @@ fn main() -> Result<()> {
             println!("next to {idle} idle shards: p50 {:.2} µs", median.as_secs_f64() * 1e6);
             Ok(())
         }
+        ["waves", commands, waves] => run_waves(commands.parse()?, waves.parse()?),
+        ["nics", node, ..] => serve_loads(node.parse()?, &arguments[2..]),
         ["follow", ..] => follow(&arguments[1..]),
         _ => bail!(USAGE),
     }
