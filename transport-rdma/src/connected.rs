@@ -23,7 +23,10 @@ pub fn connected(
         let peers = ids.iter().filter(|peer| *peer != local);
         let peers = peers.map(|peer| (*peer, String::new())).collect();
         let tcp = TcpOptions::new(*local, (Ipv4Addr::LOCALHOST, 0).into(), peers, 7);
-        RdmaTransport::bind(library, RdmaOptions { tcp, adapter: adapter.clone() })
+        // No replica runs on these transports, and pinning an unused pool would slow each check.
+        let buffer_pool_bytes = Some(adapter.buffer_pool_bytes.unwrap_or(0));
+        let adapter = AdapterOptions { buffer_pool_bytes, ..adapter.clone() };
+        RdmaTransport::bind(library, RdmaOptions { tcp, adapter })
     };
     let mut ends = ids.iter().map(bind).collect::<Result<Vec<_>, _>>()?;
 
