@@ -327,6 +327,8 @@ fn port_template(threads: usize) -> Template {
 #[test]
 fn connections_spread_over_threads() {
     let replicas = cluster(1);
+    // A client that arrives earlier would have to connect again.
+    replicas[0].ready().wait().unwrap();
     let (report, reports) = channel();
     let probe = ThreadProbe(replicas[0].handle(), report);
     let port = port_template(4).listen(probe).unwrap().unwrap();
