@@ -5,7 +5,7 @@
 static int apply(void *state, const quorate_context *context, const void *command, size_t size,
                  quorate_writer *reply) {
     ++*(uint64_t *)state;
-    return save(state, reply);
+    return save(state, reply, 0);
 }
 
 int main(int argc, char **argv) {
@@ -17,7 +17,8 @@ int main(int argc, char **argv) {
     for (int i = 0; i < 3; i++) {
         quorate_options *options = local_options(i + 1, 3, atoi(argv[4]));
         OK(quorate_options_set(options, "unstable.spin", "0s"));
-        quorate_machine machine = {sizeof machine, counts[i], apply, apply, save, restore};
+        quorate_machine machine = {.size = sizeof machine, .state = counts[i], .apply = apply,
+                                   .query = apply, .save = save, .restore = restore};
         OK(quorate_start(options, &machine, &replicas[i]));
         OK(quorate_queue_new(replicas[i], &queues[i]));
     }

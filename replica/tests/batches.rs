@@ -93,6 +93,24 @@ impl Wake for Task {
     }
 }
 
+/// Proposes a command for each of 20 tasks, and runs the cluster until it has applied them.
+fn complete_waiting_tasks(cluster: &mut Cluster) -> Vec<(Arc<Task>, Pending)> {
+    let propose = |number| {
+        let (task, mut pending) = (Arc::<Task>::default(), cluster.handle.propose(&[number]));
+        assert!(poll_with(&mut pending, &Arc::clone(&task).into()).is_none());
+        (task, pending)
+    };
+    let tasks = (0..20).map(propose).collect();
+    while cluster.applied().is_empty() {
+        cluster.driven.turn();
+    }
+    tasks
+}
+
+fn woken(tasks: &[(Arc<Task>, Pending)]) -> usize {
+    tasks.iter().filter(|(task, _)| task.0.load(Ordering::Relaxed) > 0).count()
+}
+
 #[test]
 fn mixed_commands_keep_their_order() {
     const LENGTHS: [usize; 9] = [1, 127, 128, 300, 5_000, 20_000, 32 << 10, 40_000, 2];
@@ -252,18 +270,35 @@ fn panicking_writer_proposes_nothing() {
 }
 
 #[test]
-fn no_caller_depends_on_another() {
+fn one_caller_wakes_the_others() {
     let mut cluster = Cluster::start();
-    let propose = |number| {
-        let (task, mut pending) = (Arc::<Task>::default(), cluster.handle.propose(&[number]));
-        assert!(poll_with(&mut pending, &Arc::clone(&task).into()).is_none());
-        (task, pending)
-    };
-    let tasks: Vec<_> = (0..20).map(propose).collect();
-    while cluster.applied().is_empty() {
-        cluster.driven.turn();
-    }
-    assert!(tasks.iter().all(|(task, _)| task.0.load(Ordering::Relaxed) == 1));
+    let mut tasks = complete_waiting_tasks(&mut cluster);
+    assert_eq!(woken(&tasks), 1);
+    outcome(&mut tasks[0].1);
+    assert_eq!(woken(&tasks), 20);
+}
+
+#[test]
+fn unpolled_caller_delays_others_briefly() {
+    let mut cluster = Cluster::start();
+    let tasks = complete_waiting_tasks(&mut cluster);
+    let clock =
+        quorate_replica::Clock { now: cluster.driven.now, wall_ms: cluster.driven.right_ms() };
+    let turn = cluster.driven.nodes[cluster.leader].as_mut().unwrap().step(clock);
+    assert!(turn.next <= clock.now + Nanos::MILLISECOND, "the replica would sleep");
+    cluster.driven.turn();
+    assert_eq!(woken(&tasks), 20);
+}
+
+/// The replica cannot step in while the state machine is running.
+#[test]
+fn relay_ends_before_the_next_task() {
+    let mut cluster = Cluster::start();
+    cluster.driven.step = Nanos(1_000);
+    let tasks = complete_waiting_tasks(&mut cluster);
+    let _read = cluster.handle.query(b"", quorate_replica::Consistency::Stale);
+    cluster.driven.turn();
+    assert_eq!(woken(&tasks), 20);
 }
 
 #[test]

@@ -22,11 +22,12 @@ mod outcome {
     pub use quorate_replica::{Failure, Reason};
 }
 
-/// Loom's primitives, and a wait that is short enough to explore.
+/// Loom's primitives, and limits that are low enough for three threads to reach.
 mod sync {
     pub use loom::sync::{MutexGuard, atomic};
 
     pub const SPINS_MAX: u32 = 1;
+    pub const DIRECT_WAKES_MAX: usize = 1;
 
     pub fn spin_loop() {}
 
@@ -215,7 +216,7 @@ fn echo(batches: &SharedBatches<()>) -> Vec<u8> {
     for batch in taken {
         assert_eq!(batch.commands.len(), 2 * batch.count as usize);
         log.extend_from_slice(&batch.commands);
-        batch.callers.reply(Bytes::copy_from_slice(&batch.commands));
+        drop(batch.callers.reply(Bytes::copy_from_slice(&batch.commands)));
     }
     log
 }
@@ -270,8 +271,9 @@ fn stalled_writer_blocks_nobody() {
     });
 }
 
+/// The replica does not finish the relay here, so the callers alone must wake each other.
 #[test]
-fn reply_races_with_its_callers() {
+fn relay_reaches_every_caller() {
     check_bounded(2, || {
         let mut completer = Completer::default();
         let [mut leaving, staying] = [(); 2].map(|()| completer.add_caller());
@@ -281,7 +283,7 @@ fn reply_races_with_its_callers() {
             thread::spawn(move || assert_eq!(wait(staying)[..], *b"\x01b")),
         ];
 
-        completer.reply(Bytes::from_static(b"\x01a\x01b"));
+        let _unfinished = completer.reply(Bytes::from_static(b"\x01a\x01b"));
         threads.into_iter().for_each(|thread| thread.join().unwrap());
     });
 }
@@ -295,8 +297,8 @@ fn split_batch_wakes_each_caller() {
             thread::spawn(move || assert_eq!(wait(ticket)[..], *reply))
         });
 
-        completer.split_to(1).reply(Bytes::from_static(b"\x01a"));
-        completer.reply(Bytes::from_static(b"\x01b"));
+        assert!(completer.split_to(1).reply(Bytes::from_static(b"\x01a")).is_none());
+        assert!(completer.reply(Bytes::from_static(b"\x01b")).is_none());
         callers.into_iter().for_each(|caller| caller.join().unwrap());
     });
 }

@@ -1,10 +1,26 @@
 //! A replica that embeds the library and replicates over RDMA, for `benches/nics/run`.
 
-use crate::Nothing;
 use anyhow::{Result, bail};
 use quorate::options::StorageBackend;
-use quorate::{Handle, Replica};
+use quorate::{BytesMut, CheckpointView, Context, Handle, Replica, StateMachine};
 use std::time::Duration;
+
+/// Unlike [`crate::Nothing`], it has checkpoints, so that the log is trimmed and its memory reused.
+struct Empty;
+
+impl StateMachine for Empty {
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn checkpoint(&self, _: u32) -> Option<CheckpointView> {
+        Some(CheckpointView::new(|_| Ok(())))
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read, _: u32) -> std::io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Runs replica `node` until standard input ends. Replica 1 creates the cluster and leads it.
 ///
@@ -24,7 +40,7 @@ pub fn serve_loads(node: u16, members: &[String]) -> Result<()> {
             options.election_timeout_min = Duration::from_secs(2);
             options.unstable.spin = Duration::ZERO;
         })
-        .start(Nothing)?;
+        .start(Empty)?;
     if node == 1 {
         replica.handle().init().wait()?;
         replica.ready().wait()?;

@@ -5,17 +5,19 @@
 //! of a batch end differently, the replica splits the completer and leaves an outcome for each
 //! caller.
 //!
-//! # Why the replica wakes every caller itself
+//! # Why callers wake each other
 //!
-//! It could wake one caller and let that one wake the others from its own thread. But then a caller
-//! that is never polled, or that blocks its executor's thread, would hold up the rest of its batch.
-//! We measured no gain from that either, because batches grow while the replica is waking.
+//! Waking a task on another thread costs more than replicating its command, while waking one on the
+//! same thread is cheap. The replica therefore wakes only one caller of a large batch, which
+//! *relays* the wake-up to the others. That caller may stall or never be polled, so the replica
+//! keeps a [`Relay`] and wakes whoever is still waiting after a millisecond, or before it next
+//! calls the state machine, which could take much longer.
 //!
 //! `tests/loom.rs` checks this file under all interleavings.
 
 use super::outcome::{Failure, Reason};
-use super::sync::Mutex;
 use super::sync::atomic::{AtomicBool, Ordering};
+use super::sync::{DIRECT_WAKES_MAX, Mutex};
 use bytes::Bytes;
 use quorate_consensus::Value;
 use quorate_consensus::batch::take_item;
@@ -23,7 +25,10 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
+/// A relay takes this many wakers at a time, so that others can take over if it is descheduled.
+const WAKERS_PER_LOCK: usize = 16;
 /// A reply below this length is copied out of a large buffer, which it would otherwise keep alive.
 const SHORT_REPLY_BYTES: usize = 4 << 10;
 
@@ -41,7 +46,9 @@ pub(crate) enum Framing {
 struct Completion {
     /// The outcome for all callers. It is never set if the completer was split.
     outcome: OnceLock<Result<Replies, Failure>>,
-    states: Mutex<States>,
+    callers: Mutex<Callers>,
+    /// Whether `outcome` is set, but some callers have not been woken yet.
+    needs_relay: AtomicBool,
     /// Whether any caller has dropped its ticket early.
     has_gone: AtomicBool,
 }
@@ -54,9 +61,15 @@ struct Replies {
     starts: Vec<u32>,
 }
 
-/// Indexed by the caller's position in the batch, and only as long as needed.
 #[derive(Debug, Default)]
-struct States(Vec<State>);
+struct Callers {
+    /// Indexed by the caller's position in the batch, and only as long as needed.
+    states: Vec<State>,
+    /// The number of states that are `Waiting`.
+    waiting: usize,
+    /// The callers before this position have been woken.
+    next_to_wake: usize,
+}
 
 #[derive(Debug, Default)]
 enum State {
@@ -76,6 +89,10 @@ pub(crate) struct Completer {
     callers: Range<u32>,
     is_split: bool,
 }
+
+/// Lets the replica finish a relay that its callers have not finished.
+#[derive(Debug)]
+pub(crate) struct Relay(Arc<Completion>);
 
 /// One caller's end of a completion.
 #[derive(Debug)]
@@ -118,25 +135,71 @@ impl Replies {
     }
 }
 
-impl States {
+impl Callers {
     /// Returns the old state. Drop it only after unlocking, because a waker runs foreign code.
     #[inline]
     fn replace(&mut self, position: u32, state: State) -> State {
         let position = position as usize;
-        if position >= self.0.len() {
-            self.0.resize_with(position + 1, State::default);
+        if position >= self.states.len() {
+            self.states.resize_with(position + 1, State::default);
         }
-        std::mem::replace(&mut self.0[position], state)
+        self.waiting += usize::from(matches!(state, State::Waiting(_)));
+        let old = std::mem::replace(&mut self.states[position], state);
+        self.waiting -= usize::from(matches!(old, State::Waiting(_)));
+        old
+    }
+
+    fn next_waker(&mut self) -> Option<Waker> {
+        while self.waiting > 0 {
+            self.next_to_wake += 1;
+            if let State::Waiting(waker) = std::mem::take(&mut self.states[self.next_to_wake - 1]) {
+                self.waiting -= 1;
+                return Some(waker);
+            }
+        }
+        None
     }
 }
 
-impl State {
-    fn wake(self) {
-        if let Self::Waiting(waker) = self {
-            // One caller's broken executor must not stop the replica. The panic hook reports it.
-            let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
+impl Completion {
+    /// Wakes the callers that are still waiting for the shared outcome.
+    #[inline]
+    fn relay(&self) {
+        if self.needs_relay.load(Ordering::Acquire) {
+            self.wake_rest();
         }
     }
+
+    fn wake_rest(&self) {
+        while self.needs_relay.load(Ordering::Acquire) {
+            self.wake_some(|_| WAKERS_PER_LOCK);
+        }
+        // tokio keeps the last task that a worker has woken in a slot that other workers cannot
+        // steal from. Our caller may be about to block this worker, so we put an empty task there.
+        if let Ok(runtime) = Handle::try_current()
+            && runtime.runtime_flavor() == RuntimeFlavor::MultiThread
+        {
+            runtime.spawn(async {});
+        }
+    }
+
+    /// Wakes as many callers as `count` returns, given the number that are waiting.
+    fn wake_some(&self, count: impl FnOnce(usize) -> usize) {
+        let mut wakers = [const { None }; WAKERS_PER_LOCK];
+        let mut callers = self.callers.lock();
+        let count = count(callers.waiting).min(callers.waiting);
+        wakers[..count].fill_with(|| callers.next_waker());
+        self.needs_relay.store(callers.waiting > 0, Ordering::Release);
+        drop(callers);
+
+        wakers[..count].iter_mut().filter_map(Option::take).for_each(wake);
+    }
+}
+
+/// One caller's broken executor must not affect the thread that happens to wake it. The panic hook
+/// reports the panic.
+fn wake(waker: Waker) {
+    let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
 }
 
 impl Completer {
@@ -168,15 +231,18 @@ impl Completer {
         if !self.completion.has_gone.load(Ordering::Relaxed) {
             return 0;
         }
-        let states = self.completion.states.lock();
-        let is_gone = |at: &u32| matches!(states.0.get(*at as usize), Some(State::Gone));
+        let callers = self.completion.callers.lock();
+        let is_gone = |at: &u32| matches!(callers.states.get(*at as usize), Some(State::Gone));
         self.callers.clone().filter(is_gone).count() as u32
     }
 
-    /// Sends the replies, as items.
-    pub(crate) fn reply(mut self, items: Bytes) {
+    /// Sends the replies, as items. If this returns a relay, you must finish it soon.
+    #[must_use]
+    pub(crate) fn reply(mut self, items: Bytes) -> Option<Relay> {
         let replies = Replies::new(items, self.callers());
         self.complete(Ok(replies));
+        let needs_relay = self.completion.needs_relay.load(Ordering::Relaxed);
+        needs_relay.then(|| Relay(Arc::clone(&self.completion)))
     }
 
     pub(crate) fn fail(mut self, failure: Failure) {
@@ -192,17 +258,22 @@ impl Completer {
                     Ok(replies) => replies.of(index, Framing::Items),
                     Err(failure) => Err(failure.clone()),
                 };
-                let old = completion.states.lock().replace(position, State::Done(Box::new(own)));
-                old.wake();
+                let old = completion.callers.lock().replace(position, State::Done(Box::new(own)));
+                if let State::Waiting(waker) = old {
+                    wake(waker);
+                }
             }
             return;
         }
 
         // A caller checks the outcome under the lock before it waits. Since we take the lock after
         // setting the outcome, either it sees the outcome or we see its waker.
+        let has_failed = outcome.is_err();
         let _ = completion.outcome.set(outcome);
-        let States(states) = std::mem::take(&mut *completion.states.lock());
-        states.into_iter().for_each(State::wake);
+        completion.wake_some(|waiting| if waiting > DIRECT_WAKES_MAX { 1 } else { waiting });
+        if has_failed {
+            completion.relay();
+        }
     }
 }
 
@@ -215,12 +286,28 @@ impl Drop for Completer {
     }
 }
 
+impl Relay {
+    /// Whether all callers have been woken.
+    #[inline]
+    pub(crate) fn is_finished(&self) -> bool {
+        !self.0.needs_relay.load(Ordering::Relaxed)
+    }
+}
+
+/// Wakes the callers that are still waiting.
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.0.relay();
+    }
+}
+
 impl Ticket {
     /// Returns this caller's replies if the whole batch has its outcome. Until then it takes no
     /// lock, so it is cheap to spin on.
     #[inline]
     pub(crate) fn try_redeem(&mut self) -> Option<Outcome> {
         let outcome = self.completion.outcome.get()?;
+        self.completion.relay();
         self.is_redeemed = true;
         Some(match outcome {
             Ok(replies) => replies.of(self.position, self.framing),
@@ -239,28 +326,30 @@ impl Ticket {
 
     fn register(&mut self, context: &Context<'_>) -> Poll<Outcome> {
         let waker = context.waker().clone();
-        let mut states = self.completion.states.lock();
+        let mut callers = self.completion.callers.lock();
         if self.completion.outcome.get().is_some() {
-            drop(states);
+            drop(callers);
             return self.poll(context);
         }
-        let old = states.replace(self.position, State::Waiting(waker));
+        let old = callers.replace(self.position, State::Waiting(waker));
         let State::Done(outcome) = old else {
-            drop(states);
+            drop(callers);
             return Poll::Pending;
         };
-        let _waker = states.replace(self.position, State::Idle);
-        drop(states);
+        let _waker = callers.replace(self.position, State::Idle);
+        drop(callers);
         self.is_redeemed = true;
         Poll::Ready(outcome.and_then(|items| Replies::new(items, 1).of(0, self.framing)))
     }
 
     #[cold]
     fn abandon(&self) {
-        if self.completion.outcome.get().is_none() {
-            let _old = self.completion.states.lock().replace(self.position, State::Gone);
-            self.completion.has_gone.store(true, Ordering::Relaxed);
-        }
+        let completion = &*self.completion;
+        let old = completion.callers.lock().replace(self.position, State::Gone);
+        drop(old);
+        completion.has_gone.store(true, Ordering::Relaxed);
+        // This caller may be the one that the replica has woken.
+        completion.relay();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::client::batches::{Batch, Batches, JOINING_BYTES_MAX};
 use crate::client::commands::Commands;
-use crate::client::completion::Framing;
+use crate::client::completion::{Framing, Relay};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{Body, Caller, LocalIds, Proposal, Request, Terms};
 use bytes::{Bytes, BytesMut};
@@ -149,20 +149,35 @@ pub(crate) struct Callers {
     copies: BytesMut,
     /// Failures to report later. There are at most as many as fit in one command window.
     held: Vec<(Nanos, Caller, Failure)>,
+    /// The batches whose callers are waking each other, and when we take over. Oldest first.
+    relays: VecDeque<(Nanos, Relay)>,
     /// Number of requests that have failed here.
     pub(crate) failed: u64,
 }
 
 /// The size of the buffers in [`Callers::copies`].
 const COPIES_CHUNK_BYTES: usize = 4 << 10;
+/// How long the callers of a batch get to wake each other.
+const RELAY_TIMEOUT: Nanos = Nanos::from_millis(1);
 
 impl Callers {
     /// Sends `items`, which is a slice of `replies`.
     #[inline]
-    pub(crate) fn reply(&mut self, caller: Caller, replies: &ReplyPayload, mut items: &[u8]) {
+    pub(crate) fn reply(
+        &mut self,
+        caller: Caller,
+        replies: &ReplyPayload,
+        mut items: &[u8],
+        now: Nanos,
+    ) {
         let LocalIds { first, rest, framing } = match caller {
             Caller::Local(ids) => ids,
-            Caller::Handle(completer) => return completer.reply(self.share(replies, items)),
+            Caller::Handle(completer) => {
+                if let Some(relay) = completer.reply(self.share(replies, items)) {
+                    self.relays.push_back((now + RELAY_TIMEOUT, relay));
+                }
+                return;
+            }
         };
 
         // Only a sole caller can have several commands.
@@ -181,6 +196,25 @@ impl Callers {
         reply_to(first);
         if !is_sole {
             rest.into_iter().for_each(reply_to);
+        }
+    }
+
+    /// When [`Callers::finish_relays`] is next due.
+    #[inline]
+    pub(crate) fn relay_deadline(&self) -> Option<Nanos> {
+        self.relays.front().map(|(deadline, _)| *deadline)
+    }
+
+    /// Wakes the callers that the others have failed to wake in time.
+    pub(crate) fn finish_relays(&mut self, now: Nanos) {
+        while self.relays.pop_front_if(|(at, relay)| now >= *at || relay.is_finished()).is_some() {}
+    }
+
+    /// Wakes all callers that the others have not woken yet.
+    #[inline]
+    pub(crate) fn end_relays(&mut self) {
+        if !self.relays.is_empty() {
+            self.relays.clear();
         }
     }
 
@@ -220,6 +254,7 @@ impl Callers {
     /// Reports all held failures, since a stopped replica cannot report them later.
     /// [`Reason::Stopped`] tells the callers that their deadlines may not have passed yet.
     pub(crate) fn on_stop(&mut self) {
+        self.end_relays();
         for (_, caller, _) in std::mem::take(&mut self.held) {
             self.fail(caller, Failure::Unknown(Reason::Stopped));
         }

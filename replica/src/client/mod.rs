@@ -28,4 +28,6 @@ mod sync {
 
     /// How long to wait for a caller that is writing its command: 5 to 10 µs.
     pub(super) const SPINS_MAX: u32 = 200;
+    /// The replica wakes up to this many callers itself, because a relay would only delay them.
+    pub(super) const DIRECT_WAKES_MAX: usize = 4;
 }

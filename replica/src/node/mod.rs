@@ -319,7 +319,10 @@ impl Node {
     #[inline]
     pub fn next_task(&mut self) -> Option<Task> {
         self.parts.application.on_front_end_return();
-        self.running().filter(Running::has_task)?.next_task()
+        let mut running = self.running().filter(Running::has_task)?;
+        // The task may take long, and we could not step in for a caller that fails to relay.
+        running.parts.clients.sessions.callers.end_relays();
+        running.next_task()
     }
 
     /// Takes the state machine back after [`Task::run`], and replies to clients.
@@ -368,6 +371,9 @@ impl Node {
             busy |= timeout <= now + Nanos(1);
             next = running.next_turn(timeout);
             self.is_settled = !has_events && running.is_settled();
+        }
+        if let Some(deadline) = self.parts.finish_relays() {
+            next = next.min(deadline);
         }
         self.report(busy);
         Turn { busy, next }

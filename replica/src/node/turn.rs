@@ -387,6 +387,15 @@ impl Parts {
         }
     }
 
+    /// Wakes the callers whose relay is overdue. Returns when the next one will be.
+    #[inline]
+    pub(crate) fn finish_relays(&mut self) -> Option<Nanos> {
+        let callers = &mut self.clients.sessions.callers;
+        callers.relay_deadline()?;
+        callers.finish_relays(self.env.precise_now());
+        callers.relay_deadline()
+    }
+
     /// Whether the periodic checks are due. If so, their next interval begins.
     pub(crate) fn begin_checks(&mut self) -> bool {
         let is_due = self.are_checks_due();

@@ -672,7 +672,7 @@ impl LocalSession {
             self.on_completed(&submission, now);
             let caller = submission.proposal.caller;
             record(now.since(submission.terms.arrived_at).0 / 1_000, caller.count().into());
-            callers.reply(caller, replies, items);
+            callers.reply(caller, replies, items, now);
         }
     }
 
@@ -707,7 +707,7 @@ impl LocalSession {
             self.on_completed(&submission, now);
             let Proposal { count, caller, .. } = submission.proposal;
             match table.outcomes(self.id, submission.first, count).map(ReplyPayload::from) {
-                Some(replies) => callers.reply(caller, &replies, &replies),
+                Some(replies) => callers.reply(caller, &replies, &replies, now),
                 None => callers.fail(caller, Failure::Unknown(Reason::ReplyDropped)),
             }
         }
