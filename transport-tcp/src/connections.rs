@@ -33,8 +33,9 @@ const PEER_DESCRIPTORS: u64 = PENDING_MAX as u64 + 2 * 16;
 const LOG_DESCRIPTORS: u64 = 128;
 const RESERVED_DESCRIPTORS: u64 =
     MONITORING_CONNECTIONS_MAX as u64 + PEER_DESCRIPTORS + LOG_DESCRIPTORS;
-/// We don't move connections to a share above this number, because the kernel's descriptor table
-/// would have to grow that far. With such a limit, clients have descriptors to spare.
+/// We don't renumber a socket into a reserved range that starts above this number, because the
+/// kernel's descriptor table would have to grow that far. If the limit on open files is that high,
+/// low numbers rarely run out.
 const FLOOR_MAX: u64 = 16 << 10;
 
 /// Length of the accept queue. When it is full the kernel drops a client's first packet, and the
@@ -210,8 +211,8 @@ impl Listener {
         Ok(Self { socket: socket.into(), port })
     }
 
-    /// Returns the next connection. It sends without delay, and fails after two minutes if the
-    /// other host or the network disappears.
+    /// Accepts the next connection. Its socket has `TCP_NODELAY` set, and times out after two
+    /// minutes if the other host becomes unreachable.
     ///
     /// # Errors
     /// Returns `WouldBlock` if no connection is waiting. Other errors usually mean that the process

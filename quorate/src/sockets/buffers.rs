@@ -24,11 +24,12 @@ use std::task::Context;
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// The pool does not pay for this part of a connection's buffers.
+/// A connection's initial buffer sizes. Only memory beyond these counts against the pool.
 const INITIAL: BufferSizes = BufferSizes::INITIAL;
 /// The kernel advertises about half of the receive buffer, and keeps the rest for overhead.
 const INITIAL_WINDOW: usize = INITIAL.receive / 2;
-/// A nearby client's largest window and send buffer. A distant client's tuning starts from here.
+/// The largest receive window and send buffer for a client with a short round-trip time. For other
+/// clients, tuning starts at this size.
 pub(super) const ENLARGED_BYTES: usize = 256 << 10;
 /// Up to this round-trip time, [`ENLARGED_BYTES`] allow about a gigabyte per second.
 const NEARBY: Duration = Duration::from_micros(250);

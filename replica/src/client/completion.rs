@@ -196,8 +196,8 @@ impl Completion {
     }
 }
 
-/// One caller's broken executor must not affect the thread that happens to wake it. The panic hook
-/// reports the panic.
+/// Wakes a caller, and catches any panic from its waker so that this thread keeps running. The
+/// panic hook still reports it.
 fn wake(waker: Waker) {
     let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
 }
@@ -236,7 +236,8 @@ impl Completer {
         self.callers.clone().filter(is_gone).count() as u32
     }
 
-    /// Sends the replies, as items. If this returns a relay, you must finish it soon.
+    /// Sends the replies, as items. If this returns a [`Relay`], drop it soon to wake any callers
+    /// that are still waiting.
     #[must_use]
     pub(crate) fn reply(mut self, items: Bytes) -> Option<Relay> {
         let replies = Replies::new(items, self.callers());
