@@ -9,7 +9,7 @@ use quorate_support::network::MemoryNetwork;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
 
@@ -299,6 +299,57 @@ fn relay_ends_before_the_next_task() {
     let _read = cluster.handle.query(b"", quorate_replica::Consistency::Stale);
     cluster.driven.turn();
     assert_eq!(woken(&tasks), 20);
+}
+
+fn runtime(workers: usize) -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(workers).build().unwrap()
+}
+
+/// The caller that relays the wake-up then blocks its tokio worker until the others have finished.
+#[test]
+fn blocked_worker_strands_nobody() {
+    let (mut cluster, runtime) = (Cluster::start(), runtime(2));
+    let (waiting, all_waiting) = mpsc::channel();
+    let (finished, all_finished) = mpsc::channel();
+    let (_release, released) = mpsc::channel::<()>();
+    let mut released = Some(released);
+    for number in 0..20 {
+        let mut pending = cluster.handle.propose(&[number]);
+        let (waiting, finished, released) = (waiting.clone(), finished.clone(), released.take());
+        runtime.spawn(async move {
+            let reply = std::future::poll_fn(|context| {
+                let reply = Pin::new(&mut pending).poll(context);
+                let _ = waiting.send(());
+                reply
+            });
+            finished.send(reply.await).unwrap();
+            released.map(|released| released.recv())
+        });
+        all_waiting.recv().unwrap();
+    }
+
+    while cluster.applied().is_empty() {
+        cluster.driven.turn();
+    }
+    for _ in 0..20 {
+        all_finished.recv_timeout(Duration::from_secs(30)).unwrap().unwrap();
+    }
+}
+
+/// The server's event loop enters a runtime for its timers, and must not wake a worker per batch.
+#[test]
+fn relay_outside_tokio_spawns_nothing() {
+    let (mut cluster, runtime) = (Cluster::start(), runtime(1));
+    // Occupy the worker, so that a spawned task would stay in the queue.
+    let (_release, released) = mpsc::channel::<()>();
+    let (started, has_started) = mpsc::channel();
+    runtime.spawn(async move { (started.send(()), released.recv()) });
+    has_started.recv().unwrap();
+
+    let _timers = runtime.enter();
+    let mut tasks = complete_waiting_tasks(&mut cluster);
+    outcome(&mut tasks[0].1);
+    assert_eq!((woken(&tasks), runtime.metrics().global_queue_depth()), (20, 0));
 }
 
 #[test]

@@ -176,7 +176,9 @@ impl Completion {
         }
         // tokio keeps the last task that a worker has woken in a slot that other workers cannot
         // steal from. Our caller may be about to block this worker, so we put an empty task there.
-        if let Ok(runtime) = Handle::try_current()
+        // A thread that has merely entered a runtime has no such slot, and would wake a worker.
+        if tokio::task::try_id().is_some()
+            && let Ok(runtime) = Handle::try_current()
             && runtime.runtime_flavor() == RuntimeFlavor::MultiThread
         {
             runtime.spawn(async {});
