@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
+use quorate_replica::{Clock, StateMachine, Status};
 use quorate_replica::{Context, Failure, Handle, LocalClient, NodeOptions, Pending, Reason};
-use quorate_replica::{StateMachine, Status};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support::network::MemoryNetwork;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -281,13 +281,24 @@ fn one_caller_wakes_the_others() {
 #[test]
 fn unpolled_caller_delays_others_briefly() {
     let mut cluster = Cluster::start();
+    cluster.driven.step = Nanos(1_000);
     let tasks = complete_waiting_tasks(&mut cluster);
-    let clock =
-        quorate_replica::Clock { now: cluster.driven.now, wall_ms: cluster.driven.right_ms() };
-    let turn = cluster.driven.nodes[cluster.leader].as_mut().unwrap().step(clock);
-    assert!(turn.next <= clock.now + Nanos::MILLISECOND, "the replica would sleep");
-    cluster.driven.turn();
-    assert_eq!(woken(&tasks), 20);
+    let mut clock = Clock { now: cluster.driven.now, wall_ms: cluster.driven.right_ms() };
+    let deadline = clock.now + Nanos::MILLISECOND;
+    // Run the leader only when it asks for it, as its thread would.
+    let leader = cluster.driven.nodes[cluster.leader].as_mut().unwrap();
+    while woken(&tasks) < 20 {
+        assert!(clock.now <= deadline, "the replica overslept");
+        clock.now = leader.step(clock).next.max(clock.now + Nanos(1_000));
+    }
+}
+
+#[test]
+fn dropped_caller_wakes_the_others() {
+    let mut cluster = Cluster::start();
+    let mut tasks = complete_waiting_tasks(&mut cluster);
+    tasks.remove(0);
+    assert_eq!(woken(&tasks), 19);
 }
 
 /// The replica cannot step in while the state machine is running.
