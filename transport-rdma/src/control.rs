@@ -12,9 +12,12 @@
 //!    dialer retries RDMA in the background.
 //! 4. The stream is closed when the data channel's epoch ends, so the data channel's timeout covers
 //!    both channels.
+//!
+//! Messages carry log entries too, so if RDMA is required, this channel doesn't fall back either.
 
-use crate::peer::RETRY_MAX;
-use crate::setup::adapter::setup_timeout;
+use crate::link::{Cause, Failure};
+use crate::peer::{RETRY_MAX, RETRY_MIN, TcpPolicy};
+use crate::setup::adapter::HOST_TIMEOUT;
 use crate::setup::error::SetupError;
 use crate::setup::handshake::Message;
 use crate::setup::tasks::Task;
@@ -83,16 +86,17 @@ struct Dialer {
     from: Option<IpAddr>,
     attempt: Attempt,
     fallback: Fallback,
-    /// The interval between attempts, which is also each attempt's timeout. It grows, so a host
-    /// that is too busy for the first attempt will succeed in a later one. A successful connection
-    /// does not reset it, because a stream that connects and then fails would otherwise interrupt
-    /// messages every second. Each epoch of the data channel gets a new dialer.
+    /// The interval between attempts. A successful connection does not reset it, because a stream
+    /// that connects and then fails would otherwise interrupt messages every second. Each epoch of
+    /// the data channel gets a new dialer.
     retry_after: Duration,
 }
 
 /// Whether the control channel may be dialed over TCP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fallback {
+    /// RDMA is required.
+    Never,
     /// Not during the first attempt, so that the channel doesn't have to switch transports right
     /// after it comes up.
     NotYet,
@@ -113,14 +117,8 @@ enum Attempt {
 }
 
 impl Dialer {
-    fn new(invitation: Invitation, from: Option<IpAddr>, timeout: Duration, now: Instant) -> Self {
-        Self {
-            invitation,
-            from,
-            attempt: Attempt::Due(now),
-            fallback: Fallback::NotYet,
-            retry_after: timeout,
-        }
+    fn new(invitation: Invitation, from: Option<IpAddr>, fallback: Fallback, now: Instant) -> Self {
+        Self { invitation, from, attempt: Attempt::Due(now), fallback, retry_after: RETRY_MIN }
     }
 
     fn retry_later(&mut self, since: Instant) {
@@ -132,7 +130,8 @@ impl Dialer {
     fn poll(&mut self, endpoint: &Endpoint, waker: &Waker, now: Instant) -> Poll<io::Result<()>> {
         if matches!(self.attempt, Attempt::Due(at) if at <= now) {
             let Invitation { address, token } = self.invitation;
-            let connecting = endpoint.connect(self.from, address, &token, self.retry_after);
+            // The data channel has tested the network, and ends this attempt if the network fails.
+            let connecting = endpoint.connect(self.from, address, &token, HOST_TIMEOUT);
             self.attempt = Attempt::Connecting(connecting, now);
         }
         let Attempt::Connecting(ref mut connecting, started_at) = self.attempt else {
@@ -141,9 +140,12 @@ impl Dialer {
         let connected =
             std::task::ready!(Pin::new(connecting).poll(&mut Context::from_waker(waker)));
 
-        if connected.is_ok() || self.fallback == Fallback::NotYet {
-            self.fallback = Fallback::AfterDelay;
-        }
+        self.fallback = match self.fallback {
+            Fallback::Never => Fallback::Never,
+            Fallback::NotYet => Fallback::AfterDelay,
+            _ if connected.is_ok() => Fallback::AfterDelay,
+            unchanged => unchanged,
+        };
         Poll::Ready(match connected {
             Ok(stream) => {
                 self.attempt = Attempt::Connected(Box::new(stream));
@@ -156,9 +158,15 @@ impl Dialer {
         })
     }
 
-    fn allows_tcp(&mut self) -> bool {
-        if self.fallback == Fallback::AfterDelay {
-            self.fallback = Fallback::At(Instant::now() + FALLBACK_DELAY);
+    /// Handles a dial for which there is no stream. Returns whether it may use TCP.
+    fn dial_without_stream(&mut self) -> bool {
+        match (self.fallback, &self.attempt) {
+            (Fallback::AfterDelay, _) => {
+                self.fallback = Fallback::At(Instant::now() + FALLBACK_DELAY);
+            }
+            // The last stream has failed. Normally, its replacement on TCP triggers the retry.
+            (Fallback::Never, Attempt::None) => self.retry_later(Instant::now()),
+            _ => {}
         }
         self.fallback == Fallback::Now
     }
@@ -225,7 +233,7 @@ impl Connector for ControlConnector {
             Some(Route::Tcp) => true,
             Some(Route::Invited(dialer)) => match dialer.take_stream() {
                 Some(stream) => return Ok(stream),
-                None => dialer.allows_tcp(),
+                None => dialer.dial_without_stream(),
             },
             _ => false,
         };
@@ -289,6 +297,24 @@ impl RdmaTransport {
         streams.for_each(|stream| stream.poll(will_poll_again));
     }
 
+    /// Whether `event` belongs to a control channel over TCP, which we must ignore because we
+    /// require RDMA. Only a peer with the plain TCP transport opens one. We leave it connected,
+    /// because that peer would otherwise redial several times a second.
+    pub(crate) fn refuses_control(&mut self, event: &Event) -> bool {
+        let Some(index) = self.peer_index(event.peer()) else { return false };
+        match event {
+            Event::LinkUp { peer, channel: Channel::Control, .. } => {
+                self.peers[index].is_control_refused = !self.messages_use_rdma(*peer);
+                self.peers[index].is_control_refused
+            }
+            Event::LinkDown { channel: Channel::Control, .. } => {
+                std::mem::take(&mut self.peers[index].is_control_refused)
+            }
+            Event::Control { .. } => self.peers[index].is_control_refused,
+            _ => false,
+        }
+    }
+
     /// Updates the control channels in response to this poll's `events`, and drives their setup.
     pub(crate) fn route_messages(&mut self, events: &[Event], now: Instant) {
         for event in events {
@@ -310,11 +336,13 @@ impl RdmaTransport {
     fn on_data_up(&mut self, peer: NodeId, now: Instant) {
         let Some(index) = self.peer_index(peer) else { return };
         if self.peers[index].link().is_none() {
-            self.tcp.connector_mut().set_route(peer, Route::Tcp);
+            if self.peers[index].tcp_policy == TcpPolicy::Allowed {
+                self.tcp.connector_mut().set_route(peer, Route::Tcp);
+            }
         } else if self.local > peer {
             // The invitation may have arrived in this poll.
             let route = self.tcp.connector_mut().routes.entry(peer);
-            route.or_insert(Route::Uninvited(now + setup_timeout(self.stall_timeout)));
+            route.or_insert(Route::Uninvited(now + HOST_TIMEOUT));
         } else {
             match self.start_binding() {
                 Ok(task) => self.tcp.connector_mut().set_route(peer, Route::Binding(task)),
@@ -387,25 +415,51 @@ impl RdmaTransport {
     }
 
     pub(crate) fn on_no_invitation(&mut self, index: usize, reason: &str) {
-        self.report_tcp(index, reason);
-        self.tcp.connector_mut().set_route(self.peers[index].id, Route::Tcp);
+        self.report_no_stream(index, reason);
+        let peer = &self.peers[index];
+        if peer.tcp_policy == TcpPolicy::Forbidden {
+            // Only a new epoch brings another invitation.
+            self.tcp.connector_mut().forget(peer.id);
+            let reason = peer.last_error.clone();
+            self.fail(index, &Failure { reason, cause: Cause::Request });
+        } else {
+            self.tcp.connector_mut().set_route(peer.id, Route::Tcp);
+        }
     }
 
     pub(crate) fn on_invitation(&mut self, index: usize, invitation: Invitation, now: Instant) {
-        let from = self.peers[index].link().map(|link| link.address);
-        let route =
-            Route::Invited(Dialer::new(invitation, from, setup_timeout(self.stall_timeout), now));
-        self.tcp.connector_mut().set_route(self.peers[index].id, route);
+        let peer = &self.peers[index];
+        tracing::debug!(
+            peer = %peer.id,
+            address = %invitation.address,
+            "received an invitation to an RDMA stream"
+        );
+        let from = peer.link().map(|link| link.address);
+        let fallback = match peer.tcp_policy {
+            TcpPolicy::Allowed => Fallback::NotYet,
+            TcpPolicy::Forbidden | TcpPolicy::Unknown => Fallback::Never,
+        };
+        let route = Route::Invited(Dialer::new(invitation, from, fallback, now));
+        self.tcp.connector_mut().set_route(peer.id, route);
     }
 
-    fn report_tcp(&mut self, index: usize, reason: &str) {
+    fn report_no_stream(&mut self, index: usize, reason: &str) {
         let peer = &mut self.peers[index];
-        tracing::warn!(
-            peer = peer.id.0,
-            reason,
-            "control messages to this peer use TCP instead of RDMA, which works but is slower"
-        );
-        peer.last_error = format!("messages use TCP instead of RDMA: {reason}");
+        if peer.tcp_policy == TcpPolicy::Forbidden {
+            peer.last_error = format!("cannot open an RDMA stream for messages: {reason}");
+            tracing::warn!(
+                peer = peer.id.0,
+                reason = peer.last_error,
+                "RDMA is required but unavailable, so the link to this peer stays down"
+            );
+        } else {
+            peer.last_error = format!("messages use TCP instead of RDMA: {reason}");
+            tracing::warn!(
+                peer = peer.id.0,
+                reason,
+                "control messages to this peer use TCP instead of RDMA, which works but is slower"
+            );
+        }
     }
 
     /// Drives the setup of a stream. We look at the current transport to decide whether a stream is
@@ -421,6 +475,11 @@ impl RdmaTransport {
                 Some(Ok((acceptor, invitation))) => {
                     connector.set_route(peer, Route::Listening(acceptor, invitation));
                     connector.accept.wake_by_ref();
+                    tracing::debug!(
+                        %peer,
+                        address = %invitation.address,
+                        "inviting the peer to an RDMA stream"
+                    );
                     self.send_message(index, &Message::Invitation(invitation));
                 }
                 Some(Err(error)) => self.decline(index, &error.to_string()),
@@ -456,7 +515,7 @@ impl RdmaTransport {
                     connector.retry_dial(peer);
                     self.full_poll = true;
                     if let Err(error) = outcome {
-                        self.report_tcp(index, &error.to_string());
+                        self.report_no_stream(index, &error.to_string());
                     }
                 }
             }

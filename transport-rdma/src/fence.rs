@@ -118,26 +118,9 @@ impl RdmaTransport {
     fn peer_has_disconnected(&mut self, id: NodeId) -> bool {
         let before = self.tcp_events.len();
         self.tcp.poll(&mut self.tcp_events);
-        let mut disconnected = false;
-        let mut reconnected = false;
-        for event in &self.tcp_events[before..] {
-            match event {
-                Event::LinkDown { peer, channel: Channel::Data, .. } if *peer == id => {
-                    disconnected = true;
-                }
-                Event::LinkUp { peer, channel: Channel::Data, .. } if *peer == id => {
-                    reconnected = true;
-                }
-                _ => {}
-            }
-        }
-
-        if disconnected && !reconnected {
-            // Handshake messages of the old epoch must not be processed in the next one.
-            self.tcp.take_side_messages(&mut self.side_messages);
-            self.side_messages.retain(|(from, _)| *from != id);
-        }
-        disconnected
+        self.tcp_events[before..].iter().any(
+            |event| matches!(event, Event::LinkDown { peer, channel: Channel::Data, .. } if *peer == id),
+        )
     }
 
     /// Grants a region until it is revoked.
@@ -243,8 +226,8 @@ impl RdmaTransport {
         tracing::error!(
             peer = peer.0,
             %error,
-            "cannot revoke the peer's RDMA write access, so the link to this peer uses TCP until \
-             this replica restarts"
+            "cannot revoke the peer's RDMA write access, so the link to this peer cannot use RDMA \
+             until this replica restarts"
         );
         self.regions.region_not_deregistered(peer, error);
     }

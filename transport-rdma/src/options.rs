@@ -23,6 +23,9 @@ pub enum StartError {
     /// The RDMA device exists, but could not be opened.
     #[error(transparent)]
     Verbs(#[from] VerbsError),
+    /// [`AdapterOptions::required`] is set, but the device, its link or its address is missing.
+    #[error("RDMA is required, so this replica cannot start over TCP instead. {0}")]
+    Required(Box<StartError>),
     /// The device's fence failed its test, or could not be tested.
     #[error(transparent)]
     Proof(#[from] ProofError),

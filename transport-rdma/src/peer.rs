@@ -2,6 +2,7 @@
 
 use crate::link::{Cause, Link};
 use crate::registration::Registered;
+use crate::setup::handshake::Attempt;
 use crate::setup::negotiation::Negotiation;
 use crate::setup::reaper::Reaped;
 use crate::setup::tasks::Task;
@@ -32,6 +33,15 @@ pub(crate) struct Peer {
     pub(crate) epoch: Option<Incarnation>,
     /// Whether the caller received [`quorate_transport::Event::LinkUp`] for this epoch.
     pub(crate) announced: bool,
+    /// Whether this epoch may fall back to TCP.
+    pub(crate) tcp_policy: TcpPolicy,
+    /// Whether the control channel is connected over TCP although we require RDMA. The caller is
+    /// never told about such a connection.
+    pub(crate) is_control_refused: bool,
+    /// The newest attempt of this epoch that either end has started.
+    pub(crate) attempt: Attempt,
+    /// The peer's process that `penalty` applies to.
+    process: Option<u64>,
     /// The penalty accumulated by consecutive connections that failed early.
     penalty: u32,
     retry_after: Duration,
@@ -52,6 +62,15 @@ pub(crate) struct Peer {
     pub(crate) registering: Option<Reaped<Task<Registered>>>,
 }
 
+/// Whether a link may fall back to TCP, which both ends have to allow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum TcpPolicy {
+    /// We allow it, but the peer's first message has not arrived.
+    Unknown,
+    Allowed,
+    Forbidden,
+}
+
 /// State of a data channel.
 ///
 /// ```text
@@ -69,8 +88,9 @@ pub(crate) enum DataChannel {
     Connecting(Reaped<Negotiation>),
     /// Writes go over RDMA.
     Rdma(Box<Link>),
-    /// Writes go over TCP. We may try an RDMA connection in the background. If it works, the
-    /// channel is reset so that its next epoch uses RDMA.
+    /// Writes go over TCP if the [`TcpPolicy`] allows that, and otherwise the channel is not
+    /// announced. We may try an RDMA connection in the background. If it works, the channel is
+    /// reset so that its next epoch uses RDMA.
     Tcp(Option<Reaped<Negotiation>>),
 }
 
@@ -81,6 +101,10 @@ impl Peer {
             channel: DataChannel::Down,
             epoch: None,
             announced: false,
+            tcp_policy: TcpPolicy::Unknown,
+            is_control_refused: false,
+            attempt: Attempt::FIRST,
+            process: None,
             penalty: 0,
             retry_after: RETRY_MIN,
             retry_at: None,
@@ -91,6 +115,15 @@ impl Peer {
             grant_requests: Vec::new(),
             is_registration_due: false,
             registering: None,
+        }
+    }
+
+    /// Records which process the peer runs in this epoch. A host that crashes stops responding over
+    /// RDMA too, so failures from before a restart say nothing about the network.
+    pub(crate) fn on_process(&mut self, process: u64) {
+        if self.process.replace(process) != Some(process) {
+            self.penalty = 0;
+            self.retry_after = RETRY_MIN;
         }
     }
 
@@ -136,6 +169,7 @@ impl Peer {
     }
 
     pub(crate) fn retry_later(&mut self, now: Instant) {
+        tracing::debug!(peer = %self.id, delay = ?self.retry_after, "will retry RDMA");
         self.retry_at = Some(now + self.retry_after);
         self.retry_after = (self.retry_after * 2).min(RETRY_MAX);
     }
@@ -156,6 +190,11 @@ impl Peer {
 
     pub(crate) fn is_negotiating(&mut self) -> bool {
         self.negotiation_mut().is_some()
+    }
+
+    /// The negotiation in progress, if it is the one for `attempt`.
+    pub(crate) fn negotiation_of(&mut self, attempt: Attempt) -> Option<&mut Negotiation> {
+        self.negotiation_mut().filter(|negotiation| negotiation.attempt == attempt)
     }
 
     pub(crate) fn negotiation_mut(&mut self) -> Option<&mut Negotiation> {

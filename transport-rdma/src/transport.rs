@@ -4,7 +4,7 @@
 use crate::control::{ControlConnector, task_waker};
 use crate::fence::Closing;
 use crate::link::{Cause, Failure, Link, Shared};
-use crate::peer::{DataChannel, Peer};
+use crate::peer::{DataChannel, Peer, TcpPolicy};
 use crate::regions::{Lent, Regions};
 use crate::send_queue::SEND_QUEUE_BYTES_MAX;
 use crate::setup::adapter::Adapter;
@@ -70,6 +70,8 @@ pub struct RdmaTransport {
     /// The name of the transport that data channels use when they are not on TCP: `rdma` or `shm`.
     transport_name: &'static str,
     pub(crate) stall_timeout: Duration,
+    /// See [`crate::AdapterOptions::required`].
+    pub(crate) is_required: bool,
     /// See [`Transport::device_resets`].
     device_resets: u64,
     pub(crate) statistics: Statistics,
@@ -104,7 +106,8 @@ impl RdmaTransport {
     ///
     /// # Errors
     /// Returns a [`StartError`] if the transport cannot start. A missing device or a port that is
-    /// down is not an error, because channels use TCP until RDMA becomes available.
+    /// down is an error only if RDMA is [required](crate::AdapterOptions::required). Otherwise the
+    /// channels use TCP until RDMA becomes available.
     pub fn bind(library: &Library, options: RdmaOptions) -> Result<Self, StartError> {
         let RdmaOptions { tcp, adapter } = options;
         let stall_timeout = adapter.stall_timeout();
@@ -138,6 +141,7 @@ impl RdmaTransport {
             hardware,
             transport_name: library.transport_name(),
             stall_timeout,
+            is_required: adapter.required,
             device_resets: 0,
             statistics: Statistics::default(),
 
@@ -158,6 +162,9 @@ impl RdmaTransport {
 
         transport.watch_device().map_err(BindError::Poll)?;
         if let Some(Err(error)) = transport.adapter().map(Adapter::listen) {
+            if transport.is_required {
+                return Err(StartError::Required(Box::new(error.into())));
+            }
             tracing::warn!(
                 %error,
                 "RDMA is configured but unavailable, so replication uses TCP for now"
@@ -288,22 +295,15 @@ impl RdmaTransport {
 
     /// Releases everything on the device, and closes it.
     fn close_device(&mut self, reason: &str, now: Instant) {
-        tracing::warn!(reason, "lost the RDMA device, so replication uses TCP for now");
+        tracing::warn!(reason, "lost the RDMA device");
         self.fail_links(reason, |_| true);
-        for peer in &mut self.peers {
-            peer.registering = None;
-            if let Some(negotiation) = peer.negotiation_mut() {
-                // Expiring the deadline makes the negotiation fail through the usual path.
-                negotiation.deadline = now;
-                reason.clone_into(&mut peer.last_error);
-            }
-        }
+        self.peers.iter_mut().for_each(|peer| peer.registering = None);
 
         self.reaper.destroy(self.regions.take_registrations());
         // The next device will have its own staging memory.
         self.closing.iter_mut().for_each(|closing| closing.holdings = Holdings::default());
         self.statistics.staged_bytes += self.hardware.get().map_or(0, |open| open.staging.copied);
-        self.hardware.close(&self.reaper, now);
+        self.hardware.close(reason, &self.reaper, now);
         self.full_poll = true;
     }
 
@@ -321,11 +321,12 @@ impl RdmaTransport {
             return;
         }
         if let Err(error) = self.watch_device() {
-            tracing::warn!(%error,
-                "cannot register the reopened RDMA device with epoll, so replication stays on TCP \
-                 for now; check the free memory and the sysctl fs.epoll.max_user_watches"
+            let reason = format!(
+                "cannot register the reopened RDMA device with epoll: {error}. Check the free \
+                 memory and the sysctl fs.epoll.max_user_watches"
             );
-            self.hardware.close(&self.reaper, now);
+            tracing::warn!(reason, "still no usable RDMA device");
+            self.hardware.close(&reason, &self.reaper, now);
             return;
         }
 
@@ -416,8 +417,11 @@ impl RdmaTransport {
     /// using them, or if nothing can arrive any other way. A peer that is down doesn't count,
     /// because it must not slow down commits with the others.
     fn depends_on_sockets(&self) -> bool {
-        let is_over_tcp =
-            |peer: &Peer| matches!(peer.channel, DataChannel::Tcp(_) | DataChannel::Connecting(_));
+        let is_over_tcp = |peer: &Peer| match peer.channel {
+            DataChannel::Connecting(_) | DataChannel::Tcp(Some(_)) => true,
+            DataChannel::Tcp(None) => peer.announced,
+            DataChannel::Down | DataChannel::Rdma(_) => false,
+        };
         self.peers.iter().any(is_over_tcp) || self.peers.iter().all(|peer| peer.link().is_none())
     }
 
@@ -576,8 +580,9 @@ impl Transport for RdmaTransport {
         let index = self.peer_index(peer).ok_or(PostError::Unknown(peer))?;
         let length = pieces.iter().map(Bytes::len).sum();
         self.is_flush_due = true;
-        match &mut self.peers[index].channel {
-            DataChannel::Tcp(_) => self.tcp.write(peer, region, offset, pieces),
+        let entry = &mut self.peers[index];
+        match &mut entry.channel {
+            DataChannel::Tcp(_) if entry.announced => self.tcp.write(peer, region, offset, pieces),
             DataChannel::Rdma(_) if length > SEND_QUEUE_BYTES_MAX => {
                 Err(PostError::TooLarge { length, limit: SEND_QUEUE_BYTES_MAX })
             }
@@ -591,7 +596,9 @@ impl Transport for RdmaTransport {
                 }
                 Ok(number)
             }
-            DataChannel::Down | DataChannel::Connecting(_) => Err(PostError::Down(peer)),
+            DataChannel::Down | DataChannel::Connecting(_) | DataChannel::Tcp(_) => {
+                Err(PostError::Down(peer))
+            }
         }
     }
 
@@ -618,6 +625,11 @@ impl Transport for RdmaTransport {
     }
 
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {
+        if self.is_required
+            && self.peer_index(peer).is_some_and(|index| self.peers[index].is_control_refused)
+        {
+            return Err(PostError::Down(peer));
+        }
         self.is_flush_due = true;
         // The peer may answer.
         self.busy_socket_polls = BUSY_SOCKET_POLLS;
@@ -745,9 +757,15 @@ impl Transport for RdmaTransport {
         let entry = &self.peers[index];
         let link = entry.link();
         let messages_use_rdma = self.messages_use_rdma(peer);
-        let last_error = if !entry.last_error.is_empty() {
+        let control_up = tcp.control_up && !entry.is_control_refused;
+        let is_held_down = entry.tcp_policy == TcpPolicy::Forbidden
+            && entry.epoch.is_some()
+            && !(link.is_some() && control_up);
+        let last_error = if is_held_down && !entry.last_error.is_empty() {
+            format!("RDMA is required but unavailable: {}", entry.last_error)
+        } else if !entry.last_error.is_empty() {
             entry.last_error.clone()
-        } else if link.is_some() && tcp.control_up && !messages_use_rdma {
+        } else if link.is_some() && control_up && !messages_use_rdma {
             // Often only one end learns why a stream has failed.
             let error = if tcp.last_error.is_empty() { "none" } else { &tcp.last_error };
             format!(
@@ -761,6 +779,7 @@ impl Transport for RdmaTransport {
         };
 
         LinkStatus {
+            control_up,
             data_up: entry.announced && !matches!(entry.channel, DataChannel::Down),
             transport: if link.is_some() { self.transport_name } else { "tcp" },
             control_transport: if messages_use_rdma { self.transport_name } else { "tcp" },

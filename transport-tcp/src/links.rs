@@ -95,6 +95,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         self.unsettled = true;
         reason.clone_into(&mut peer.last_error);
+        if channel == Channel::Data {
+            self.side_messages.retain(|(from, _)| *from != peer.id);
+        }
 
         if let Some(mut connection) = connection {
             if notify_peer {

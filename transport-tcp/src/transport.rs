@@ -141,7 +141,7 @@ pub struct StreamTransport<C: ?Sized> {
     /// Events for the end of this poll or the start of the next.
     pub(crate) events: Vec<Event>,
     /// Side messages that were not taken yet.
-    side_messages: Vec<(NodeId, Bytes)>,
+    pub(crate) side_messages: Vec<(NodeId, Bytes)>,
     /// Whether the caller takes side messages.
     side_messages_wanted: bool,
 
@@ -288,7 +288,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     /// writes.
     ///
     /// Side messages are for transports that are built on top of this one. A peer that doesn't use
-    /// such a transport discards them.
+    /// such a transport answers each one with an empty message, which is reserved for that.
     ///
     /// # Errors
     /// Returns a [`PostError`] if the message could not be queued.
@@ -310,7 +310,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     /// Moves the received side messages to `into`. Until you first call this, side messages are
-    /// discarded. Writes that follow a side message only land in a later poll than the message.
+    /// declined. Writes that follow a side message only land in a later poll than the message.
+    /// Messages that you have not taken by the end of their epoch are discarded.
     pub fn take_side_messages(&mut self, into: &mut Vec<(NodeId, Bytes)>) {
         self.side_messages_wanted = true;
         into.append(&mut self.side_messages);
@@ -332,6 +333,14 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     pub fn stream(&self, peer: NodeId, channel: Channel) -> Option<&dyn ByteStream> {
         let slot = &self.peers[self.peer_index(peer)?].channels[channel_index(channel)];
         slot.connection.as_ref().map(|connection| connection.stream.inner())
+    }
+
+    /// Returns the random number that identifies the process at the other end of the data channel,
+    /// or `None` while that channel is down.
+    #[must_use]
+    pub fn peer_process(&self, peer: NodeId) -> Option<u64> {
+        let slot = &self.peers[self.peer_index(peer)?].channels[channel_index(Channel::Data)];
+        slot.connection.as_ref().map(|connection| connection.process)
     }
 
     /// Like [`Transport::reset`], for one channel.
@@ -427,6 +436,18 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                     &error.to_string(),
                     error.is_protocol_violation(),
                 );
+            }
+        }
+    }
+
+    /// Tells the senders of side messages that nobody here reads them, so that they don't have to
+    /// wait for a timeout.
+    #[cold]
+    fn decline_side_messages(&mut self) {
+        for (peer, message) in std::mem::take(&mut self.side_messages) {
+            if !message.is_empty() {
+                // If the channel is down or full, the sender will time out after all.
+                let _ = self.send_side_message(peer, Bytes::new());
             }
         }
     }
@@ -662,8 +683,8 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
             }
         }
 
-        if !self.side_messages_wanted {
-            self.side_messages.clear();
+        if !self.side_messages_wanted && !self.side_messages.is_empty() {
+            self.decline_side_messages();
         }
         events.append(&mut self.events);
     }

@@ -303,11 +303,12 @@ impl CmId {
         None
     }
 
-    /// Waits until there may be an event.
-    pub(super) fn wait(&self, timeout: Duration) {
+    /// Waits until there may be an event. Returns `false` if there is none after `timeout`.
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
         let timeout = Timespec::try_from(timeout).ok();
         // If a signal interrupts this, the caller finds no event and waits again.
-        let _ = poll(&mut [PollFd::from_borrowed_fd(self.fd(), PollFlags::IN)], timeout.as_ref());
+        poll(&mut [PollFd::from_borrowed_fd(self.fd(), PollFlags::IN)], timeout.as_ref())
+            .is_ok_and(|ready| ready > 0)
     }
 
     /// Waits for the next event, which must be one of `kinds`.
@@ -317,7 +318,7 @@ impl CmId {
                 Some(event) if kinds.contains(&event.kind) => return Ok(event),
                 Some(event) => return Err(event.error()),
                 None if Instant::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
-                None => self.wait(deadline.saturating_duration_since(Instant::now())),
+                None => _ = self.wait(deadline.saturating_duration_since(Instant::now())),
             }
         }
     }

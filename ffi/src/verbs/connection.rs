@@ -76,6 +76,15 @@ pub struct Route {
     options: ConnectOptions,
 }
 
+/// A connection request that has been sent. Dropping it withdraws the request.
+#[derive(Debug)]
+pub struct Dialing {
+    // Dropped first, because with iWARP an attempt holds its queue pair until the identifier is
+    // destroyed.
+    route: Route,
+    pair: InitQueuePair,
+}
+
 /// A connection request received by a [`Listener`]. Dropping it rejects the request.
 #[derive(Debug)]
 pub struct ConnectRequest {
@@ -168,9 +177,9 @@ impl Library {
         let deadline = Instant::now() + LOOPBACK_TIMEOUT;
         let Listener(mut listener) = self.listen((address, 0).into())?;
         let to = listener.local_addr();
-        let mut route = self.resolve(Some(address), to, options, deadline)?;
+        let route = self.resolve(Some(address), to, options, deadline)?;
         let dialer = route.init(dialer)?;
-        route.request(&dialer, &[])?;
+        let dialing = route.request(dialer, &[])?;
 
         let event = listener.expect(&[cm::RDMA_CM_EVENT_CONNECT_REQUEST], deadline);
         let request = event.and_then(|event| {
@@ -179,7 +188,7 @@ impl Library {
         let request = request.map_err(failed("connect to", to))?;
         let acceptor = request.init(acceptor)?;
         let accepted = request.accept(acceptor, &[], options)?;
-        Ok([route.complete(dialer, deadline)?, accepted])
+        Ok([dialing.complete(deadline)?, accepted])
     }
 }
 
@@ -250,35 +259,51 @@ impl Route {
     /// Returns [`VerbsError::Connect`] or [`VerbsError::Modify`]. If nobody is listening or the
     /// listener rejects the request, the error kind is `ConnectionRefused`.
     pub fn connect(
-        mut self,
+        self,
         pair: InitQueuePair,
         private_data: &[u8],
         deadline: Instant,
     ) -> Result<(QueuePair, Connection), VerbsError> {
-        self.request(&pair, private_data)?;
-        self.complete(pair, deadline)
+        self.request(pair, private_data)?.complete(deadline)
     }
 
-    fn request(&mut self, pair: &InitQueuePair, private_data: &[u8]) -> Result<(), VerbsError> {
+    /// The first half of [`Route::connect`], which sends the request.
+    ///
+    /// # Errors
+    /// [`VerbsError::Connect`] or [`VerbsError::Modify`].
+    pub fn request(
+        mut self,
+        pair: InitQueuePair,
+        private_data: &[u8],
+    ) -> Result<Dialing, VerbsError> {
         check_device(&self.id, &pair.0)?;
         let reads = reads(&pair.0)?;
         let reads = Reads { outgoing: reads, incoming: reads };
         let proposal = proposal(&self.id, &pair.0, reads, self.options, private_data)?;
-        self.id.connect(&proposal).map_err(failed("connect to", self.id.peer_addr()))
+        self.id.connect(&proposal).map_err(failed("connect to", self.id.peer_addr()))?;
+        Ok(Dialing { route: self, pair })
+    }
+}
+
+impl Dialing {
+    /// Blocks until the answer has arrived or `timeout` expires, and returns whether it has.
+    #[must_use]
+    pub fn wait(&self, timeout: Duration) -> bool {
+        self.route.id.wait(timeout)
     }
 
-    fn complete(
-        self,
-        pair: InitQueuePair,
-        deadline: Instant,
-    ) -> Result<(QueuePair, Connection), VerbsError> {
-        let Self { mut id, options } = self;
+    /// The second half of [`Route::connect`], which waits for the answer until `deadline`.
+    ///
+    /// # Errors
+    /// See [`Route::connect`].
+    pub fn complete(self, deadline: Instant) -> Result<(QueuePair, Connection), VerbsError> {
+        let Self { route: Route { mut id, options }, pair } = self;
         let failed = failed("connect to", id.peer_addr());
         let answers = [cm::RDMA_CM_EVENT_CONNECT_RESPONSE, cm::RDMA_CM_EVENT_ESTABLISHED];
         let event = match id.expect(&answers, deadline) {
             Ok(event) => event,
             Err(error) => {
-                // With iWARP, an attempt holds its queue pair until the identifier is destroyed.
+                // Before the queue pair, as in `Dialing`.
                 drop(id);
                 return Err(failed(error));
             }

@@ -46,7 +46,7 @@ mod region;
 pub use cm_id::PRIVATE_DATA_BYTES_MAX;
 pub use completion::{Completion, CompletionChannel, CompletionQueue, Notify, Status};
 pub use connection::{
-    ConnectOptions, ConnectRequest, Connection, ConnectionEvent, Listener, Route,
+    ConnectOptions, ConnectRequest, Connection, ConnectionEvent, Dialing, Listener, Route,
 };
 pub use device::{AsyncEvent, Device, DeviceLimits, Gid, GidKind, Port, PortState};
 pub use error::{VerbsError, memlock_limit};

@@ -21,11 +21,13 @@ use std::time::Duration;
 /// can't rely on the device to give up, because its own retries take longer, and on some devices
 /// they never stop.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Returns the timeout for each step of connection setup. A longer stall timeout suggests slow
-/// hosts, so setup gets more time too. It is capped because the fallback to TCP has to wait for it.
-pub(crate) fn setup_timeout(stall_timeout: Duration) -> Duration {
-    stall_timeout.clamp(STALL_TIMEOUT, 4 * STALL_TIMEOUT)
-}
+
+/// The timeout for a step of connection setup that waits for the CPU or the driver of either host.
+///
+/// Such steps pin megabytes of memory and start threads, which takes seconds on a busy or emulated
+/// host. A broken network doesn't have to wait for this, because it fails a step that has the
+/// [network timeout](AdapterOptions::network_timeout).
+pub(crate) const HOST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The device's acknowledgment timeout at the default stall timeout: 4.096 µs × 2^14 = 67 ms. It
 /// doubles whenever the stall timeout does, so that the device keeps retrying for at least half of
@@ -66,6 +68,13 @@ pub struct AdapterOptions {
     /// Defaults to 32 MiB, which is only pinned if the locked memory limit leaves plenty of room
     /// for the connections. If you set a size and it cannot be pinned, the replica does not start.
     pub buffer_pool_bytes: Option<usize>,
+    /// Forbids the fallback to TCP. Defaults to `false`.
+    ///
+    /// The replica then doesn't start unless the device exists and has an active port with an IP
+    /// address. A link to a peer stays down for as long as RDMA doesn't work, whatever the peer's
+    /// setting is, and `LinkStatus::last_error` says why. TCP is still needed for connection setup.
+    /// Remote clients are not affected.
+    pub required: bool,
     /// Whether the device must pass the fence test before it is used.
     #[doc(hidden)]
     pub fence_proof: FenceProof,
@@ -74,6 +83,12 @@ pub struct AdapterOptions {
 impl AdapterOptions {
     pub(crate) fn stall_timeout(&self) -> Duration {
         self.stall.unwrap_or(STALL_TIMEOUT)
+    }
+
+    /// How long a packet of connection setup may take to arrive once it has been sent. This follows
+    /// the stall timeout, but is capped because the fallback to TCP has to wait for it.
+    pub(crate) fn network_timeout(&self) -> Duration {
+        self.stall_timeout().clamp(STALL_TIMEOUT, 4 * STALL_TIMEOUT) * 3 / 2
     }
 
     /// The retry policy and traffic class for data channels.

@@ -4,12 +4,15 @@
 //! negotiate an RDMA connection. If that fails, the epoch uses TCP, and the end with the higher ID
 //! retries RDMA later. When a retry succeeds, the channel is reset so that its next epoch uses
 //! RDMA.
+//!
+//! If either end requires RDMA, everything works the same way, except that an epoch on TCP is never
+//! announced. To the caller, the channel is down until a retry succeeds.
 
 use crate::link::{Cause, Failure};
-use crate::peer::DataChannel;
+use crate::peer::{DataChannel, TcpPolicy};
 use crate::setup::end::Role;
 use crate::setup::error::SetupError;
-use crate::setup::handshake::{Message, Offer, Purpose};
+use crate::setup::handshake::{Attempt, Message, Offer};
 use crate::setup::negotiation::Negotiation;
 use crate::setup::reaper::Reaped;
 use crate::transport::RdmaTransport;
@@ -46,6 +49,7 @@ impl RdmaTransport {
                         events.push(Event::LinkDown { peer, channel: Channel::Data, reason });
                     }
                 }
+                other if self.is_required && self.refuses_control(&other) => {}
                 other => events.push(other),
             }
         }
@@ -63,21 +67,30 @@ impl RdmaTransport {
         self.close(index);
         let peer = &mut self.peers[index];
         peer.epoch = Some(epoch);
+        peer.attempt = Attempt::FIRST;
+        peer.tcp_policy = if self.is_required { TcpPolicy::Forbidden } else { TcpPolicy::Unknown };
+        if let Some(process) = self.tcp.peer_process(peer.id) {
+            peer.on_process(process);
+        }
+        self.send_message(index, &Message::Hello { requires_rdma: self.is_required });
+
+        let peer = &self.peers[index];
         if peer.avoids_rdma() {
             let reason = peer.last_error.clone();
-            self.send_message(index, &Message::UseTcp(reason));
+            tracing::debug!(peer = %peer.id, reason, "skipping RDMA setup after a recent failure");
+            self.send_message(index, &Message::Failed(Attempt::FIRST, reason));
             self.use_tcp(index, now, events);
             return;
         }
 
-        match self.start_negotiation(index, Purpose::NewChannel, now) {
+        match self.start_negotiation(index, Attempt::FIRST) {
             Ok(negotiation) => {
                 self.peers[index].channel = DataChannel::Connecting(negotiation);
             }
             Err(reason) => {
                 self.peers[index].rdma_failed(&reason.to_string(), Duration::ZERO);
                 self.statistics.rdma_failures += 1;
-                self.send_message(index, &Message::UseTcp(reason.to_string()));
+                self.send_message(index, &Message::Failed(Attempt::FIRST, reason.to_string()));
                 self.use_tcp(index, now, events);
             }
         }
@@ -107,8 +120,7 @@ impl RdmaTransport {
     fn start_negotiation(
         &mut self,
         index: usize,
-        purpose: Purpose,
-        now: Instant,
+        attempt: Attempt,
     ) -> Result<Reaped<Negotiation>, SetupError> {
         let peer = self.peers[index].id;
         if let Some(reason) = self.regions.unfenced(peer) {
@@ -125,25 +137,51 @@ impl RdmaTransport {
             .ok_or_else(|| SetupError::NoDevice(self.hardware.reason_of_loss()))?;
         let role = if self.local > peer { Role::Dialer } else { Role::Acceptor };
         let started =
-            Negotiation::start(Arc::clone(&open.adapter), &self.tasks, role, purpose, now)?;
+            Negotiation::start(Arc::clone(&open.adapter), &self.tasks, peer, role, attempt)?;
         // Every attempt retries the registrations that failed or were lost with a device.
         self.peers[index].is_registration_due = true;
         Ok(self.reaper.own(started))
     }
 
-    /// Uses TCP for this epoch.
+    /// Gives up on RDMA for this epoch.
     fn use_tcp(&mut self, index: usize, now: Instant, events: &mut Vec<Event>) {
         self.peers[index].channel = DataChannel::Tcp(None);
         self.schedule_retry(index, now);
-        self.statistics.tcp_channels += 1;
-        self.count_fallback(index);
+        self.apply_tcp_policy(index, events);
+    }
+
+    /// Announces an epoch on TCP if both ends allow that.
+    fn apply_tcp_policy(&mut self, index: usize, events: &mut Vec<Event>) {
         let peer = &self.peers[index];
-        tracing::warn!(
-            peer = peer.id.0,
-            reason = peer.last_error,
-            "replication to this peer uses TCP instead of RDMA, which is slower"
-        );
-        self.announce(index, events);
+        match peer.tcp_policy {
+            TcpPolicy::Unknown => {}
+            TcpPolicy::Forbidden => tracing::warn!(
+                peer = peer.id.0,
+                reason = peer.last_error,
+                "RDMA is required but unavailable, so the link to this peer stays down"
+            ),
+            TcpPolicy::Allowed => {
+                tracing::warn!(
+                    peer = peer.id.0,
+                    reason = peer.last_error,
+                    "replication to this peer uses TCP instead of RDMA, which is slower"
+                );
+                self.statistics.tcp_channels += 1;
+                self.count_fallback(index);
+                self.announce(index, events);
+            }
+        }
+    }
+
+    fn on_hello(&mut self, index: usize, requires_rdma: bool, events: &mut Vec<Event>) {
+        let peer = &mut self.peers[index];
+        if peer.tcp_policy != TcpPolicy::Unknown {
+            return;
+        }
+        peer.tcp_policy = if requires_rdma { TcpPolicy::Forbidden } else { TcpPolicy::Allowed };
+        if matches!(peer.channel, DataChannel::Tcp(_)) {
+            self.apply_tcp_policy(index, events);
+        }
     }
 
     /// Schedules the next RDMA attempt, which the end with the higher ID starts.
@@ -170,6 +208,13 @@ impl RdmaTransport {
         let any = !messages.is_empty();
         for (peer, bytes) in messages.drain(..) {
             let Some(index) = self.peer_index(peer) else { continue };
+            if bytes.is_empty() {
+                // This is how the plain TCP transport answers each of our messages.
+                self.on_hello(index, false, events);
+                let attempt = self.peers[index].attempt;
+                self.on_peer_failed(index, attempt, "its transport is set to TCP", now, events);
+                continue;
+            }
             match Message::decode(&bytes) {
                 Ok(message) => self.on_message(index, message, now, events),
                 Err(error) => {
@@ -191,29 +236,20 @@ impl RdmaTransport {
     ) {
         let peer = &mut self.peers[index];
         match message {
-            Message::Offer(offer) => self.on_offer(index, offer, now, events),
-            Message::UseTcp(reason) => match &mut peer.channel {
-                DataChannel::Connecting(_) => {
-                    peer.last_error = format!("the peer fell back to TCP: {reason}");
-                    self.use_tcp(index, now, events);
+            Message::Hello { requires_rdma } => self.on_hello(index, requires_rdma, events),
+            Message::Offer(offer) => self.on_offer(index, offer),
+            Message::ConnectSent(attempt) => {
+                if let Some(negotiation) = peer.negotiation_of(attempt) {
+                    negotiation.on_connect_sent();
                 }
-                DataChannel::Tcp(negotiation) if negotiation.is_some() => {
-                    *negotiation = None;
-                    peer.last_error = format!("the peer fell back to TCP: {reason}");
-                    self.schedule_retry(index, now);
-                }
-                _ => {}
-            },
+            }
             Message::ProbeArrived(attempt) => {
-                if let Some(negotiation) = peer.negotiation_mut().filter(|one| one.is(attempt)) {
+                if let Some(negotiation) = peer.negotiation_of(attempt) {
                     negotiation.on_probe_arrived();
                 }
             }
             Message::Failed(attempt, reason) => {
-                if peer.negotiation_mut().is_some_and(|one| one.is(attempt)) {
-                    let reason = format!("the peer could not set up RDMA: {reason}");
-                    self.end_negotiation(index, &reason, now, events);
-                }
+                self.on_peer_failed(index, attempt, &reason, now, events);
             }
             Message::Grant(grant) => {
                 if let Some(link) = peer.link_mut() {
@@ -234,37 +270,73 @@ impl RdmaTransport {
         }
     }
 
-    /// Joins the negotiation that the peer has offered.
-    fn on_offer(&mut self, index: usize, offer: Offer, now: Instant, events: &mut Vec<Event>) {
-        // When a channel on TCP retries RDMA, only one end starts the attempt, and we are the one
-        // that follows.
-        if offer.purpose == Purpose::Upgrade
-            && matches!(self.peers[index].channel, DataChannel::Tcp(None))
+    /// Joins the attempt that the peer has offered, unless that attempt is over.
+    fn on_offer(&mut self, index: usize, offer: Offer) {
+        let peer = &mut self.peers[index];
+        let (id, attempt) = (peer.id, offer.attempt);
+        tracing::debug!(
+            peer = %id,
+            attempt = attempt.0,
+            address = %offer.address,
+            "received an RDMA offer"
+        );
+        if attempt > peer.attempt
+            && let DataChannel::Tcp(negotiation) = &mut peer.channel
         {
-            match self.start_negotiation(index, Purpose::Upgrade, now) {
+            peer.attempt = attempt;
+            if let Some(replaced) = negotiation.take() {
+                tracing::debug!(
+                    peer = %id,
+                    replaced = replaced.attempt.0,
+                    "the offer replaces an earlier attempt"
+                );
+            }
+            match self.start_negotiation(index, attempt) {
                 Ok(negotiation) => {
                     self.peers[index].channel = DataChannel::Tcp(Some(negotiation));
                 }
                 Err(reason) => {
+                    tracing::debug!(peer = %id, %reason, "declining an RDMA offer");
                     self.peers[index].last_error = reason.to_string();
-                    self.send_message(index, &Message::UseTcp(reason.to_string()));
+                    self.send_message(index, &Message::Failed(attempt, reason.to_string()));
                     return;
                 }
             }
         }
 
-        let negotiation = self.peers[index].negotiation_mut();
-        let Some(negotiation) = negotiation.filter(|one| one.purpose == offer.purpose) else {
-            return;
-        };
-        if !negotiation.on_offer(offer) {
-            self.fail_negotiation(
-                index,
-                "the peer violated the RDMA handshake by sending two connection offers. This is a \
-                 bug, so please report it",
-                now,
-                events,
-            );
+        match self.peers[index].negotiation_of(attempt) {
+            Some(negotiation) => negotiation.on_offer(offer),
+            None => {
+                tracing::debug!(peer = %id, "ignoring an RDMA offer for an attempt that is over")
+            }
+        }
+    }
+
+    /// Ends an attempt that the peer has given up. Only the peer counts that as a failure, and it
+    /// will decline the next epoch's attempt if necessary.
+    fn on_peer_failed(
+        &mut self,
+        index: usize,
+        attempt: Attempt,
+        reason: &str,
+        now: Instant,
+        events: &mut Vec<Event>,
+    ) {
+        let peer = &mut self.peers[index];
+        tracing::debug!(
+            peer = %peer.id,
+            attempt = attempt.0,
+            reason,
+            "the peer gave up an RDMA attempt"
+        );
+        let reason = format!("the peer could not set up RDMA: {reason}");
+        peer.attempt = peer.attempt.max(attempt);
+        if peer.link().is_some() {
+            // The peer timed out while our last message was on its way.
+            self.fail(index, &Failure { reason, cause: Cause::Peer });
+        } else if peer.negotiation_mut().is_some_and(|ours| ours.attempt <= attempt) {
+            peer.last_error = reason;
+            self.end_negotiation(index, now, events);
         }
     }
 
@@ -277,26 +349,17 @@ impl RdmaTransport {
         events: &mut Vec<Event>,
     ) {
         let peer = &mut self.peers[index];
-        if let Some(message) = peer.negotiation_mut().and_then(|one| one.failed(reason)) {
-            self.send_message(index, &message);
-        }
-        if matches!(self.peers[index].channel, DataChannel::Connecting(_)) {
-            self.send_message(index, &Message::UseTcp(reason.to_owned()));
-        }
-        self.end_negotiation(index, reason, now, events);
+        let attempt = peer.attempt;
+        tracing::debug!(peer = %peer.id, attempt = attempt.0, reason, "RDMA setup failed");
+        peer.rdma_failed(reason, Duration::ZERO);
+        self.statistics.rdma_failures += 1;
+        self.send_message(index, &Message::Failed(attempt, reason.to_owned()));
+        self.end_negotiation(index, now, events);
     }
 
     /// Cleans up after a failed negotiation. The channel falls back to TCP, or stays on it.
-    fn end_negotiation(
-        &mut self,
-        index: usize,
-        reason: &str,
-        now: Instant,
-        events: &mut Vec<Event>,
-    ) {
+    fn end_negotiation(&mut self, index: usize, now: Instant, events: &mut Vec<Event>) {
         let peer = &mut self.peers[index];
-        peer.rdma_failed(reason, Duration::ZERO);
-        self.statistics.rdma_failures += 1;
         if matches!(peer.channel, DataChannel::Connecting(_)) {
             self.use_tcp(index, now, events);
         } else {
@@ -320,13 +383,18 @@ impl RdmaTransport {
 
     fn retry_rdma(&mut self, index: usize, now: Instant) {
         self.peers[index].retry_at = None;
-        match self.start_negotiation(index, Purpose::Upgrade, now) {
+        let attempt = self.peers[index].attempt.next();
+        let started = self.start_negotiation(index, attempt);
+        let peer = &mut self.peers[index];
+        match started {
             Ok(negotiation) => {
-                self.peers[index].channel = DataChannel::Tcp(Some(negotiation));
+                peer.attempt = attempt;
+                peer.channel = DataChannel::Tcp(Some(negotiation));
             }
             Err(reason) => {
-                self.peers[index].last_error = reason.to_string();
-                self.peers[index].retry_later(now);
+                tracing::debug!(peer = %peer.id, %reason, "cannot retry RDMA yet");
+                peer.last_error = reason.to_string();
+                peer.retry_later(now);
             }
         }
     }
@@ -336,57 +404,44 @@ impl RdmaTransport {
         let is_closing = self.closing.iter().any(|closing| closing.peer == peer.id);
         let awaits_driver = is_closing || peer.registering.is_some();
         let Some(negotiation) = peer.negotiation_mut() else { return };
-        if awaits_driver && negotiation.is_before_offer() {
-            if negotiation.deadline <= now {
-                let reason = "RDMA setup timed out because the driver is slow to register memory or to \
-                     tear down an earlier connection. Check `dmesg` for driver errors";
-                self.fail_negotiation(index, reason, now, events);
-            }
-            return;
-        }
-
-        let (is_complete, is_late) = match negotiation.step(&self.tasks) {
-            Ok(message) => {
-                let state = (negotiation.is_complete(), negotiation.deadline <= now);
-                if let Some(message) = message {
-                    self.advance(index, message);
-                }
-                state
-            }
-            Err(reason) => {
-                if matches!(reason, SetupError::Inline)
-                    && let Some(open) = self.hardware.get()
-                {
-                    open.adapter.avoid_inline_data();
-                    if negotiation.purpose == Purpose::NewChannel {
-                        // The next attempt won't use inline data, so there is no need to fall back
-                        // to TCP.
-                        return self.fail(
-                            index,
-                            &Failure { reason: reason.to_string(), cause: Cause::Peer },
-                        );
-                    }
-                }
-                self.fail_negotiation(index, &reason.to_string(), now, events);
-                return;
-            }
+        let Some(open) = self.hardware.get() else {
+            return self.fail_negotiation(index, &self.hardware.reason_of_loss(), now, events);
         };
 
-        if is_complete {
-            self.on_rdma_proved(index, now, events);
-        } else if is_late {
-            let reason = "RDMA setup timed out. Check that the peer's RDMA address is reachable, that UDP \
-                 port 4791 (RoCE v2) is open, and that the switches support the hosts' MTU";
-            self.fail_negotiation(index, reason, now, events);
+        let mut messages = Vec::new();
+        let result = if awaits_driver && negotiation.is_before_offer() {
+            negotiation.check_deadline(now)
+        } else {
+            negotiation.advance(&self.tasks, now, &mut messages)
+        };
+        let is_complete = negotiation.is_complete();
+        if matches!(result, Err(SetupError::Inline)) {
+            open.adapter.avoid_inline_data();
+            if negotiation.attempt == Attempt::FIRST {
+                // The next attempt won't use inline data, so there is no need to fall back to TCP.
+                let reason = SetupError::Inline.to_string();
+                return self.fail(index, &Failure { reason, cause: Cause::Peer });
+            }
         }
-    }
 
-    /// Sends a negotiation message. If it is an offer, the current grants are added to it.
-    fn advance(&mut self, index: usize, mut message: Message) {
-        if let Message::Offer(offer) = &mut message {
-            offer.grants = self.regions.offered(self.peers[index].id);
+        for mut message in messages {
+            if let Message::Offer(offer) = &mut message {
+                let peer = self.peers[index].id;
+                offer.grants = self.regions.offered(peer);
+                tracing::debug!(
+                    %peer,
+                    attempt = offer.attempt.0,
+                    address = %offer.address,
+                    "sending an RDMA offer"
+                );
+            }
+            self.send_message(index, &message);
         }
-        self.send_message(index, &message);
+        match result {
+            Err(reason) => self.fail_negotiation(index, &reason.to_string(), now, events),
+            Ok(()) if is_complete => self.on_rdma_proved(index, now, events),
+            Ok(()) => {}
+        }
     }
 
     /// Switches to an RDMA connection once both probes have arrived. If the current epoch already
@@ -396,8 +451,8 @@ impl RdmaTransport {
         match std::mem::take(&mut peer.channel) {
             DataChannel::Connecting(mut negotiation) => {
                 let Some(link) = negotiation.finish(now) else { return };
-                let pair = link.pair_number();
-                tracing::info!(peer = peer.id.0, pair, "data channel uses RDMA");
+                let (pair, setup) = (link.pair_number(), negotiation.elapsed());
+                tracing::info!(peer = peer.id.0, pair, ?setup, "data channel uses RDMA");
                 peer.channel = DataChannel::Rdma(Box::new(link));
                 peer.last_error.clear();
                 self.statistics.rdma_channels += 1;
@@ -408,6 +463,7 @@ impl RdmaTransport {
                 peer.rdma_works();
 
                 let id: NodeId = peer.id;
+                tracing::debug!(peer = %id, attempt = peer.attempt.0, "RDMA works again");
                 if self.local > id {
                     let reason =
                         "RDMA is available again, so the data channel is reconnecting to use it";

@@ -7,20 +7,20 @@
 //! duration of one attempt.
 
 use crate::mailbox;
-use crate::setup::adapter::Adapter;
-use crate::setup::handshake::Attempt;
+use crate::setup::adapter::{Adapter, HOST_TIMEOUT};
+use crate::setup::error::SetupError;
 use crate::wakeup::WAKEUPS_MAX;
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{
-    Access, CompletionQueue, ConnectRequest, Connection, InitQueuePair, Listener, MemoryRegion,
+    Access, CompletionQueue, Connection, Dialing, InitQueuePair, Listener, MemoryRegion,
     NewQueuePair, QueuePair, VerbsError,
 };
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Weak;
+use std::sync::{OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// Interval at which an acceptor checks whether its attempt was abandoned.
+/// Interval at which a waiting end checks whether its attempt was abandoned.
 const ABANDON_CHECK: Duration = Duration::from_millis(10);
 
 /// Which role an end plays during setup. The replica with the higher ID dials.
@@ -53,15 +53,32 @@ pub(crate) struct End {
     pub(crate) is_iwarp: bool,
 }
 
-/// An attempt to connect two ends.
+/// An end that waits for the connection manager's packet from the peer.
 #[derive(Debug)]
+pub(crate) struct WaitingEnd {
+    awaited: Awaited,
+    queue: CompletionQueue,
+    mailbox: MemoryRegion,
+    address: IpAddr,
+    port: u8,
+}
+
+#[derive(Debug)]
+enum Awaited {
+    Request(Listener, NewQueuePair),
+    Reply(Dialing),
+}
+
+/// An attempt to connect two ends.
+#[derive(Clone, Debug)]
 pub(crate) struct Rendezvous {
-    pub(crate) role: Role,
-    pub(crate) attempt: Attempt,
+    pub(crate) nonce: u64,
+    pub(crate) peer_nonce: u64,
     pub(crate) peer: SocketAddr,
-    pub(crate) deadline: Instant,
-    /// The attempt is abandoned when its owner drops this.
-    pub(crate) owner: Weak<()>,
+    /// When the peer reported that it has sent its request or reply. The network's timeout starts
+    /// only then, so that a slow peer is not mistaken for a broken network. The attempt is
+    /// abandoned when its owner drops this.
+    pub(crate) peer_sent_at: Weak<OnceLock<Instant>>,
 }
 
 impl NewEnd {
@@ -75,37 +92,78 @@ impl NewEnd {
         Ok(Self { pair, queue, mailbox, listener })
     }
 
-    pub(crate) fn connect(self, adapter: &Adapter, with: &Rendezvous) -> Result<End, VerbsError> {
-        let Self { pair, queue, mailbox, mut listener } = self;
-        let port = listener.device_port();
-        let options = adapter.options().connect_options();
-        let address = listener.local_addr().ip();
-        let nonce = with.attempt.mine.to_le_bytes();
+    /// Starts to wait for the peer's request. Unlike the other calls, this one doesn't block.
+    pub(crate) fn listen(self) -> WaitingEnd {
+        let Self { pair, queue, mailbox, listener } = self;
+        let (address, port) = (listener.local_addr().ip(), listener.device_port());
+        WaitingEnd { awaited: Awaited::Request(listener, pair), queue, mailbox, address, port }
+    }
 
-        let (pair, connection) = match with.role {
-            Role::Dialer => {
-                drop(listener);
-                let route =
-                    adapter.library().resolve(Some(address), with.peer, options, with.deadline)?;
-                let pair = post_receives(route.init(pair)?, &mailbox)?;
-                let connected = route.connect(pair, &nonce, with.deadline)?;
-                if !with.is_nonce_of_peer(connected.1.private_data()) {
+    /// Finds a route to the peer, and sends the connection request.
+    pub(crate) fn dial(
+        self,
+        adapter: &Adapter,
+        with: &Rendezvous,
+    ) -> Result<WaitingEnd, SetupError> {
+        let Self { pair, queue, mailbox, listener } = self;
+        let (address, port) = (listener.local_addr().ip(), listener.device_port());
+        drop(listener);
+
+        let options = adapter.options();
+        let started = Instant::now();
+        let deadline = started + options.network_timeout();
+        let route = adapter.library().resolve(
+            Some(address),
+            with.peer,
+            options.connect_options(),
+            deadline,
+        )?;
+        tracing::debug!(
+            from = %address,
+            to = %with.peer,
+            took = ?started.elapsed(),
+            "resolved the peer's RDMA address"
+        );
+
+        let pair = post_receives(route.init(pair)?, &mailbox)?;
+        let dialing = route.request(pair, &with.nonce.to_le_bytes())?;
+        Ok(WaitingEnd { awaited: Awaited::Reply(dialing), queue, mailbox, address, port })
+    }
+}
+
+impl WaitingEnd {
+    /// Waits for the peer's packet, and connects the queue pair. An acceptor also sends its reply.
+    pub(crate) fn connect(self, adapter: &Adapter, with: &Rendezvous) -> Result<End, SetupError> {
+        let Self { queue, mailbox, awaited, address, port } = self;
+        let timeout = adapter.options().network_timeout();
+        let (pair, connection) = match awaited {
+            Awaited::Request(mut listener, pair) => {
+                let request = with.await_packet(timeout, || {
+                    listener.wait(ABANDON_CHECK);
+                    while let Some(request) = listener.next_request()? {
+                        if with.is_nonce_of_peer(request.private_data()) {
+                            return Ok(Some(request));
+                        }
+                        request.reject();
+                    }
+                    Ok(None)
+                })?;
+                let pair = post_receives(request.init(pair)?, &mailbox)?;
+                let options = adapter.options().connect_options();
+                request.accept(pair, &with.nonce.to_le_bytes(), options)?
+            }
+            Awaited::Reply(dialing) => {
+                with.await_packet(timeout, || Ok(dialing.wait(ABANDON_CHECK).then_some(())))?;
+                let (pair, connection) = dialing.complete(Instant::now() + HOST_TIMEOUT)?;
+                if !with.is_nonce_of_peer(connection.private_data()) {
                     let source = io::Error::other(
                         "a process other than the expected peer accepted the connection. Check \
                          that the address is not used by another host",
                     );
-                    return Err(VerbsError::Connect {
-                        step: "connect to",
-                        address: with.peer,
-                        source,
-                    });
+                    let address = with.peer;
+                    return Err(VerbsError::Connect { step: "connect to", address, source }.into());
                 }
-                connected
-            }
-            Role::Acceptor => {
-                let request = with.await_request(&mut listener)?;
-                let pair = post_receives(request.init(pair)?, &mailbox)?;
-                request.accept(pair, &nonce, options)?
+                (pair, connection)
             }
         };
 
@@ -117,21 +175,26 @@ impl NewEnd {
 
 impl Rendezvous {
     fn is_nonce_of_peer(&self, private_data: &[u8]) -> bool {
-        private_data.starts_with(&self.attempt.yours.to_le_bytes())
+        private_data.starts_with(&self.peer_nonce.to_le_bytes())
     }
 
-    fn await_request(&self, listener: &mut Listener) -> Result<ConnectRequest, VerbsError> {
-        while Instant::now() < self.deadline && self.owner.strong_count() > 0 {
-            match listener.next_request()? {
-                Some(request) if self.is_nonce_of_peer(request.private_data()) => {
-                    return Ok(request);
-                }
-                Some(request) => request.reject(),
-                None => listener.wait(ABANDON_CHECK),
+    /// Calls `receive` until it has the peer's packet, or the packet is overdue by `timeout`.
+    fn await_packet<T>(
+        &self,
+        timeout: Duration,
+        mut receive: impl FnMut() -> Result<Option<T>, VerbsError>,
+    ) -> Result<T, SetupError> {
+        while let Some(sent_at) = self.peer_sent_at.upgrade() {
+            // Read the clock first, so that a pause of this thread cannot cause a timeout.
+            let is_overdue = sent_at.get().is_some_and(|at| at.elapsed() >= timeout);
+            if let Some(packet) = receive()? {
+                return Ok(packet);
+            }
+            if is_overdue {
+                break;
             }
         }
-        let source = io::ErrorKind::TimedOut.into();
-        Err(VerbsError::Connect { step: "accept a connection from", address: self.peer, source })
+        Err(SetupError::Lost { peer: self.peer.ip(), timeout })
     }
 }
 
@@ -153,42 +216,60 @@ mod tests {
     use quorate_nics::fake::Fabric;
     use std::sync::Arc;
 
-    /// Runs the dialers in order against an acceptor that has nonce 1 and expects nonce 2. Returns
-    /// which of them connected.
-    fn dial<const COUNT: usize>(dialers: [Attempt; COUNT]) -> [bool; COUNT] {
+    /// Runs the dialers in order against an acceptor that has nonce 1 and expects nonce 2. Each
+    /// dialer is given as its own nonce and the one that it expects. Returns which of them
+    /// connected.
+    fn dial<const COUNT: usize>(dialers: [(u64, u64); COUNT]) -> [bool; COUNT] {
         let device = Some(Fabric::new(1).name().to_owned());
         let options = AdapterOptions { device, ..AdapterOptions::default() };
         let adapter = &Adapter::open(&Fabric::library(), &options).unwrap();
         let acceptor = NewEnd::create(adapter).unwrap();
-        let owner = Arc::new(());
+        let owner = Arc::new(OnceLock::new());
         let peer = acceptor.listener.local_addr();
-        let deadline = Instant::now() + Duration::from_secs(60);
-        let with = |role, attempt| Rendezvous {
-            role,
-            attempt,
+        let with = |(nonce, peer_nonce)| Rendezvous {
+            nonce,
+            peer_nonce,
             peer,
-            deadline,
-            owner: Arc::downgrade(&owner),
+            peer_sent_at: Arc::downgrade(&owner),
         };
 
-        let accepting = with(Role::Acceptor, Attempt { mine: 1, yours: 2 });
+        let accepting = with((1, 2));
         std::thread::scope(|scope| {
-            let _accepted = scope.spawn(move || acceptor.connect(adapter, &accepting));
-            dialers.map(|attempt| {
-                let end = NewEnd::create(adapter).unwrap();
-                end.connect(adapter, &with(Role::Dialer, attempt)).is_ok()
+            let _accepted = scope.spawn(move || acceptor.listen().connect(adapter, &accepting));
+            dialers.map(with).map(|with| {
+                let end = NewEnd::create(adapter).unwrap().dial(adapter, &with).unwrap();
+                end.connect(adapter, &with).is_ok()
             })
         })
     }
 
     #[test]
     fn a_dialer_without_the_nonce_is_rejected_and_does_not_end_the_attempt() {
-        let dialers = [Attempt { mine: 7, yours: 1 }, Attempt { mine: 2, yours: 1 }];
-        assert_eq!(dial(dialers), [false, true]);
+        assert_eq!(dial([(7, 1), (2, 1)]), [false, true]);
+    }
+
+    #[test]
+    fn overdue_packet_counts_as_lost() {
+        let sent_at = Arc::new(OnceLock::new());
+        let peer = "10.0.0.2:7".parse().unwrap();
+        let with =
+            Rendezvous { nonce: 1, peer_nonce: 2, peer, peer_sent_at: Arc::downgrade(&sent_at) };
+
+        // However long the peer takes to send it, there is no timeout before then.
+        let mut polls = 0;
+        let result = with.await_packet(Duration::ZERO, || {
+            polls += 1;
+            if polls == 3 {
+                sent_at.set(Instant::now()).unwrap();
+            }
+            Ok(None::<()>)
+        });
+        assert!(matches!(result, Err(SetupError::Lost { .. })), "{result:?}");
+        assert_eq!(polls, 4);
     }
 
     #[test]
     fn an_acceptor_without_the_nonce_is_refused() {
-        assert_eq!(dial([Attempt { mine: 2, yours: 7 }]), [false]);
+        assert_eq!(dial([(2, 7)]), [false]);
     }
 }

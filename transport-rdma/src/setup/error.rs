@@ -1,7 +1,9 @@
-//! Errors during RDMA connection setup. After one of these, the link falls back to TCP and reports
-//! the message in its status.
+//! Errors during RDMA connection setup. The link reports the message in its status.
 
+use crate::setup::negotiation::Step;
 use quorate_ffi::verbs::{PostFailure, Status, VerbsError};
+use std::net::IpAddr;
+use std::time::Duration;
 
 /// Why an RDMA connection was not established.
 #[derive(Debug, thiserror::Error)]
@@ -20,8 +22,14 @@ pub(crate) enum SetupError {
          without it. No action is needed"
     )]
     Inline,
-    #[error("timed out connecting the RDMA device to itself. Check `dmesg` for driver errors")]
-    SelfTestTimeout,
+    #[error("RDMA setup timed out after {timeout:?}, {}", step.explanation())]
+    Timeout { step: Step, timeout: Duration },
+    #[error(
+        "RDMA setup timed out after {timeout:?}, because a connection packet from {peer} did not \
+         arrive. Check that the hosts' RDMA addresses can reach each other, and that UDP port \
+         4791 (RoCE v2) is open"
+    )]
+    Lost { peer: IpAddr, timeout: Duration },
     #[error(
         "the RDMA driver appears to hang: {calls} earlier calls have not returned. Check `dmesg` \
          for driver errors"

@@ -9,7 +9,7 @@ use quorate_ffi::verbs::Remote;
 use quorate_transport::RegionId;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 const GRANT_BYTES: usize = 24;
 /// Maximum number of grants in an offer, which is enough for two regions for each of many peers.
 const GRANTS_MAX: usize = 1024;
@@ -18,13 +18,15 @@ const REASON_BYTES_MAX: usize = 400;
 /// A handshake message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Message {
+    /// The first message of each epoch.
+    Hello { requires_rdma: bool },
     /// Parameters of the sender's end of an RDMA connection.
     Offer(Offer),
-    /// The sender uses TCP for this epoch of the channel, for this reason.
-    UseTcp(String),
+    /// The sender has put its connection request, or its reply to ours, on the RDMA network.
+    ConnectSent(Attempt),
     /// The sender's probe was acknowledged.
     ProbeArrived(Attempt),
-    /// The attempt failed at the sender, for this reason.
+    /// The sender has given up the attempt or declines it, for this reason.
     Failed(Attempt, String),
     /// The receiver may write to this region.
     Grant(Grant),
@@ -36,30 +38,32 @@ pub(crate) enum Message {
     ForgetKey(RegionId),
     /// The receiver may connect a stream for the control channel.
     Invitation(Invitation),
-    /// The control channel uses TCP in this epoch, for this reason.
+    /// The sender cannot accept a stream in this epoch, for this reason.
     NoInvitation(String),
 }
 
-/// A connection attempt, identified by the nonces of both offers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Attempt {
-    pub(crate) mine: u64,
-    pub(crate) yours: u64,
-}
+/// Numbers the connection attempts of an epoch.
+///
+/// An end that retries takes the next number, and the other end answers with the same one. An offer
+/// with a higher number replaces the attempt in progress. Since answering never raises the number,
+/// the two ends cannot keep replacing each other's offers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Attempt(pub(crate) u32);
 
-/// Purpose of a connection attempt.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Purpose {
-    /// The data channel comes up when the attempt ends.
-    NewChannel,
-    /// The data channel is up over TCP, and stays so until the attempt succeeds.
-    Upgrade,
+impl Attempt {
+    /// Both ends start this attempt at the beginning of an epoch. Later ones only test whether a
+    /// new epoch could use RDMA.
+    pub(crate) const FIRST: Self = Self(0);
+
+    pub(crate) const fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Offer {
+    pub(crate) attempt: Attempt,
     pub(crate) nonce: u64,
-    pub(crate) purpose: Purpose,
     /// Where the sender listens, if it is the end that accepts.
     pub(crate) address: SocketAddr,
     pub(crate) mailbox: Remote,
@@ -97,10 +101,11 @@ impl Message {
                 bytes.put_u8(1);
                 put_offer(&mut bytes, offer);
             }
-            Self::UseTcp(reason) => {
+            Self::Hello { requires_rdma } => {
                 bytes.put_u8(2);
-                put_text(&mut bytes, reason);
+                bytes.put_u8(u8::from(*requires_rdma));
             }
+            Self::ConnectSent(attempt) => put_attempt(&mut bytes, 3, *attempt),
             Self::ProbeArrived(attempt) => put_attempt(&mut bytes, 4, *attempt),
             Self::Failed(attempt, reason) => {
                 put_attempt(&mut bytes, 5, *attempt);
@@ -152,7 +157,8 @@ impl Message {
         let kind = take(&mut bytes, 1)?.get_u8();
         let message = match kind {
             1 => Self::Offer(take_offer(&mut bytes)?),
-            2 => Self::UseTcp(take_text(&mut bytes)?),
+            2 => Self::Hello { requires_rdma: take(&mut bytes, 1)?.get_u8() != 0 },
+            3 => Self::ConnectSent(take_attempt(&mut bytes)?),
             4 => Self::ProbeArrived(take_attempt(&mut bytes)?),
             5 => Self::Failed(take_attempt(&mut bytes)?, take_text(&mut bytes)?),
             6 => Self::Grant(take_grant(&mut bytes)?),
@@ -170,8 +176,7 @@ impl Message {
 
 fn put_attempt(bytes: &mut BytesMut, kind: u8, attempt: Attempt) {
     bytes.put_u8(kind);
-    bytes.put_u64_le(attempt.mine);
-    bytes.put_u64_le(attempt.yours);
+    bytes.put_u32_le(attempt.0);
 }
 
 fn put_text(bytes: &mut BytesMut, text: &str) {
@@ -191,9 +196,9 @@ fn put_grant(bytes: &mut BytesMut, grant: &Grant) {
 }
 
 fn put_offer(bytes: &mut BytesMut, offer: &Offer) {
-    let Offer { nonce, purpose, address, mailbox, grants } = offer;
+    let Offer { attempt, nonce, address, mailbox, grants } = offer;
+    bytes.put_u32_le(attempt.0);
     bytes.put_u64_le(*nonce);
-    bytes.put_u8(u8::from(*purpose == Purpose::Upgrade));
 
     bytes.put_slice(&match address.ip() {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
@@ -217,11 +222,7 @@ fn take<'b>(bytes: &mut &'b [u8], length: usize) -> Result<&'b [u8], DecodeError
 }
 
 fn take_attempt(bytes: &mut &[u8]) -> Result<Attempt, DecodeError> {
-    let mut fields = take(bytes, 16)?;
-    // The sender puts its own nonce first, which from our side is the peer's nonce.
-    let yours = fields.get_u64_le();
-    let mine = fields.get_u64_le();
-    Ok(Attempt { mine, yours })
+    Ok(Attempt(take(bytes, 4)?.get_u32_le()))
 }
 
 fn take_text(bytes: &mut &[u8]) -> Result<String, DecodeError> {
@@ -245,9 +246,9 @@ fn take_grant(bytes: &mut &[u8]) -> Result<Grant, DecodeError> {
 }
 
 fn take_offer(bytes: &mut &[u8]) -> Result<Offer, DecodeError> {
-    let mut fields = take(bytes, 41)?;
+    let attempt = take_attempt(bytes)?;
+    let mut fields = take(bytes, 40)?;
     let nonce = fields.get_u64_le();
-    let purpose = if fields.get_u8() == 0 { Purpose::NewChannel } else { Purpose::Upgrade };
     let ip = Ipv6Addr::from_bits(fields.get_u128()).to_canonical();
     let address = SocketAddr::new(ip, fields.get_u16_le());
     let mailbox = Remote { address: fields.get_u64_le(), key: fields.get_u32_le() };
@@ -258,7 +259,7 @@ fn take_offer(bytes: &mut &[u8]) -> Result<Offer, DecodeError> {
     }
     let grants = (0..count).map(|_| take_grant(bytes)).collect::<Result<_, _>>()?;
 
-    Ok(Offer { nonce, purpose, address, mailbox, grants })
+    Ok(Offer { attempt, nonce, address, mailbox, grants })
 }
 
 #[cfg(test)]
@@ -269,12 +270,12 @@ mod tests {
         let grant = Grant { region: RegionId(7), address: 1 << 40, length: 4096, key: 0xabcd };
         let address = SocketAddr::from(([10, 0, 0, 5], 17));
         let mailbox = Remote { address: 77, key: 88 };
-        let offer =
-            Offer { nonce: 1, purpose: Purpose::Upgrade, address, mailbox, grants: vec![grant; 3] };
-        let attempt = Attempt { mine: 4, yours: 9 };
+        let attempt = Attempt(9);
+        let offer = Offer { attempt, nonce: 1, address, mailbox, grants: vec![grant; 3] };
         vec![
             Message::Offer(offer),
-            Message::UseTcp("no device".into()),
+            Message::Hello { requires_rdma: true },
+            Message::ConnectSent(attempt),
             Message::ProbeArrived(attempt),
             Message::Failed(attempt, "no answer".into()),
             Message::Grant(grant),
@@ -287,15 +288,9 @@ mod tests {
     }
 
     #[test]
-    fn messages_round_trip_with_the_nonces_of_an_attempt_swapped() {
+    fn messages_round_trip() {
         for message in messages() {
-            let swapped = |attempt: Attempt| Attempt { mine: attempt.yours, yours: attempt.mine };
-            let expected = match message.clone() {
-                Message::ProbeArrived(attempt) => Message::ProbeArrived(swapped(attempt)),
-                Message::Failed(attempt, reason) => Message::Failed(swapped(attempt), reason),
-                other => other,
-            };
-            assert_eq!(Message::decode(&message.encode()), Ok(expected));
+            assert_eq!(Message::decode(&message.encode()), Ok(message));
         }
     }
 

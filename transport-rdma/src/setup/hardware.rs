@@ -30,7 +30,7 @@ pub(crate) struct Hardware {
     state: State,
     /// Delay before the next attempt to open the lost device.
     retry_after: Duration,
-    /// Why the last attempt failed.
+    /// Why the device was lost, or why the last attempt to open it failed.
     last_error: String,
     /// Whether the lost device failed requests with inline data.
     inline_failed: bool,
@@ -97,6 +97,9 @@ impl Hardware {
 
         let (state, last_error) = match Open::new(library, options, pool.as_deref()) {
             Ok(open) => (State::Open(open), String::new()),
+            Err(error) if error.is_transient() && options.required => {
+                return Err(StartError::Required(Box::new(error)));
+            }
             Err(error) if error.is_transient() => {
                 tracing::warn!(
                     %error,
@@ -141,12 +144,7 @@ impl Hardware {
 
     /// Why there is no device.
     pub(crate) fn reason_of_loss(&self) -> String {
-        match self.last_error.as_str() {
-            "" => "the RDMA device was reset or removed and has not come back yet. Check `rdma \
-                 link` and `dmesg`"
-                .to_owned(),
-            error => error.to_owned(),
-        }
+        self.last_error.clone()
     }
 
     pub(crate) fn domain(&self) -> Option<&ProtectionDomain> {
@@ -154,10 +152,10 @@ impl Hardware {
     }
 
     /// Closes the lost device. The caller must have released all objects on it.
-    pub(crate) fn close(&mut self, reaper: &Reaper, now: Instant) {
+    pub(crate) fn close(&mut self, reason: &str, reaper: &Reaper, now: Instant) {
         self.inline_failed = self.get().is_some_and(|open| open.adapter.avoid_inline_data());
         self.retry_after = RETRY_MIN;
-        self.last_error.clear();
+        reason.clone_into(&mut self.last_error);
         let lost = State::Lost { retry_at: now + self.retry_after };
         reaper.destroy(std::mem::replace(&mut self.state, lost));
     }
@@ -192,7 +190,7 @@ impl Hardware {
         };
 
         if failure != self.last_error {
-            tracing::warn!(reason = failure, "still no usable RDMA device; continuing over TCP");
+            tracing::warn!(reason = failure, "still no usable RDMA device");
             self.last_error = failure;
         }
         self.retry_after = (self.retry_after * 2).min(RETRY_MAX);

@@ -2,7 +2,10 @@
 //!
 //! ```text
 //!  Offer            both ends   nonce, address, mailbox and grants of the sender
-//!  (connection)     dialer      through the connection manager, with the nonces
+//!  (request)        dialer      through the connection manager, with the dialer's nonce
+//!  ConnectSent      dialer
+//!  (reply)          acceptor    through the connection manager, with the acceptor's nonce
+//!  ConnectSent      acceptor
 //!  (probe)          dialer      one request of each kind that a connection uses
 //!  ProbeArrived     dialer      the sender's probe was acknowledged
 //!  (probe)          acceptor    with iWARP it must not send first (RFC 5044, section 7.1.2)
@@ -12,20 +15,25 @@
 //! A successful connect does not prove that the connection works, because the connection manager's
 //! packets are short and take a different path through the driver than our requests do. We
 //! therefore use the connection only after both probes have arrived.
+//!
+//! A slow host and a broken RDMA network both make an end wait, but only the second is a reason to
+//! give up soon. To tell them apart, each [`Step`] has its own timeout, and the short one applies
+//! only while a packet is known to be on the RDMA network.
 
 use crate::link::Link;
 use crate::mailbox;
 use crate::regions::Grant;
-use crate::setup::adapter::{Adapter, setup_timeout};
-use crate::setup::end::{End, NewEnd, Rendezvous, Role};
+use crate::setup::adapter::{Adapter, HOST_TIMEOUT};
+use crate::setup::end::{End, NewEnd, Rendezvous, Role, WaitingEnd};
 use crate::setup::error::SetupError;
-use crate::setup::handshake::{Attempt, Message, Offer, Purpose};
+use crate::setup::handshake::{Attempt, Message, Offer};
 use crate::setup::tasks::{Task, Tasks};
 use crate::wakeup::{PROBE_IMMEDIATE, PROBE_SEND_BYTES};
+use quorate_consensus::NodeId;
 use quorate_ffi::verbs::{Completion, Notify, Poster, Remote, Source, Status, VerbsError};
 use quorate_transport::Wake;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The feature that a probe request tests. The discriminant is used as the request's ID, and is
@@ -56,15 +64,61 @@ impl Feature {
     }
 }
 
+/// What a negotiation is waiting for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Step {
+    Prepare,
+    PeerOffer,
+    Dial,
+    Connect,
+    Probe,
+    PeerProbe,
+}
+
+impl Step {
+    /// What a timeout in this step means, and what to check.
+    pub(crate) const fn explanation(self) -> &'static str {
+        match self {
+            Self::Prepare => {
+                "while this host was creating a queue pair, registering memory or tearing down an \
+                 earlier connection. Check its load, and `dmesg` for driver errors"
+            }
+            Self::PeerOffer => {
+                "while waiting for the peer's connection offer. Check the peer's load and its log"
+            }
+            Self::Dial => {
+                "while this host was sending its connection request. Check its load, and `dmesg` \
+                 for driver errors"
+            }
+            Self::Connect => {
+                "while the drivers were connecting the queue pairs. Check the load on both hosts, \
+                 and `dmesg` for driver errors"
+            }
+            Self::Probe => {
+                "because the new connection did not deliver a test write. Check that UDP port 4791 \
+                 (RoCE v2) is open, and that the switches support the hosts' MTU"
+            }
+            Self::PeerProbe => {
+                "while waiting for the peer to test the new connection. Check the peer's load and \
+                 its log"
+            }
+        }
+    }
+}
+
 /// An RDMA connection that is being set up.
 #[derive(Debug)]
 pub(crate) struct Negotiation {
+    peer: NodeId,
+    pub(crate) attempt: Attempt,
     nonce: u64,
     role: Role,
     adapter: Arc<Adapter>,
-    /// Dropping this stops the task that is waiting for the dialer.
-    owner: Arc<()>,
-    pub(crate) purpose: Purpose,
+    /// See [`Rendezvous::peer_sent_at`].
+    peer_sent_at: Arc<OnceLock<Instant>>,
+    started: Instant,
+    /// The step that `deadline` belongs to.
+    timed_step: Step,
     pub(crate) deadline: Instant,
     stage: Stage,
     /// The peer's offer.
@@ -78,14 +132,15 @@ pub(crate) struct Negotiation {
 /// State of this end.
 ///
 /// ```text
-///  Creating ──► Offered ──► Connecting ──► Connected
+///  Creating ──► Offered ──► Dialing (only the dialer) ──► Connecting ──► Connected
 /// ```
 #[derive(Debug, Default)]
 enum Stage {
     Creating(Task<Result<NewEnd, VerbsError>>),
     /// The queue pair waits for the peer's offer.
     Offered(NewEnd),
-    Connecting(Task<Result<End, VerbsError>>),
+    Dialing(Task<Result<WaitingEnd, SetupError>>, Rendezvous),
+    Connecting(Task<Result<End, SetupError>>),
     Connected(End),
     #[default]
     Failed,
@@ -96,22 +151,25 @@ impl Negotiation {
     pub(crate) fn start(
         adapter: Arc<Adapter>,
         tasks: &Tasks,
+        peer: NodeId,
         role: Role,
-        purpose: Purpose,
-        now: Instant,
+        attempt: Attempt,
     ) -> Result<Self, SetupError> {
-        // By default, a channel falls back to TCP within two seconds of its start.
-        let deadline = now + setup_timeout(adapter.options().stall_timeout()) * 3 / 2;
+        tracing::debug!(%peer, attempt = attempt.0, ?role, "starting RDMA setup");
+        let started = Instant::now();
         let creator = Arc::clone(&adapter);
         Ok(Self {
+            peer,
+            attempt,
             // SipHash with a random key makes the nonce unpredictable, so only the peer will know
             // it.
-            nonce: RandomState::new().hash_one(now),
+            nonce: RandomState::new().hash_one(started),
             role,
             adapter,
-            owner: Arc::new(()),
-            purpose,
-            deadline,
+            peer_sent_at: Arc::default(),
+            started,
+            timed_step: Step::Prepare,
+            deadline: started + HOST_TIMEOUT,
             stage: Stage::Creating(tasks.start(move || NewEnd::create(&creator))?),
             offer: None,
             probe_pending: false,
@@ -120,25 +178,13 @@ impl Negotiation {
         })
     }
 
-    /// The attempt that both ends take part in, once the peer's offer has arrived.
-    fn attempt(&self) -> Option<Attempt> {
-        self.offer.as_ref().map(|offer| Attempt { mine: self.nonce, yours: offer.nonce })
-    }
-
-    pub(crate) fn is(&self, attempt: Attempt) -> bool {
-        self.attempt() == Some(attempt)
-    }
-
-    /// The message that announces the failure of this negotiation.
-    pub(crate) fn failed(&self, reason: &str) -> Option<Message> {
-        self.attempt().map(|attempt| Message::Failed(attempt, reason.to_owned()))
-    }
-
-    /// Accepts the peer's offer. Returns `false` if the peer has already sent one.
-    pub(crate) fn on_offer(&mut self, offer: Offer) -> bool {
-        let is_first = self.offer.is_none();
+    /// Accepts the peer's offer for this attempt.
+    pub(crate) fn on_offer(&mut self, offer: Offer) {
         self.offer.get_or_insert(offer);
-        is_first
+    }
+
+    pub(crate) fn on_connect_sent(&mut self) {
+        self.peer_sent_at.get_or_init(Instant::now);
     }
 
     pub(crate) fn on_probe_arrived(&mut self) {
@@ -153,9 +199,64 @@ impl Negotiation {
         }
     }
 
-    /// Advances the setup. Returns a message for the peer, if one is due. The caller adds the
-    /// grants to an offer.
-    pub(crate) fn step(&mut self, tasks: &Tasks) -> Result<Option<Message>, SetupError> {
+    /// Advances the setup as far as possible, and appends the messages for the peer. The caller
+    /// adds the grants to an offer. `now` must have been read before this call.
+    pub(crate) fn advance(
+        &mut self,
+        tasks: &Tasks,
+        now: Instant,
+        messages: &mut Vec<Message>,
+    ) -> Result<(), SetupError> {
+        loop {
+            messages.extend(self.advance_stage(tasks)?);
+            if self.is_complete() {
+                return Ok(());
+            }
+            let step = self.step();
+            if step == self.timed_step {
+                return self.check_deadline(now);
+            }
+
+            self.timed_step = step;
+            self.deadline = Instant::now() + self.timeout();
+            tracing::debug!(
+                peer = %self.peer,
+                attempt = self.attempt.0,
+                ?step,
+                elapsed = ?self.started.elapsed(),
+                timeout = ?self.timeout(),
+                "RDMA setup reached its next step"
+            );
+        }
+    }
+
+    const fn step(&self) -> Step {
+        match self.stage {
+            Stage::Creating(_) | Stage::Failed => Step::Prepare,
+            Stage::Offered(_) => Step::PeerOffer,
+            Stage::Dialing(..) => Step::Dial,
+            Stage::Connecting(_) => Step::Connect,
+            Stage::Connected(_) if self.probe_pending => Step::Probe,
+            Stage::Connected(_) => Step::PeerProbe,
+        }
+    }
+
+    /// The tasks of the other steps apply the network's timeout themselves, where they need it.
+    fn timeout(&self) -> Duration {
+        match self.timed_step {
+            Step::Probe => self.adapter.options().network_timeout(),
+            _ => HOST_TIMEOUT,
+        }
+    }
+
+    pub(crate) fn check_deadline(&self, now: Instant) -> Result<(), SetupError> {
+        if now < self.deadline {
+            return Ok(());
+        }
+        Err(SetupError::Timeout { step: self.timed_step, timeout: self.timeout() })
+    }
+
+    fn advance_stage(&mut self, tasks: &Tasks) -> Result<Option<Message>, SetupError> {
         match std::mem::take(&mut self.stage) {
             Stage::Creating(task) => match task.take() {
                 None => self.stage = Stage::Creating(task),
@@ -163,8 +264,8 @@ impl Negotiation {
                     let end = created?;
                     let memory = end.mailbox.memory();
                     let offer = Offer {
+                        attempt: self.attempt,
                         nonce: self.nonce,
-                        purpose: self.purpose,
                         address: end.listener.local_addr(),
                         mailbox: Remote {
                             address: memory.address(),
@@ -176,26 +277,30 @@ impl Negotiation {
                     return Ok(Some(Message::Offer(offer)));
                 }
             },
-            Stage::Offered(end) => match &self.offer {
-                None => self.stage = Stage::Offered(end),
-                Some(offer) => {
-                    let with = Rendezvous {
-                        role: self.role,
-                        attempt: Attempt { mine: self.nonce, yours: offer.nonce },
-                        peer: offer.address,
-                        deadline: self.deadline,
-                        owner: Arc::downgrade(&self.owner),
-                    };
-                    let adapter = Arc::clone(&self.adapter);
-                    let connect = move || end.connect(&adapter, &with);
-                    self.stage = Stage::Connecting(tasks.start(connect)?);
+            Stage::Offered(end) => match (self.rendezvous(), self.role) {
+                (None, _) => self.stage = Stage::Offered(end),
+                (Some(with), Role::Acceptor) => self.start_connecting(tasks, end.listen(), with)?,
+                (Some(with), Role::Dialer) => {
+                    let (adapter, target) = (Arc::clone(&self.adapter), with.clone());
+                    let task = tasks.start(move || end.dial(&adapter, &target))?;
+                    self.stage = Stage::Dialing(task, with);
+                }
+            },
+            Stage::Dialing(task, with) => match task.take() {
+                None => self.stage = Stage::Dialing(task, with),
+                Some(dialed) => {
+                    self.start_connecting(tasks, dialed?, with)?;
+                    return Ok(Some(Message::ConnectSent(self.attempt)));
                 }
             },
             Stage::Connecting(task) => match task.take() {
                 None => self.stage = Stage::Connecting(task),
                 Some(connected) => {
                     self.stage = Stage::Connected(connected?);
-                    return self.step(tasks);
+                    if self.role == Role::Acceptor {
+                        return Ok(Some(Message::ConnectSent(self.attempt)));
+                    }
+                    return self.advance_stage(tasks);
                 }
             },
             Stage::Connected(mut end) => {
@@ -206,6 +311,28 @@ impl Negotiation {
             Stage::Failed => {}
         }
         Ok(None)
+    }
+
+    /// Returns `None` until the peer's offer has arrived.
+    fn rendezvous(&self) -> Option<Rendezvous> {
+        let offer = self.offer.as_ref()?;
+        Some(Rendezvous {
+            nonce: self.nonce,
+            peer_nonce: offer.nonce,
+            peer: offer.address,
+            peer_sent_at: Arc::downgrade(&self.peer_sent_at),
+        })
+    }
+
+    fn start_connecting(
+        &mut self,
+        tasks: &Tasks,
+        end: WaitingEnd,
+        with: Rendezvous,
+    ) -> Result<(), SetupError> {
+        let adapter = Arc::clone(&self.adapter);
+        self.stage = Stage::Connecting(tasks.start(move || end.connect(&adapter, &with))?);
+        Ok(())
     }
 
     /// Sends our probe when it is our turn, and checks whether it has completed.
@@ -239,7 +366,7 @@ impl Negotiation {
         }
         // Neither the probe nor its announcement is sent again.
         self.probe_pending = false;
-        Ok(self.attempt().map(Message::ProbeArrived))
+        Ok(Some(Message::ProbeArrived(self.attempt)))
     }
 
     /// Whether this end has yet to send its offer.
@@ -263,6 +390,10 @@ impl Negotiation {
             // If arming fails, the negotiation simply times out.
             let _ = end.queue.arm(Notify::All);
         }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
     }
 
     /// Converts the negotiation into an established connection.
@@ -343,16 +474,12 @@ pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), SetupError> {
     }
 
     let tasks = Tasks::new(Arc::new(NoWake));
-    let now = Instant::now();
     let start =
-        |role| Negotiation::start(Arc::clone(adapter), &tasks, role, Purpose::NewChannel, now);
+        |role| Negotiation::start(Arc::clone(adapter), &tasks, NodeId(0), role, Attempt::FIRST);
     let mut one = start(Role::Dialer)?;
     let mut other = start(Role::Acceptor)?;
 
     while !(one.is_complete() && other.is_complete()) {
-        if Instant::now() >= one.deadline {
-            return Err(SetupError::SelfTestTimeout);
-        }
         let exchanged = exchange(&tasks, &mut one, &mut other)
             .and_then(|()| exchange(&tasks, &mut other, &mut one));
         if matches!(exchanged, Err(SetupError::Inline)) && !adapter.avoid_inline_data() {
@@ -364,14 +491,17 @@ pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), SetupError> {
     Ok(())
 }
 
-/// Advances one end, and passes its message to the other.
+/// Advances one end, and passes its messages to the other.
 fn exchange(tasks: &Tasks, from: &mut Negotiation, to: &mut Negotiation) -> Result<(), SetupError> {
-    match from.step(tasks)? {
-        Some(Message::Offer(offer)) => {
-            to.on_offer(offer);
+    let mut messages = Vec::new();
+    from.advance(tasks, Instant::now(), &mut messages)?;
+    for message in messages {
+        match message {
+            Message::Offer(offer) => to.on_offer(offer),
+            Message::ConnectSent(_) => to.on_connect_sent(),
+            Message::ProbeArrived(_) => to.on_probe_arrived(),
+            _ => {}
         }
-        Some(Message::ProbeArrived(_)) => to.on_probe_arrived(),
-        _ => {}
     }
     Ok(())
 }

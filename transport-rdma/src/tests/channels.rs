@@ -206,7 +206,6 @@ fn a_peer_without_rdma_uses_tcp() {
     let mut events = Vec::new();
     let deadline = Instant::now() + DEADLINE;
 
-    // The peer ignores handshake messages. This end gives up when the negotiation times out.
     while !(a.status(B).data_up && b.status(A).data_up) {
         assert!(Instant::now() < deadline, "no channel between the two");
         for end in [&mut a as &mut dyn Transport, &mut b] {
@@ -216,6 +215,7 @@ fn a_peer_without_rdma_uses_tcp() {
     }
 
     assert_eq!(a.status(B).transport, "tcp");
+    assert!(a.status(B).last_error.contains("set to TCP"), "{:?}", a.status(B));
     b.write(A, REGION, 0, &[Bytes::from(9u64.to_le_bytes().to_vec())]).unwrap();
     while a.load(REGION, 0) != 9 {
         assert!(Instant::now() < deadline, "the write never arrived");
@@ -381,6 +381,8 @@ fn a_slow_connection_does_not_delay_the_transport() {
     let fabric = Fabric::new(1);
     let hang = fabric.hang_connections();
     let mut pair = Pair::new(fabric);
+    pair.run_for(Duration::from_millis(100));
+    pair.a.time_out();
     pair.until_transport_is("tcp");
     pair.exchange(1);
     drop(hang);

@@ -19,7 +19,9 @@ mod epochs;
 mod inline;
 mod members;
 mod proof;
+mod required;
 mod send_memory;
+mod setup;
 mod wakeup;
 
 /// A transport and all its events.
