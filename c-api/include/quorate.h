@@ -321,6 +321,9 @@ quorate_code quorate_options_add_member(quorate_options *options, uint16_t id, c
 //                                     not available, which the status reports. Shared memory is
 //                                     for processes of one user on one host, and lets that user's
 //                                     processes access this one's memory.
+// rdma_required               false   "true" forbids the fallback to TCP. A replica without a
+//                                     usable device then doesn't start, and a link stays down
+//                                     while RDMA doesn't work. The status says why.
 // rdma_device                         For example "mlx5_0". By default, the address selects it.
 // rdma_port                           The device port, from 1. By default, any active port.
 // rdma_address                        The local IP address for RDMA, if it is not the one that the

@@ -83,6 +83,7 @@ impl Options {
                     _ => return Err("expected tcp, rdma or shm:FILE".into()),
                 }
             }
+            "rdma_required" => self.adapter.required = value.parse()?,
             "rdma_device" => self.adapter.device = Some(value.into()),
             "rdma_port" => self.adapter.port = Some(value.parse::<NonZeroU8>()?.get()),
             "rdma_traffic_class" => self.adapter.traffic_class = Some(byte()?),
@@ -148,6 +149,12 @@ impl Options {
     }
 
     pub(crate) fn builder(&self) -> Result<Builder> {
+        if self.adapter.required && !matches!(self.transport, Transport::Rdma) {
+            return Err(Error::invalid(
+                "RDMA is required, but not selected: set `transport` to rdma, or remove the option \
+                 `rdma_required`",
+            ));
+        }
         let mut builder = quorate::Replica::builder(self.id).options(self.node.clone());
         builder = self.members.iter().fold(builder, |it, (id, address)| it.member(*id, address));
         builder = self.directory.iter().fold(builder, Builder::directory);
@@ -237,6 +244,9 @@ pub unsafe extern "C" fn quorate_options_add_member(
 ///                                     not available, which the status reports. Shared memory is
 ///                                     for processes of one user on one host, and lets that user's
 ///                                     processes access this one's memory.
+/// rdma_required               false   "true" forbids the fallback to TCP. A replica without a
+///                                     usable device then doesn't start, and a link stays down
+///                                     while RDMA doesn't work. The status says why.
 /// rdma_device                         For example "mlx5_0". By default, the address selects it.
 /// rdma_port                           The device port, from 1. By default, any active port.
 /// rdma_address                        The local IP address for RDMA, if it is not the one that the

@@ -134,6 +134,10 @@ static void bad_arguments_are_errors(void) {
     bad[0].size = 0, bad[1].restore = NULL, bad[2].advance = NULL, bad[3].release = NULL;
     bad[4].sync = (int (*)(void *))puts;
     for (int i = 0; i < 5; i++) INVALID(quorate_start(options, &bad[i], &replica));
+    quorate_machine good = machine_of(NULL);
+    OK(quorate_options_set(options, "rdma_required", "true"));
+    INVALID(quorate_start(options, &good, &replica));
+    REQUIRE(strstr(quorate_last_error(), "RDMA is required") != NULL);
     REQUIRE(replica == NULL);
     quorate_options_free(options);
 }

@@ -349,15 +349,17 @@ impl Builder {
     ///
     /// TCP is still used to set up connections, and to talk to peers that don't have RDMA. If this
     /// host has no RDMA device, the replica falls back to TCP until one appears, and reports the
-    /// fallback in its status.
+    /// fallback in its status. To forbid that, set
+    /// [`AdapterOptions::required`](crate::rdma::AdapterOptions::required), or run the program with
+    /// `QUORATE_REQUIRE_RDMA=1` in its environment.
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma(self) -> Self {
         self.rdma_with(quorate_transport_rdma::AdapterOptions::default())
     }
 
-    /// Like [`Builder::rdma`], but lets you choose the device, port and class of service, or
-    /// the size of the buffer pool.
+    /// Like [`Builder::rdma`], but lets you choose the device, port and class of service, size the
+    /// buffer pool, or forbid the fallback to TCP.
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma_with(mut self, adapter: quorate_transport_rdma::AdapterOptions) -> Self {
@@ -681,13 +683,17 @@ impl Builder {
     pub fn rdma_options(
         &self,
     ) -> Result<Option<quorate_transport_rdma::AdapterOptions>, StartError> {
-        let Network::Rdma(_, adapter) = &self.network else { return Ok(None) };
+        let Network::Rdma(device, adapter) = &self.network else { return Ok(None) };
         let own = self.members.iter().find(|(node, _)| *node == self.node);
         let own = own.and_then(|(_, address)| resolve("members", address).ok());
         let candidates = [Some(self.listen_address()?), own].into_iter().flatten();
         let selected = candidates.map(|address| address.ip()).find(|ip| !ip.is_unspecified());
         let address = adapter.address.or(selected);
-        Ok(Some(quorate_transport_rdma::AdapterOptions { address, ..adapter.clone() }))
+        // The variable lets a test runner rule out TCP without changes to the program.
+        let required = adapter.required
+            || matches!(device, Device::Nic)
+                && std::env::var_os("QUORATE_REQUIRE_RDMA").is_some_and(|value| value == "1");
+        Ok(Some(quorate_transport_rdma::AdapterOptions { address, required, ..adapter.clone() }))
     }
 
     /// Binds the TCP transport, and adds RDMA on top if it is enabled.

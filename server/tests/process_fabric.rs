@@ -3,7 +3,7 @@
 
 use crate::process::client::{Client, Reply};
 use crate::process::history::Clients;
-use crate::process::{Cluster, PATIENCE, environment};
+use crate::process::{Cluster, PATIENCE, environment, wait};
 use crate::process_linearizability::judge;
 use crate::process_nics::prepare_with;
 use quorate::NodeId;
@@ -57,6 +57,20 @@ fn a_replica_starts_without_its_nic_reports_that_and_uses_it_later() {
     nics.nic(1).bring_back();
     cluster.wait_for_transport("rdma");
     await_problem(&cluster, 1, |problem| problem.is_none());
+}
+
+#[test]
+fn required_rdma_needs_a_device() {
+    let (mut cluster, nics) = prepare_with("mlx5-roce", "file", |_| {});
+    cluster.replica(1).config.rdma.required = true;
+    cluster.replica(2).environment.push(("QUORATE_REQUIRE_RDMA".into(), "1".into()));
+    for node in [1, 2] {
+        nics.nic(node.into()).remove();
+        cluster.restart(node);
+        assert!(!wait("the end of the replica", PATIENCE, || cluster.ended(node)).success());
+        let log = cluster.replica(node).logged();
+        assert!(log.contains("RDMA is required") && log.contains("quorate doctor"), "{log}");
+    }
 }
 
 #[test]

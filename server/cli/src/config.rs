@@ -233,6 +233,8 @@ const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RdmaConfig {
+    /// Never fall back to TCP: don't start without a device, and leave links down instead.
+    pub required: bool,
     /// Device name.
     pub device: Option<String>,
     /// Port of the device, from 1.
@@ -255,6 +257,7 @@ impl RdmaConfig {
             port: self.port,
             address: self.address,
             stall: self.stall_timeout,
+            required: self.required,
             traffic_class: self.traffic_class,
             ..quorate::rdma::AdapterOptions::default()
         }
@@ -604,6 +607,11 @@ impl Config {
                  or remove the section"
             );
         }
+        ensure!(
+            !self.rdma.required || self.replica.transport == TransportKind::Rdma,
+            "RDMA is required, but not selected: set replica.transport = \"rdma\", or remove \
+             rdma.required"
+        );
         if !VALUE_BYTES_RANGE.contains(&self.value_bytes_max()) {
             let (min, max) = VALUE_BYTES_RANGE.into_inner();
             let [min, max] = [min, max].map(|bytes| ByteSize(bytes as u64));

@@ -94,6 +94,10 @@ fn rdma_hint(cause: &(dyn Error + 'static)) -> Option<String> {
                            set transport = \"tcp\" under [replica]";
     let hint = match cause.downcast_ref() {
         Some(StartError::Verbs(_) | StartError::Proof(ProofError::Verbs(_))) => NO_RDMA,
+        Some(StartError::Required(_)) => {
+            "To test RDMA on this host, run `quorate doctor`. To allow TCP, remove `required` under \
+             [rdma], and QUORATE_REQUIRE_RDMA from the environment"
+        }
         Some(StartError::Proof(_)) => {
             "To use active followers, set followers = \"active\" under [unstable]"
         }

@@ -210,6 +210,15 @@ fn passive_followers_require_rdma_and_memory_storage_backend() {
 }
 
 #[test]
+fn required_rdma_must_be_selected() {
+    let mut config = Config::parse(&format!("{MINIMAL}\n[rdma]\nrequired = true\n")).unwrap();
+    for transport in [TransportKind::Tcp, TransportKind::Shm] {
+        config.replica.transport = transport;
+        assert!(config.check().unwrap_err().to_string().contains("transport = \"rdma\""));
+    }
+}
+
+#[test]
 fn documented_example_parses() {
     let page = include_str!("../../../../docs/reference/configuration.md");
     let example = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
