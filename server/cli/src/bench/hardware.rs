@@ -1,6 +1,7 @@
 //! Collects information about an agent's host and tests its network links.
 
 use super::protocol::Setup;
+use crate::doctor::topology::Topology;
 use anyhow::{Result, anyhow, ensure};
 use quorate_transport::measure::{self, ANSWERING};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,9 @@ pub(super) struct Nic {
     pub(super) rate: String,
     pub(super) mtu: u32,
     pub(super) is_emulated: bool,
+    pub(super) topology: Topology,
+    /// Set if the agent's cores are on another NUMA node.
+    pub(super) warning: Option<String>,
 }
 
 fn read(path: &str) -> Option<String> {
@@ -89,6 +93,7 @@ fn nic(address: IpAddr) -> Result<Nic> {
         identity.lines().filter(|it| it.starts_with("DRIVER=") || it.starts_with("PCI_ID="));
     let names = ["hca_type", "board_id"].into_iter().filter_map(attribute);
     let model = Vec::from_iter(names.chain(identity.map(String::from))).join(" ");
+    let topology = Topology::read("/".as_ref(), device);
     Ok(Nic {
         device: device.into(),
         model: software.map_or(model, String::from),
@@ -96,6 +101,8 @@ fn nic(address: IpAddr) -> Result<Nic> {
         rate: attribute(&format!("ports/{port}/rate")).unwrap_or("none reported".into()),
         mtu: adapter.device().port(port)?.mtu,
         is_emulated: software.is_some(),
+        warning: topology.warning(&crate::doctor::topology::allowed_cores()),
+        topology,
     })
 }
 

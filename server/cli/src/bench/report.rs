@@ -199,6 +199,9 @@ impl Report {
             ),
         ];
         text.extend(notes.iter().filter(|it| it.0).map(|(_, note)| format!("- {note}\n")));
+        for (host, nic) in self.nics() {
+            text.extend(nic.warning.iter().map(|it| format!("- **On host {host}**, {it}.\n")));
+        }
         text.extend(args.traffic_class.map(|class| format!("- The traffic class is {class}.\n")));
         text
     }
@@ -212,11 +215,14 @@ impl Report {
             text += &format!("| {host} | {address} | {cpu} | {cores} | {load} | {kernel} |\n");
         }
         if self.nics().next().is_some() {
-            text +=
-                &format!("\n| host | device | NIC model | firmware | link rate | MTU |\n{rule}\n");
+            text += &format!(
+                "\n| host | device | NIC model | firmware | link rate | MTU | topology |\n{rule} --- |\n"
+            );
         }
-        for (host, Nic { device, model, firmware, rate, mtu, .. }) in self.nics() {
-            text += &format!("| {host} | {device} | {model} | {firmware} | {rate} | {mtu} |\n");
+        for (host, Nic { device, model, firmware, rate, mtu, topology, .. }) in self.nics() {
+            text += &format!(
+                "| {host} | {device} | {model} | {firmware} | {rate} | {mtu} | {topology} |\n"
+            );
         }
         text
     }

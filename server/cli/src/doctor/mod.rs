@@ -1,6 +1,8 @@
 //! `quorate doctor`: checks which transports and storage backends work on this host, and what is
 //! missing for the rest.
 
+pub(crate) mod topology;
+
 use crate::arguments::DoctorArgs;
 #[cfg(feature = "rdma")]
 use crate::config::network;
@@ -12,6 +14,7 @@ use quorate_pmem_log::{FileMedium, MappedMedium, OpenError};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use topology::Topology;
 
 /// How many times to read the clock when measuring its resolution.
 const READINGS: usize = 20_000;
@@ -90,6 +93,18 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<Summary> {
         Some((file, config)) => selection(file, config, found)?,
         None => None,
     };
+    let dedicated_core = config.as_ref().and_then(|config| config.replica.dedicated_core);
+    let cores = dedicated_core.map_or_else(topology::allowed_cores, |core| core.to_string());
+    for transport in &transports {
+        let Some(device) = transport.strip_prefix("rdma on ") else { continue };
+        let topology = Topology::read(Path::new("/"), device);
+        found.good(&format!("rdma: {device}: {topology}"));
+        let may_be_used = config.is_none() || selected.as_ref() == Some(transport);
+        if may_be_used && let Some(warning) = topology.warning(&cores) {
+            found.line(format!("warning  rdma: {device}: {warning}"));
+        }
+    }
+
     if let Some(wanted) = selected.as_deref().or(wanted.map(TransportKind::name))
         && !transports.iter().any(|it| it == wanted || it.starts_with(&format!("{wanted} on ")))
     {
