@@ -55,17 +55,14 @@ impl<'a> Cluster<'a> {
             format!("{{ node = {node}, peer = '127.0.0.1:{peer}', client = '127.0.0.1:{client}' }}")
         };
         for node in NODES {
-            // The timeouts are long because an emulated CPU is slow and can stall when the host is
-            // busy.
             let config = format!(
                 "member = [{}]\n\
                  [replica]\nnode = {node}\ndirectory = {:?}\nstorage_backend = \
                  '{storage_backend}'\n\
                  transport = 'rdma'\ntrusted_network = true\n\
-                 [rdma]\ndevice = '{device}'\nstall_timeout = '10s'\n\
-                 [client]\nlisten = '{listen}:{}'\nrequest_timeout = '30s'\n\
+                 [rdma]\ndevice = '{device}'\n\
+                 [client]\nlisten = '{listen}:{}'\n\
                  value_bytes_max = '1MiB'\n\
-                 [timers]\nheartbeat = '500ms'\nelection_timeout = '4s'\n\
                  [unstable]\nsegment_bytes = '16MiB'\n",
                 NODES.map(member).join(", "),
                 cluster.file(node, "data"),
@@ -196,8 +193,14 @@ impl<'a> Cluster<'a> {
         Ok(serde_json::from_str(&self.call(node, &["QUORATE", "STATUS"])?)?)
     }
 
+    /// Retries an idempotent Redis command until it succeeds. An emulated CPU on a busy host can
+    /// stall for long enough to cause an election.
+    pub(super) fn insist(&mut self, node: usize, words: &[&str]) -> Result<String> {
+        self.wait(|this| this.call(node, words))
+    }
+
     /// Sends a Redis command whose reply is a string.
-    pub(super) fn call(&self, node: usize, words: &[&str]) -> Result<String> {
+    fn call(&self, node: usize, words: &[&str]) -> Result<String> {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.client_ports[node - 1]))
             .with_context(|| format!("cannot connect to replica {node}"))?;
         stream.set_read_timeout(Some(TIMEOUT))?;

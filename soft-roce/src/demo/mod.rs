@@ -160,13 +160,13 @@ fn show(args: &DemoArgs, server: &Path, device: &str, interrupted: &AtomicBool) 
         BEFORE.count(),
         VALUE_BYTES / 1000
     );
-    write(&cluster, device, old, BEFORE)?;
+    write(&mut cluster, device, old, BEFORE)?;
 
     println!("[3/5] Killing the leader with SIGKILL.");
     cluster.kill(old);
     let new = cluster.wait_for_leader()?;
     println!("      Replica {new} is the new leader. Writing {} more values.", AFTER.count());
-    write(&cluster, device, new, AFTER)?;
+    write(&mut cluster, device, new, AFTER)?;
 
     println!("[4/5] Restarting replica {old} from its log.");
     cluster.start(old)?;
@@ -175,7 +175,7 @@ fn show(args: &DemoArgs, server: &Path, device: &str, interrupted: &AtomicBool) 
     println!("[5/5] Reading everything back from replicas {new} and {old}.");
     for node in [new, old] {
         for key in BEFORE.chain(AFTER) {
-            let found = cluster.call(node, &["GET", &format!("demo:{key}")])?;
+            let found = cluster.insist(node, &["GET", &format!("demo:{key}")])?;
             ensure!(found == value(key), "replica {node} returned a wrong value for demo:{key}");
         }
     }
@@ -204,15 +204,15 @@ fn value(key: u64) -> String {
 }
 
 /// Writes `keys`, then uses the kernel's counters to check that they were replicated over RDMA.
-fn write(cluster: &Cluster<'_>, device: &str, leader: usize, keys: Range<u64>) -> Result<()> {
-    let counters = || {
+fn write(cluster: &mut Cluster<'_>, device: &str, leader: usize, keys: Range<u64>) -> Result<()> {
+    let counters = |cluster: &Cluster<'_>| {
         anyhow::Ok([rdma_packets(device)?, tcp_bytes(cluster.peer_ports)?, cluster.fallbacks()?])
     };
-    let before = counters()?;
+    let before = counters(cluster)?;
     for key in keys.clone() {
-        cluster.call(leader, &["SET", &format!("demo:{key}"), &value(key)])?;
+        cluster.insist(leader, &["SET", &format!("demo:{key}"), &value(key)])?;
     }
-    let after = counters()?;
+    let after = counters(cluster)?;
     let [packets, bytes, fallbacks] = [0, 1, 2].map(|index| after[index].abs_diff(before[index]));
     println!(
         "      RDMA packets:               {packets:>6}  (the kernel's sent_pkts of {device})"

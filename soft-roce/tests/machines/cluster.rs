@@ -137,9 +137,6 @@ impl<'a> Cluster<'a> {
              heartbeat = \"100ms\"\n\
              election_timeout = \"1000ms\"\n"
         );
-        if *transport == "rdma" {
-            text += "[rdma]\nstall_timeout = \"4000ms\"\n";
-        }
 
         for initial_member in 1..=REPLICAS {
             let member = if initial_member == number { node } else { initial_member };

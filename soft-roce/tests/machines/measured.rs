@@ -103,7 +103,7 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
              trusted_network = true\n\
              transport = \"rdma\"\n[client]\nlisten = \"[::]:7000\"\n\
              [timers]\nheartbeat = \"100ms\"\nelection_timeout = \"1000ms\"\n\
-             [rdma]\nstall_timeout = \"4000ms\"\n{members}"
+             {members}"
         );
         std::fs::write(lab.share().join(format!("ipv6-{host}.toml")), config)?;
         let file = format!("/quorate/share/ipv6-{host}.toml");
