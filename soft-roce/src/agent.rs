@@ -10,11 +10,11 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group, setrlim
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::net::Ipv4Addr;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
@@ -48,6 +48,7 @@ pub(crate) struct Setup {
     pub(crate) pmem: Option<bool>,
     pub(crate) forwards: bool,
     pub(crate) results: bool,
+    pub(crate) writable: Option<PathBuf>,
 }
 
 /// Name of the file with the [`Setup`].
@@ -139,10 +140,13 @@ fn set_up(host: u16) -> Result<Ready> {
         false => None,
     };
 
+    if let Some(directory) = &setup.writable {
+        // Without a cache, files could not be mapped, and each page fault of a program in this
+        // directory would be a request to the host.
+        mount_host_directory("writable", &directory.to_string_lossy(), "loose")?;
+    }
     if setup.results {
-        fs::create_dir_all(RESULTS)?;
-        let options = "trans=virtio,version=9p2000.L,msize=512000,cache=none";
-        tool("mount", &["-t", "9p", "-o", options, "results", RESULTS])?;
+        mount_host_directory("results", RESULTS, "none")?;
     }
     if setup.disk {
         mount("/dev/vda", DISK, &[])?;
@@ -181,6 +185,12 @@ fn netdev(mac: &str) -> Result<String> {
 fn interface(netdev: &str, address: &str) -> Result<()> {
     tool("ip", &["address", "add", address, "dev", netdev])?;
     tool("ip", &["link", "set", netdev, "up"]).map(drop)
+}
+
+fn mount_host_directory(tag: &str, path: &str, cache: &str) -> Result<()> {
+    fs::create_dir_all(path)?;
+    let options = format!("trans=virtio,version=9p2000.L,msize=512000,cache={cache}");
+    tool("mount", &["-t", "9p", "-o", &options, tag, path]).map(drop)
 }
 
 fn mount(device: &str, path: &str, options: &[&str]) -> Result<()> {
@@ -244,11 +254,17 @@ fn send(output: &Output, kind: Kind, id: u32, payload: &[u8]) {
     let _ = wire::write(&mut *output, kind, id, payload);
 }
 
-/// Process groups of the running programs, by program ID.
-type Groups = Arc<Mutex<BTreeMap<u32, Pid>>>;
+/// A running program.
+struct Process {
+    group: Pid,
+    stdin: Sender<Vec<u8>>,
+}
+
+/// The running programs, by ID.
+type Processes = Arc<Mutex<BTreeMap<u32, Process>>>;
 
 fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
-    let groups = Groups::default();
+    let processes = Processes::default();
     loop {
         let Frame { kind, id, payload } = wire::read(&mut input).context(
             "lost the connection to quorate-soft-roce on the host, so this guest will power off",
@@ -259,15 +275,21 @@ fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
                     "the host sent an invalid request to run a program (this is a bug, please \
                      report it)",
                 )?;
-                start(program, host, id, output, &groups);
+                start(program, host, id, output, &processes);
             }
             Kind::Signal => {
                 let number = payload.try_into().map(i32::from_le_bytes).ok();
                 let signal = number.and_then(Signal::from_named_raw);
-                let group = groups.lock().get(&id).copied();
+                let group = processes.lock().get(&id).map(|process| process.group);
                 if let (Some(signal), Some(group)) = (signal, group) {
                     // This fails if the process group has just exited.
                     let _ = kill_process_group(group, signal);
+                }
+            }
+            Kind::Stdin => {
+                if let Some(process) = processes.lock().get(&id) {
+                    // This fails if the program has closed its input.
+                    let _ = process.stdin.send(payload);
                 }
             }
             Kind::PowerOff => {
@@ -287,7 +309,7 @@ fn serve(mut input: File, output: &Output, host: u16) -> Result<()> {
     }
 }
 
-fn start(program: Program, host: u16, id: u32, output: &Output, groups: &Groups) {
+fn start(program: Program, host: u16, id: u32, output: &Output, processes: &Processes) {
     let reject = |reason: String| {
         let status = serde_json::to_vec(&Status::NotStarted(reason)).unwrap_or_default();
         send(output, Kind::Exit, id, &status);
@@ -302,28 +324,44 @@ fn start(program: Program, host: u16, id: u32, output: &Output, groups: &Groups)
         .env("QUORATE_HOST", host.to_string())
         .envs(program.environment)
         .current_dir(program.directory.as_deref().unwrap_or("/"))
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .process_group(0);
 
-    let child = match command.spawn() {
+    let mut child = match command.spawn() {
         Ok(child) => child,
         Err(error) => return reject(format!("{name}: {error}")),
     };
 
-    if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-        groups.lock().insert(id, pid);
+    if let Some(pipe) = child.stdin.take() {
+        let process = Process { group: Pid::from_child(&child), stdin: feed(pipe, id, output) };
+        processes.lock().insert(id, process);
     }
 
     let output = Arc::clone(output);
-    let groups = Arc::clone(groups);
+    let processes = Arc::clone(processes);
     std::thread::spawn(move || {
         let status = follow(child, id, &output);
-        groups.lock().remove(&id);
+        processes.lock().remove(&id);
         let status = serde_json::to_vec(&status).unwrap_or_default();
         send(&output, Kind::Exit, id, &status);
     });
+}
+
+/// Writes pieces of input to a program. That takes a thread, because the program may never read.
+fn feed(mut pipe: ChildStdin, id: u32, output: &Output) -> Sender<Vec<u8>> {
+    let (sender, pieces) = channel::<Vec<u8>>();
+    let output = Arc::clone(output);
+    std::thread::spawn(move || {
+        for piece in pieces {
+            if piece.is_empty() || pipe.write_all(&piece).is_err() {
+                break;
+            }
+            send(&output, Kind::StdinWritten, id, &[]);
+        }
+    });
+    sender
 }
 
 /// Forwards a program's output until it exits, and returns its status.
@@ -344,10 +382,7 @@ fn follow(mut child: Child, id: u32, output: &Output) -> Status {
     }
 
     match status {
-        Ok(status) => match (status.code(), status.signal()) {
-            (Some(code), _) => Status::Code(code),
-            (None, signal) => Status::Signal(signal.unwrap_or(0)),
-        },
+        Ok(status) => Status::of(status),
         Err(error) => Status::NotStarted(error.to_string()),
     }
 }

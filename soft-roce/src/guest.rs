@@ -1,10 +1,11 @@
 //! The host's side of the control channel. It starts programs in a guest and receives their output.
 
-use crate::wire::{self, Frame, Kind, Program, Ready, Status};
+use crate::wire::{self, Frame, Kind, PIECE_BYTES, Program, Ready, Status};
 use anyhow::{Context, Result, anyhow, bail};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -49,7 +50,14 @@ impl Output {
     }
 }
 
-type Programs = Arc<Mutex<BTreeMap<u32, Sender<Event>>>>;
+/// Where the guest's frames about one program are delivered.
+#[derive(Debug)]
+struct Subscriber {
+    events: Sender<Event>,
+    stdin_written: Sender<()>,
+}
+
+type Programs = Arc<Mutex<BTreeMap<u32, Subscriber>>>;
 
 /// The control channel of a guest whose setup is complete.
 #[derive(Debug)]
@@ -128,13 +136,31 @@ impl Guest {
         Ok(Self { channel, programs, next: AtomicU32::new(1), ready })
     }
 
-    /// Starts a program.
-    pub(crate) fn spawn(&self, program: &Program) -> Result<Running> {
+    /// Starts a program, and a thread that copies `stdin` to it.
+    pub(crate) fn spawn(
+        &self,
+        program: &Program,
+        mut stdin: impl Read + Send + 'static,
+    ) -> Result<Running> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, events) = channel();
-        self.programs.lock().insert(id, sender);
+        let (stdin_written, acknowledgements) = channel();
+        self.programs.lock().insert(id, Subscriber { events: sender, stdin_written });
         let running = Running { id, channel: Arc::clone(&self.channel), events };
         running.send(Kind::Run, &serde_json::to_vec(program)?)?;
+
+        let channel = Arc::clone(&self.channel);
+        std::thread::Builder::new().name("stdin".into()).spawn(move || {
+            let mut piece = vec![0; PIECE_BYTES];
+            loop {
+                // The program sees a read error as the end of its input.
+                let length = stdin.read(&mut piece).unwrap_or(0);
+                let sent = wire::write(&mut *channel.lock(), Kind::Stdin, id, &piece[..length]);
+                if length == 0 || sent.is_err() || acknowledgements.recv().is_err() {
+                    break;
+                }
+            }
+        })?;
         Ok(running)
     }
 
@@ -157,6 +183,12 @@ fn forward_events(reader: &mut UnixStream, programs: &Programs) {
                      it): {error}"
                 ))
             })),
+            Kind::StdinWritten => {
+                if let Some(program) = programs.lock().get(&id) {
+                    let _ = program.stdin_written.send(());
+                }
+                continue;
+            }
             _ => continue,
         };
 
@@ -164,7 +196,7 @@ fn forward_events(reader: &mut UnixStream, programs: &Programs) {
         let mut programs = programs.lock();
         if let Some(program) = programs.get(&id) {
             // Fails if the program's handle was dropped.
-            let _ = program.send(event);
+            let _ = program.events.send(event);
         }
         if ended {
             programs.remove(&id);

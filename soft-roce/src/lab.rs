@@ -11,6 +11,7 @@ use crate::{initramfs, programs};
 use anyhow::{Context, Result, bail};
 use parking_lot::{Mutex, MutexGuard};
 use std::fs;
+use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -51,6 +52,7 @@ pub struct Builder {
     pmem: Option<Pmem>,
     forwards: Vec<u16>,
     results: Option<PathBuf>,
+    writable: Option<PathBuf>,
     accelerator: Option<Accelerator>,
     agent: PathBuf,
     seed: u64,
@@ -70,6 +72,7 @@ impl Builder {
             pmem: None,
             forwards: Vec::new(),
             results: None,
+            writable: None,
             accelerator: None,
             agent: agent.into(),
             seed: 1,
@@ -132,6 +135,14 @@ impl Builder {
     #[must_use]
     pub fn results(mut self, root: impl Into<PathBuf>) -> Self {
         self.results = Some(root.into());
+        self
+    }
+
+    /// Lets a single guest write to a directory on this machine, which it sees at the same absolute
+    /// path. The guest caches its changes until it runs `sync`.
+    #[must_use]
+    pub fn writable(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.writable = Some(directory.into());
         self
     }
 
@@ -244,6 +255,7 @@ impl Builder {
             pmem: self.pmem.as_ref().map(|pmem| matches!(pmem, Pmem::Kept { .. })),
             forwards: !self.forwards.is_empty(),
             results: self.results.is_some(),
+            writable: self.writable.clone(),
         };
         fs::write(share.join(SETUP), serde_json::to_vec(&setup)?)?;
 
@@ -504,6 +516,7 @@ impl Host {
             host: self.number,
             share: &shared.share,
             results: shared.builder.results.as_deref(),
+            writable: shared.builder.writable.as_deref(),
             console: &self.console,
             control: &self.control,
             disk: self.disk.as_deref(),
@@ -586,12 +599,24 @@ impl Host {
             .with_context(|| format!("host {} is powered off: restart it first", self.number))
     }
 
-    /// Starts a program.
+    /// Starts a program with an empty standard input.
     ///
     /// # Errors
     /// Fails if the host is powered off.
     pub fn spawn(&self, program: &Program) -> Result<Running> {
-        self.up()?.spawn(program)
+        self.spawn_with_stdin(program, std::io::empty())
+    }
+
+    /// Starts a program, and copies `stdin` to its standard input in the background.
+    ///
+    /// # Errors
+    /// Fails if the host is powered off.
+    pub fn spawn_with_stdin(
+        &self,
+        program: &Program,
+        stdin: impl Read + Send + 'static,
+    ) -> Result<Running> {
+        self.up()?.spawn(program, stdin)
     }
 
     /// Runs a program and waits for it to exit.

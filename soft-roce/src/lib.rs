@@ -9,8 +9,8 @@
 //! on one RDMA device, and several to get separate hosts that can be killed, paused and
 //! partitioned.
 //!
-//! This crate is a test tool and not part of the product. Tests use [`Builder`] and [`Lab`], and
-//! the `quorate-soft-roce` binary is for interactive use. See `README.md`.
+//! To test your own service, use the `quorate-soft-roce` binary, which `README.md` describes.
+//! Quorate's own tests use [`Builder`] and [`Lab`], which may change in any release.
 //!
 //! ```no_run
 //! use quorate_soft_roce::{Builder, Program, Traffic};

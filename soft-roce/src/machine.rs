@@ -56,6 +56,7 @@ pub(crate) struct Parts<'a> {
     /// This file and the ones below are in the lab's directory.
     pub(crate) share: &'a Path,
     pub(crate) results: Option<&'a Path>,
+    pub(crate) writable: Option<&'a Path>,
     pub(crate) console: &'a Path,
     pub(crate) control: &'a Path,
     pub(crate) disk: Option<&'a Path>,
@@ -155,12 +156,13 @@ impl Parts<'_> {
     fn add_directories(&self, list: &mut Vec<OsString>) -> Result<()> {
         let root = "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap";
         add(list, &["-virtfs", root]);
-        let share = escaped(self.share)?;
-        add(list, &["-virtfs", &format!("local,path={share},mount_tag=share,security_model=none")]);
-        if let Some(results) = self.results {
-            let results = escaped(results)?;
-            let results = format!("local,path={results},mount_tag=results,security_model=none");
-            add(list, &["-virtfs", &results]);
+        let directories =
+            [("share", Some(self.share)), ("results", self.results), ("writable", self.writable)];
+        for (tag, directory) in directories {
+            let Some(directory) = directory else { continue };
+            let path = escaped(directory)?;
+            let options = "security_model=none,multidevs=remap";
+            add(list, &["-virtfs", &format!("local,path={path},mount_tag={tag},{options}")]);
         }
         Ok(())
     }
@@ -465,6 +467,7 @@ mod tests {
             host: 2,
             share: Path::new("/l/a,b"),
             results: None,
+            writable: None,
             console: Path::new("/l/console"),
             control: Path::new("/l/control"),
             disk: None,

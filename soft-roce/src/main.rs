@@ -3,7 +3,11 @@
 
 mod demo;
 mod faults;
+mod output;
 mod run;
+mod script;
+mod steps;
+mod traffic;
 
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -36,10 +40,15 @@ enum Command {
         #[arg(long)]
         install: bool,
     },
-    /// Run a command with an RDMA device, either on this kernel or in virtual machines. The
-    /// command's output and exit code are passed through. Files that it writes in a virtual machine
-    /// are discarded, except those in the --results directory.
+    /// Run a command with an RDMA device, either on this kernel or in a virtual machine. It keeps
+    /// its environment, working directory, input, output and exit code, so you can use this as a
+    /// Cargo target runner or a CMake test launcher.
     Run(RunArgs),
+    /// Boot several virtual machines, and run a script on this host that controls them with
+    /// `start`, `exec`, `wait` and `fault`. Exits with the script's exit code.
+    Lab(LabArgs),
+    #[command(flatten)]
+    Step(steps::Step),
     /// Run inside a virtual machine and execute commands for the host.
     #[command(hide = true)]
     Agent,
@@ -68,12 +77,46 @@ enum Accelerator {
     Tcg,
 }
 
+/// When a run without RDMA traffic fails.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Requirement {
+    /// The command must use RDMA.
+    Always,
+    /// A command that doesn't use TCP either may pass. Use this for a test suite that also has
+    /// unit tests.
+    IfNetworked,
+}
+
 #[derive(Debug, Args)]
 struct RunArgs {
     /// Number of virtual machines to start and connect to one network. The command runs on each of
     /// them, with QUORATE_HOST set to 1, 2 and so on.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
     hosts: u16,
+    /// Where to run the command.
+    #[arg(long = "in", value_enum, default_value = "auto")]
+    place: Location,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, Args)]
+struct LabArgs {
+    /// Number of virtual machines. Their addresses are 10.77.0.1, 10.77.0.2 and so on.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..=9))]
+    hosts: u16,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// The arguments that `run` and `lab` share.
+#[derive(Debug, Args)]
+struct Options {
+    /// Forbid Quorate's fallback to TCP, and exit with code 123 if the command succeeds although
+    /// no RDMA packet was delivered.
+    #[arg(long, value_name = "WHEN", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "always")]
+    require_rdma: Option<Requirement>,
     /// Give each machine emulated persistent memory of this size, such as 256M. It is mounted at
     /// /quorate/pmem with direct access (DAX), and is discarded on exit unless you set --pmem-file.
     #[arg(long, value_name = "SIZE", value_parser = mebibytes)]
@@ -85,7 +128,7 @@ struct RunArgs {
     #[arg(long, value_name = "SIZE", value_parser = mebibytes)]
     disk: Option<u32>,
     /// Memory per machine.
-    #[arg(long, value_name = "SIZE", default_value = "768M", value_parser = mebibytes)]
+    #[arg(long, value_name = "SIZE", default_value = "2G", value_parser = mebibytes)]
     memory: u32,
     /// CPUs per machine.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
@@ -93,21 +136,12 @@ struct RunArgs {
     /// A host directory that the machines can write to. It is mounted at /quorate/results.
     #[arg(long, value_name = "DIR")]
     results: Option<PathBuf>,
-    /// Set an environment variable for the command. LANG, RUST_*, CARGO_* and QUORATE_* are always
-    /// passed through.
+    /// Set an environment variable for the command, in addition to those that it inherits.
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = variable)]
     environment: Vec<(String, String)>,
-    /// Inject a fault while the command runs. Give the number of seconds after the start and then
-    /// the fault, such as '5 cut-rdma 1 2', '7.5 kill 1' or '20 heal'. `--fault help` lists all
-    /// faults.
-    #[arg(long = "fault", value_name = "SECONDS VERB", value_parser = faults::planned)]
-    faults: Vec<faults::Planned>,
     /// Timeout in seconds. When it expires, the command is killed and the exit code is 124.
     #[arg(long, value_name = "SECONDS", default_value_t = 1800)]
     time_limit: u64,
-    /// Where to run the command.
-    #[arg(long = "in", value_enum, default_value = "auto")]
-    place: Location,
     /// How the machines are virtualized.
     #[arg(long, value_enum, default_value = "auto")]
     accelerator: Accelerator,
@@ -118,7 +152,7 @@ struct RunArgs {
     #[arg(long, short)]
     quiet: bool,
     /// Command and arguments.
-    #[arg(last = true, required = true, value_name = "COMMAND")]
+    #[arg(trailing_var_arg = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
@@ -145,6 +179,8 @@ fn main() -> ExitCode {
         Command::Check { install } => check(install),
         Command::Demo(args) => demo::run(&args),
         Command::Run(args) => run::run(&args),
+        Command::Lab(args) => script::run(&args),
+        Command::Step(step) => steps::send(step),
         Command::Agent => quorate_soft_roce::agent::run().map(|()| ExitCode::SUCCESS),
     };
     result.unwrap_or_else(|error| {
@@ -168,12 +204,6 @@ fn check(install: bool) -> Result<ExitCode> {
         None => println!("This kernel has no Soft-RoCE device."),
     }
 
-    if !found.missing_for_tests.is_empty() {
-        println!(
-            "Running this repository's tests also requires these packages: {}",
-            found.missing_for_tests.join(" ")
-        );
-    }
     if !found.complete() {
         println!("Virtual machines cannot run yet.\n{}", found.summary());
         return Ok(ExitCode::FAILURE);
@@ -198,6 +228,20 @@ mod tests {
     #[test]
     fn command_line_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    /// Cargo and CTest append the test and its arguments without a `--`.
+    #[test]
+    fn command_keeps_its_arguments() {
+        for separator in ["", "--"] {
+            let line = format!("tool run --require-rdma {separator} test --quiet -- --help");
+            let Command::Run(args) = Cli::parse_from(line.split_whitespace()).command else {
+                panic!("{line}");
+            };
+            assert_eq!(args.options.command, ["test", "--quiet", "--", "--help"]);
+            assert_eq!(args.options.require_rdma, Some(Requirement::Always));
+            assert!(!args.options.quiet);
+        }
     }
 
     #[test]

@@ -28,17 +28,6 @@ const REQUIRED: [(&str, [&str; 3]); 12] = [
     ("librdmacm.so.1", ["librdmacm1", "librdmacm", "rdma-core"]),
 ];
 
-/// Additional tools that this repository's tests need, with their Debian packages.
-const FOR_TESTS: [(&str, &str); 7] = [
-    ("sshd", "openssh-server"),
-    ("ibv_rc_pingpong", "ibverbs-utils"),
-    ("ib_write_lat", "perftest"),
-    ("ndctl", "ndctl"),
-    ("redis-benchmark", "redis-tools"),
-    ("/lib/systemd/systemd", "systemd"),
-    ("nft", "nftables"),
-];
-
 /// The result of [`check`].
 #[derive(Debug)]
 pub struct Found {
@@ -46,8 +35,6 @@ pub struct Found {
     pub kernel: Option<Kernel>,
     /// The name and the path of each requirement that is met.
     pub present: Vec<(&'static str, String)>,
-    /// The Debian packages that are missing for this repository's tests.
-    pub missing_for_tests: Vec<&'static str>,
     missing: Vec<(&'static str, [&'static str; 3])>,
 }
 
@@ -112,11 +99,6 @@ pub fn check() -> Result<Found> {
     Ok(Found {
         present: paths.map(|(name, path)| (name, path.display().to_string())).collect(),
         missing: REQUIRED.into_iter().filter(|(name, _)| locate(name).is_none()).collect(),
-        missing_for_tests: FOR_TESTS
-            .iter()
-            .filter(|(name, _)| locate(name).is_none())
-            .map(|it| it.1)
-            .collect(),
         kernel,
     })
 }
@@ -126,8 +108,7 @@ pub fn check() -> Result<Found> {
 /// # Errors
 /// If apt fails.
 pub fn install_packages() -> Result<()> {
-    let found = check()?;
-    let packages = [found.packages(0), found.missing_for_tests].concat();
+    let packages = check()?.packages(0);
     if !packages.is_empty() && rustix::process::geteuid().is_root() && locate("apt-get").is_some() {
         run(Command::new("apt-get").args(["-qq", "update"]))?;
         let install = ["-qq", "install", "--yes", "--no-install-recommends"];

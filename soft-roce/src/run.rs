@@ -1,49 +1,70 @@
-//! `quorate-soft-roce run`.
+//! `quorate-soft-roce run`, and the parts of it that `lab` shares.
 
-use crate::faults::{Plan, Power};
-use crate::{Accelerator, Location, RunArgs};
+use crate::output::{self, History, Labeled};
+use crate::traffic::{Packets, REQUIRE_RDMA};
+use crate::{Accelerator, Location, Options, RunArgs};
 use anyhow::{Context, Result, bail};
-use quorate_soft_roce::{
-    Builder, Event, Lab, Pmem, Program, Running, Signal, Status, agent, requirements, rxe,
-};
-use std::io::Write;
-use std::os::unix::process::ExitStatusExt;
+use quorate_soft_roce::{Builder, Host, Lab, Pmem, Program, Status, agent, requirements, rxe};
+use serde::{Deserialize, Serialize};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+/// The exit code when the command succeeds, but doesn't meet `--require-rdma`.
+const NO_RDMA: u8 = 123;
+/// The exit code when the command times out, the same as for timeout(1).
+pub(crate) const TIMED_OUT: u8 = 124;
 /// The exit code when this tool fails, as opposed to the command that it runs.
 pub(crate) const OWN_FAILURE: u8 = 125;
-/// The exit code when the command times out, the same as for timeout(1).
-const TIMED_OUT: u8 = 124;
 /// Exit code of a command that was interrupted by Ctrl-C, as in a shell.
 pub(crate) const INTERRUPTED: u8 = 130;
-/// SIGKILL: the status of a command whose host lost power.
-const KILLED: i32 = 9;
-/// Prefixes of the environment variables that are passed to the command.
-const PASSED_VARIABLES: [&str; 4] = ["LANG", "RUST_", "CARGO_", "QUORATE_"];
 /// Interval at which events are checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a guest may take to write its cached changes to the host.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub(crate) fn run(args: &RunArgs) -> Result<ExitCode> {
-    let needs_machine =
-        args.hosts > 1 || args.pmem.is_some() || args.pmem_file.is_some() || args.disk.is_some();
-    let needs_machine = needs_machine || !args.faults.is_empty();
+    let options = &args.options;
+    // On this kernel, the packet counters would include the traffic of other processes.
+    let needs_machine = args.hosts > 1
+        || options.pmem.is_some()
+        || options.pmem_file.is_some()
+        || options.disk.is_some()
+        || options.require_rdma.is_some();
 
     match args.place {
+        Location::Auto | Location::Vm if only_lists_tests(&options.command) => {
+            let error = local_command(options)?.exec();
+            Ok(ExitCode::from(exit_code(&Status::NotStarted(error.to_string()))))
+        }
         Location::Here if needs_machine => {
             bail!(
-                "multiple hosts, disks, persistent memory and faults are only available in \
-                 virtual machines. Use `--in vm`"
+                "multiple hosts, disks, persistent memory and --require-rdma are only available \
+                 in virtual machines. Use `--in vm`"
             )
         }
-        Location::Here => here(args),
+        Location::Here => here(options),
         Location::Auto if !needs_machine && (rxe::existing().is_some() || can_create()) => {
-            here(args)
+            here(options)
         }
         _ => in_machines(args),
     }
+}
+
+/// Whether a test runner is asking for the names of the tests. That needs no RDMA device, and CMake
+/// only waits 5 s for the answer, which is too short to boot a machine.
+fn only_lists_tests(command: &[String]) -> bool {
+    let Some((program, arguments)) = command.split_first() else { return false };
+    let is_cargo_test = Path::new(program).parent().is_some_and(|it| it.ends_with("deps"));
+    arguments.iter().any(|argument| match argument.as_str() {
+        "--list" => is_cargo_test,
+        // GoogleTest, Catch2 and doctest.
+        "--gtest_list_tests" | "--list-tests" | "--list-test-cases" => true,
+        _ => false,
+    })
 }
 
 fn can_create() -> bool {
@@ -55,7 +76,7 @@ fn can_create() -> bool {
 }
 
 /// Runs the command on this kernel.
-fn here(args: &RunArgs) -> Result<ExitCode> {
+fn here(options: &Options) -> Result<ExitCode> {
     let existing = rxe::existing();
     let temporary = match existing {
         Some(_) => None,
@@ -65,50 +86,142 @@ fn here(args: &RunArgs) -> Result<ExitCode> {
         (Some(temporary), _) => temporary.device.name.clone(),
         (None, name) => name.unwrap_or_default(),
     };
-    log(args, &format!("using {device} on this kernel"));
+    log(options, &format!("using {device} on this kernel"));
 
-    let (program, arguments) =
-        args.command.split_first().context("no command was given: put it after `--`")?;
-    let mut command = Command::new(program);
-    command.args(arguments).env("QUORATE_RDMA_DEVICE", &device);
+    let mut command = local_command(options)?;
+    command.env("QUORATE_RDMA_DEVICE", &device).env("QUORATE_HOST", "1").env("QUORATE_HOSTS", "1");
     if let Some(temporary) = &temporary {
         command.env("QUORATE_GID_INDEX", temporary.device.gid_index.to_string());
     }
-    command.env("QUORATE_HOST", "1").env("QUORATE_HOSTS", "1").envs(args.environment.clone());
 
     // Ctrl-C reaches the command directly. This process must survive it to clean up.
     let interrupted = catch_interrupts()?;
-    let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
-
-    let deadline = Instant::now() + Duration::from_secs(args.time_limit);
+    let limits = Limits::new(options, &interrupted);
+    let mut child = command
+        .spawn()
+        .with_context(|| format!("cannot run {}", command.get_program().display()))?;
     loop {
         if let Some(status) = child.try_wait()? {
-            let status = match (status.code(), status.signal()) {
-                (Some(code), _) => Status::Code(code),
-                (None, signal) => Status::Signal(signal.unwrap_or(0)),
-            };
-            let code =
-                if interrupted.load(Ordering::Relaxed) { INTERRUPTED } else { status.code() };
+            let was_interrupted = interrupted.load(Ordering::Relaxed);
+            let code = if was_interrupted { INTERRUPTED } else { Status::of(status).code() };
             return Ok(ExitCode::from(code));
         }
-        if Instant::now() > deadline {
+        if limits.has_timed_out() {
             child.kill()?;
             child.wait()?;
-            eprintln!(
-                "quorate-soft-roce: killed after {} s because the command timed out (see \
-                 --time-limit)",
-                args.time_limit
-            );
             return Ok(ExitCode::from(TIMED_OUT));
         }
-        std::thread::park_timeout(POLL_INTERVAL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn log(args: &RunArgs, message: &str) {
-    if !args.quiet {
+/// Prepares the command to run on this host.
+pub(crate) fn local_command(options: &Options) -> Result<Command> {
+    let (program, arguments) = options.command.split_first().context("no command was given")?;
+    let mut command = Command::new(program);
+    command.args(arguments).envs(option_variables(options));
+    Ok(command)
+}
+
+/// The environment variables that the options set.
+fn option_variables(options: &Options) -> Vec<(String, String)> {
+    let mut variables = options.environment.clone();
+    if options.require_rdma.is_some() {
+        variables.push((REQUIRE_RDMA.into(), "1".into()));
+    }
+    variables
+}
+
+/// The environment variables that describe the lab.
+pub(crate) fn lab_variables(lab: &Lab) -> [(String, String); 2] {
+    let addresses = Vec::from_iter(lab.hosts().iter().map(|host| host.address().to_string()));
+    [
+        ("QUORATE_HOSTS".into(), addresses.len().to_string()),
+        ("QUORATE_ADDRESSES".into(), addresses.join(",")),
+    ]
+}
+
+/// What a program in a guest inherits from the process that asked for it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Caller {
+    directory: String,
+    environment: Vec<(String, String)>,
+}
+
+impl Caller {
+    /// Describes this process. Variables that are not valid UTF-8 are left out.
+    pub(crate) fn current() -> Result<Self> {
+        let directory = std::env::current_dir().context(
+            "cannot determine the current directory (change to a directory that exists)",
+        )?;
+        let directory =
+            directory.to_str().context("the path of the current directory is not valid UTF-8")?;
+        let environment = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        Ok(Self { directory: directory.into(), environment: environment.collect() })
+    }
+
+    pub(crate) fn program(&self, command: &[String], host: &Host) -> Result<Program> {
+        let ready = host.ready()?;
+        let program = Program {
+            argv: command.to_vec(),
+            environment: self.environment.clone(),
+            directory: Some(self.directory.clone()),
+        };
+        Ok(program
+            .variable("QUORATE_HOST", host.number().to_string())
+            .variable("QUORATE_RDMA_DEVICE", ready.device.unwrap_or_default())
+            .variable("QUORATE_GID_INDEX", ready.gid_index.to_string()))
+    }
+}
+
+/// The reasons to stop a command early.
+pub(crate) struct Limits<'a> {
+    interrupted: &'a AtomicBool,
+    begin: Instant,
+    seconds: u64,
+}
+
+impl<'a> Limits<'a> {
+    pub(crate) fn new(options: &Options, interrupted: &'a AtomicBool) -> Self {
+        Self { interrupted, begin: Instant::now(), seconds: options.time_limit }
+    }
+
+    /// Returns the exit code if the command has to stop.
+    pub(crate) fn exceeded(&self) -> Option<u8> {
+        if self.interrupted.load(Ordering::Relaxed) {
+            return Some(INTERRUPTED);
+        }
+        self.has_timed_out().then_some(TIMED_OUT)
+    }
+
+    /// Checks the time limit, and tells the user if it has expired.
+    fn has_timed_out(&self) -> bool {
+        let seconds = self.seconds;
+        if self.begin.elapsed().as_secs() < seconds {
+            return false;
+        }
+        eprintln!(
+            "quorate-soft-roce: killed after {seconds} s because the command timed out (see \
+             --time-limit)"
+        );
+        true
+    }
+}
+
+pub(crate) fn log(options: &Options, message: &str) {
+    if !options.quiet {
         eprintln!("quorate-soft-roce: {message}");
     }
+}
+
+/// Returns a program's exit code, and tells the user if it did not start.
+pub(crate) fn exit_code(status: &Status) -> u8 {
+    if let Status::NotStarted(reason) = status {
+        eprintln!("quorate-soft-roce: cannot start the command: {reason}");
+    }
+    status.code()
 }
 
 pub(crate) fn catch_interrupts() -> Result<Arc<AtomicBool>> {
@@ -122,48 +235,102 @@ pub(crate) fn catch_interrupts() -> Result<Arc<AtomicBool>> {
 
 /// Runs the command in virtual machines.
 fn in_machines(args: &RunArgs) -> Result<ExitCode> {
+    let options = &args.options;
     let interrupted = catch_interrupts()?;
-    if args.install {
-        requirements::install_packages()?;
+    let mut caller = Caller::current()?;
+    let mut builder = builder(options, args.hosts)?;
+    // Several hosts would overwrite each other's files, and a mount on `/` would have no effect.
+    if args.hosts == 1 && caller.directory != "/" {
+        builder = builder.writable(&caller.directory);
     }
-
-    // Validate the faults before anything boots.
-    Plan::new(&args.faults, args.hosts)?;
-
-    let begin = Instant::now();
-    let lab = boot(args, &interrupted)?;
-    let Some(lab) = lab else { return Ok(ExitCode::from(INTERRUPTED)) };
-    let machines = match args.hosts {
-        1 => "virtual machine".to_owned(),
-        hosts => format!("{hosts} virtual machines"),
+    let Some(lab) = boot(options, builder, &interrupted)? else {
+        return Ok(ExitCode::from(INTERRUPTED));
     };
-    let seconds = begin.elapsed().as_secs_f64();
-    let accelerator = lab.accelerator();
-    let device = agent::DEVICE;
-    log(
-        args,
-        &format!("{machines} ready after {seconds:.0} s ({accelerator:?}), RDMA device {device}"),
-    );
 
-    let code = follow(args, &lab, &interrupted)?;
-    if args.pmem_file.is_some() {
+    caller.environment.extend(lab_variables(&lab));
+    caller.environment.extend(option_variables(options));
+    let limits = Limits::new(options, &interrupted);
+    let code = match lab.hosts() {
+        [host] => on_one_host(host, &caller.program(&options.command, host)?, &limits)?,
+        hosts => on_each_host(hosts, &options.command, &caller, &limits)?,
+    };
+
+    let code = judge(options, &lab, code)?;
+    if options.pmem_file.is_some() {
         lab.power_off();
     }
     Ok(ExitCode::from(code))
 }
 
-/// Boots the machines. Returns `None` if interrupted.
-fn boot(args: &RunArgs, interrupted: &AtomicBool) -> Result<Option<Lab>> {
+/// Runs the program as if it were on this host, and returns its exit code.
+fn on_one_host(host: &Host, program: &Program, limits: &Limits<'_>) -> Result<u8> {
+    let running = host.spawn_with_stdin(program, std::io::stdin())?;
+    let code = loop {
+        if let Some(code) = limits.exceeded() {
+            break code;
+        }
+        if let Some(event) = running.next(POLL_INTERVAL)?
+            && let Some(status) = output::pass_through(event)?
+        {
+            break exit_code(&status);
+        }
+    };
+    drop(running);
+    host.shell("sync", SYNC_TIMEOUT).context("cannot save the files that the command wrote")?;
+    Ok(code)
+}
+
+/// Runs the command on all hosts, and returns the highest exit code.
+fn on_each_host(
+    hosts: &[Host],
+    command: &[String],
+    caller: &Caller,
+    limits: &Limits<'_>,
+) -> Result<u8> {
+    let mut running = Vec::new();
+    for host in hosts {
+        running.push(Labeled::new(host.number(), host.spawn(&caller.program(command, host)?)?));
+    }
+
+    let mut highest = 0;
+    while !running.is_empty() {
+        std::thread::sleep(POLL_INTERVAL);
+        for mut labeled in std::mem::take(&mut running) {
+            match labeled.forward(&mut History::default())? {
+                Some(status) => highest = highest.max(exit_code(&status)),
+                None => running.push(labeled),
+            }
+        }
+        if let Some(code) = limits.exceeded() {
+            return Ok(code);
+        }
+    }
+    Ok(highest)
+}
+
+/// Applies `--require-rdma` to a command that has exited with `code`, and returns our own exit
+/// code. The packet counts are also shown after a failure, because they may explain it.
+pub(crate) fn judge(options: &Options, lab: &Lab, code: u8) -> Result<u8> {
+    let Some(requirement) = options.require_rdma else { return Ok(code) };
+    let packets = Packets::count(lab)?;
+    log(options, &packets.to_string());
+    let Some(complaint) = packets.complaint(requirement) else { return Ok(code) };
+    eprintln!("quorate-soft-roce: RDMA is required, but {complaint}");
+    Ok(if code == 0 { NO_RDMA } else { code })
+}
+
+/// Configures the machines.
+pub(crate) fn builder(options: &Options, hosts: u16) -> Result<Builder> {
     let own = std::env::current_exe().context(
         "cannot determine the path of the quorate-soft-roce binary (check that /proc is mounted)",
     )?;
     let mut builder = Builder::new(own)
-        .hosts(args.hosts)
-        .memory_mebibytes(args.memory)
-        .cpus(args.cpus)
-        .disk_mebibytes(args.disk.unwrap_or(0));
+        .hosts(hosts)
+        .memory_mebibytes(options.memory)
+        .cpus(options.cpus)
+        .disk_mebibytes(options.disk.unwrap_or(0));
 
-    builder = match (args.pmem, &args.pmem_file) {
+    builder = match (options.pmem, &options.pmem_file) {
         (size, Some(file)) => {
             let file = std::path::absolute(file).context("the --pmem-file path is invalid")?;
             builder.pmem(Pmem::Kept { file, mebibytes: size.unwrap_or(256) })
@@ -172,19 +339,43 @@ fn boot(args: &RunArgs, interrupted: &AtomicBool) -> Result<Option<Lab>> {
         (None, None) => builder,
     };
 
-    if let Some(root) = &args.results {
+    if let Some(root) = &options.results {
         std::fs::create_dir_all(root)
             .with_context(|| format!("cannot create the --results directory {}", root.display()))?;
         builder = builder.results(std::fs::canonicalize(root)?);
     }
 
-    builder = match args.accelerator {
+    Ok(match options.accelerator {
         Accelerator::Auto => builder,
         Accelerator::Kvm => builder.accelerator(quorate_soft_roce::Accelerator::Kvm),
         Accelerator::Tcg => builder.accelerator(quorate_soft_roce::Accelerator::Tcg),
-    };
+    })
+}
 
-    start(builder, interrupted)
+/// Boots the machines. Returns `None` if interrupted.
+pub(crate) fn boot(
+    options: &Options,
+    builder: Builder,
+    interrupted: &AtomicBool,
+) -> Result<Option<Lab>> {
+    if options.install {
+        requirements::install_packages()?;
+    }
+    let begin = Instant::now();
+    let Some(lab) = start(builder, interrupted)? else { return Ok(None) };
+
+    let machines = match lab.hosts().len() {
+        1 => "virtual machine".to_owned(),
+        hosts => format!("{hosts} virtual machines"),
+    };
+    let seconds = begin.elapsed().as_secs_f64();
+    let accelerator = lab.accelerator();
+    let device = agent::DEVICE;
+    log(
+        options,
+        &format!("{machines} ready after {seconds:.0} s ({accelerator:?}), RDMA device {device}"),
+    );
+    Ok(Some(lab))
 }
 
 /// Starts a lab, with a downloaded kernel if necessary. Returns `None` if interrupted.
@@ -207,185 +398,17 @@ pub(crate) fn start(builder: Builder, interrupted: &AtomicBool) -> Result<Option
     }
 }
 
-/// Runs the command on all hosts and forwards its output. Returns the highest exit code.
-fn follow(args: &RunArgs, lab: &Lab, interrupted: &AtomicBool) -> Result<u8> {
-    let mut running = Vec::new();
-    for host in lab.hosts() {
-        running.push(Stream::start(args, lab, host.number())?);
-    }
-
-    let mut plan = Plan::new(&args.faults, args.hosts)?;
-    let deadline = Instant::now() + Duration::from_secs(args.time_limit);
-    while running.iter().any(|stream| stream.ended.is_none()) {
-        for stream in &mut running {
-            stream.forward_output()?;
-        }
-
-        match plan.inject_next(lab, |message| log(args, message))? {
-            Some(Power::Cut(host)) => {
-                running[usize::from(host) - 1].ended.get_or_insert(Status::Signal(KILLED));
-            }
-            Some(Power::Back(host)) => {
-                running[usize::from(host) - 1] = Stream::start(args, lab, host)?;
-            }
-            None => {}
-        }
-
-        let code = if interrupted.load(Ordering::Relaxed) {
-            INTERRUPTED
-        } else if Instant::now() > deadline {
-            eprintln!(
-                "quorate-soft-roce: killed after {} s because the command timed out (see \
-                 --time-limit)",
-                args.time_limit
-            );
-            TIMED_OUT
-        } else {
-            continue;
-        };
-
-        // A host that was powered off can't receive the signal.
-        for stream in running.iter_mut().filter(|stream| stream.ended.is_none()) {
-            stream.program.signal(Signal::KILL)?;
-            stream.forward_output()?;
-        }
-        return Ok(code);
-    }
-
-    let codes = running.iter().filter_map(|stream| stream.ended.as_ref().map(Status::code));
-    Ok(codes.max().unwrap_or(OWN_FAILURE))
-}
-
-fn program(args: &RunArgs, lab: &Lab, number: u16) -> Result<Program> {
-    let (name, arguments) =
-        args.command.split_first().context("no command was given: put it after `--`")?;
-    let directory = std::env::current_dir()
-        .context("cannot determine the current directory (change to a directory that exists)")?;
-    let directory =
-        directory.to_str().context("the path of the current directory is not valid UTF-8")?;
-    let ready = lab.host(number).ready()?;
-    let addresses: Vec<_> = lab.hosts().iter().map(|host| host.address().to_string()).collect();
-
-    let mut program = Program::new(name).args(arguments).directory(directory);
-    for (name, value) in std::env::vars() {
-        if PASSED_VARIABLES.iter().any(|prefix| name.starts_with(prefix)) || name == "PATH" {
-            program = program.variable(name, value);
-        }
-    }
-
-    program = program
-        .variable("QUORATE_HOSTS", args.hosts.to_string())
-        .variable("QUORATE_HOST", number.to_string())
-        .variable("QUORATE_ADDRESSES", addresses.join(","))
-        .variable("QUORATE_RDMA_DEVICE", ready.device.unwrap_or_default())
-        .variable("QUORATE_GID_INDEX", ready.gid_index.to_string());
-    for (name, value) in &args.environment {
-        program = program.variable(name, value);
-    }
-    Ok(program)
-}
-
-/// A running command with its output.
-struct Stream {
-    program: Running,
-    stdout: Lines,
-    stderr: Lines,
-    ended: Option<Status>,
-}
-
-impl Stream {
-    /// Starts the command on a host.
-    fn start(args: &RunArgs, lab: &Lab, host: u16) -> Result<Self> {
-        let prefix = if args.hosts > 1 { format!("{host}| ") } else { String::new() };
-        Ok(Self {
-            program: lab.host(host).spawn(&program(args, lab, host)?)?,
-            stdout: Lines::new(prefix.clone()),
-            stderr: Lines::new(prefix),
-            ended: None,
-        })
-    }
-
-    /// Forwards the available output.
-    fn forward_output(&mut self) -> Result<()> {
-        while self.ended.is_none() {
-            match self.program.next(POLL_INTERVAL)? {
-                Some(Event::Stdout(piece)) => self.stdout.write(&mut std::io::stdout(), &piece)?,
-                Some(Event::Stderr(piece)) => self.stderr.write(&mut std::io::stderr(), &piece)?,
-                Some(Event::Exit(status)) => {
-                    self.stdout.end(&mut std::io::stdout())?;
-                    self.stderr.end(&mut std::io::stderr())?;
-                    if let Status::NotStarted(reason) = &status {
-                        eprintln!("quorate-soft-roce: cannot start the command: {reason}");
-                    }
-                    self.ended = Some(status);
-                }
-                None => break,
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Forwards bytes unchanged. With a prefix it forwards whole lines, so that the output of several
-/// hosts does not mix within a line.
-struct Lines {
-    prefix: String,
-    held: Vec<u8>,
-}
-
-/// Maximum length of a line. Longer ones are split.
-const LINE_BYTES_MAX: usize = 64 << 10;
-
-impl Lines {
-    fn new(prefix: String) -> Self {
-        Self { prefix, held: Vec::new() }
-    }
-
-    fn write(&mut self, out: &mut impl Write, piece: &[u8]) -> Result<()> {
-        if self.prefix.is_empty() {
-            out.write_all(piece)?;
-            return out.flush().context("cannot forward the program's output");
-        }
-        self.held.extend(piece);
-        while let Some(end) = self.held.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.held.drain(..=end).collect();
-            out.write_all(self.prefix.as_bytes())?;
-            out.write_all(&line)?;
-        }
-        if self.held.len() > LINE_BYTES_MAX {
-            self.end(out)?;
-        }
-        out.flush().context("cannot forward the program's output")
-    }
-
-    fn end(&mut self, out: &mut impl Write) -> Result<()> {
-        if !self.held.is_empty() {
-            out.write_all(self.prefix.as_bytes())?;
-            out.write_all(&self.held)?;
-            out.write_all(b"\n")?;
-            self.held.clear();
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn output_of_one_host_is_unchanged_and_of_several_by_line() {
-        let mut out = Vec::new();
-        let mut lines = Lines::new(String::new());
-        lines.write(&mut out, b"half").unwrap();
-        lines.end(&mut out).unwrap();
-        assert_eq!(out, b"half");
-
-        let mut lines = Lines::new("2| ".into());
-        out.clear();
-        lines.write(&mut out, b"one\ntw").unwrap();
-        lines.write(&mut out, b"o\nrest").unwrap();
-        lines.end(&mut out).unwrap();
-        assert_eq!(String::from_utf8(out).unwrap(), "2| one\n2| two\n2| rest\n");
+    fn test_listings_need_no_machine() {
+        let lists =
+            |line: &str| only_lists_tests(&Vec::from_iter(line.split(' ').map(String::from)));
+        assert!(lists("target/debug/deps/cluster-1a2b --list --format terse"));
+        assert!(lists("build/tests --gtest_list_tests"));
+        assert!(!lists("target/debug/deps/cluster-1a2b list"));
+        assert!(!lists("ibv_devinfo --list"));
     }
 }

@@ -69,6 +69,8 @@ pub struct Count {
     pub other_frames: u64,
     /// Frames lost by faults or full queues.
     pub lost_frames: u64,
+    /// The RoCE v2 frames among the lost ones.
+    pub lost_rdma_frames: u64,
     /// Acknowledgements converted into NAKs. Each makes a queue pair fail.
     pub naks: u64,
 }
@@ -305,6 +307,7 @@ impl Worker {
             let held = self.delayed.len() + self.blocked.values().map(VecDeque::len).sum::<usize>();
             if fault.cut || self.random.f64() < fault.loss || held >= QUEUED_FRAMES_MAX {
                 count.lost_frames += 1;
+                count.lost_rdma_frames += u64::from(class == Class::Rdma);
                 continue;
             }
 
@@ -440,7 +443,8 @@ mod tests {
         pair.send(1, 2, 6, 7000, b"t");
         pair.send(2, 1, 17, 4791, b"r");
         assert_eq!((pair.next(2), pair.next(1)), (b't', b'r'));
-        assert_eq!(pair.switch.count(1, 2).lost_frames, 1);
+        let count = pair.switch.count(1, 2);
+        assert_eq!((count.lost_frames, count.lost_rdma_frames), (1, 1));
         pair.switch.heal();
         pair.send(1, 2, 17, 4791, b"h");
         assert_eq!(pair.next(2), b'h');

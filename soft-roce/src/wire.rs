@@ -7,6 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
 /// Name of the serial port.
 pub const PORT: &str = "quorate.control";
@@ -28,6 +30,9 @@ pub enum Kind {
     Signal = 2,
     /// Host to guest: sync the file systems and power off.
     PowerOff = 3,
+    /// Host to guest: standard input for a program. An empty payload closes it. The host waits for
+    /// [`Kind::StdinWritten`] before it sends more, so at most one piece is ever queued.
+    Stdin = 4,
     /// Guest to host: the setup is complete. Payload: a [`Ready`] in JSON.
     Ready = 16,
     /// Guest to host: the setup failed. Payload: the error message.
@@ -39,6 +44,8 @@ pub enum Kind {
     /// Guest to host: the program has exited. Payload: a [`Status`] in JSON. It is the last frame
     /// with this ID.
     Exit = 20,
+    /// Guest to host: the last piece of standard input is in the program's pipe.
+    StdinWritten = 21,
 }
 
 impl Kind {
@@ -47,11 +54,13 @@ impl Kind {
             Self::Run,
             Self::Signal,
             Self::PowerOff,
+            Self::Stdin,
             Self::Ready,
             Self::Failed,
             Self::Stdout,
             Self::Stderr,
             Self::Exit,
+            Self::StdinWritten,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
@@ -122,6 +131,15 @@ pub enum Status {
 }
 
 impl Status {
+    /// Converts the status of a process on this machine.
+    #[must_use]
+    pub fn of(status: ExitStatus) -> Self {
+        match status.code() {
+            Some(code) => Self::Code(code),
+            None => Self::Signal(status.signal().unwrap_or(0)),
+        }
+    }
+
     /// Whether the exit code is 0.
     #[must_use]
     pub fn success(&self) -> bool {

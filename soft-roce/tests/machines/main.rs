@@ -30,7 +30,7 @@ mod valkey;
 use anyhow::{Result, bail, ensure};
 use libtest_mimic::{Arguments, Failed, Trial};
 use parking_lot::Mutex;
-use quorate_soft_roce::{Builder, Lab, Pmem, requirements};
+use quorate_soft_roce::{Builder, Lab, Pmem, programs, requirements};
 use quorate_support::server::wait as wait_for;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -45,6 +45,17 @@ const AGENT: &str = env!("CARGO_BIN_EXE_quorate-soft-roce");
 const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 /// Replicas of a cluster, on one host or on three.
 const REPLICAS: u16 = 3;
+
+/// What the tests need in addition to the virtual machines.
+const TOOLS: [&str; 7] = [
+    "sshd",
+    "ibv_rc_pingpong",
+    "ib_write_lat",
+    "ndctl",
+    "redis-benchmark",
+    "/lib/systemd/systemd",
+    "nft",
+];
 
 /// Client port of a replica.
 const fn client_port(replica: u16) -> u16 {
@@ -285,10 +296,11 @@ fn main() -> ExitCode {
     arguments.test_threads = Some(1);
 
     let found = requirements::check().expect("the requirements can be checked");
-    let can_run = found.complete() && found.missing_for_tests.is_empty();
+    let missing = Vec::from_iter(TOOLS.into_iter().filter(|tool| programs::locate(tool).is_none()));
+    let can_run = found.complete() && missing.is_empty();
     if !can_run && !arguments.list {
         eprintln!("cannot run the virtual machine tests: {}", found.summary());
-        eprintln!("additional packages that the tests need: {}", found.missing_for_tests.join(" "));
+        eprintln!("`.ci/install all` installs these missing tools: {}", missing.join(" "));
         return ExitCode::FAILURE;
     }
 

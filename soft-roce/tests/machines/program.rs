@@ -8,11 +8,13 @@ use std::process::{Command, Stdio};
 
 type Test = (&'static str, fn() -> Result<()>);
 
-pub(crate) const TESTS: [Test; 7] = [
+pub(crate) const TESTS: [Test; 9] = [
     ("demo: fails if RDMA is blocked", demo_without_rdma),
     ("requirements: a missing emulator is named", missing_emulator),
-    ("run: faults while the command runs", faults),
-    ("run: a timeout is reported after a host has lost power", timeout_after_power_loss),
+    ("lab: a script controls the hosts", script),
+    ("lab: a timeout is reported after a host has lost power", timeout_after_power_loss),
+    ("run: the command behaves as on the host", like_the_host),
+    ("run: TCP alone does not meet --require-rdma", tcp_alone),
     ("run: two hosts, output by lines, the worst exit code", two_hosts),
     ("run: killed, no emulator is left", killed),
     ("run: an emulator that crashes during the boot is started again", crashed_emulator),
@@ -53,43 +55,83 @@ fn two_hosts() -> Result<()> {
 
 /// The time limit must not try to kill the command on a host that has lost power.
 fn timeout_after_power_loss() -> Result<()> {
+    let script = "quorate-soft-roce start 2 sleep 1000; quorate-soft-roce fault power-off 2; \
+                  quorate-soft-roce exec 1 sleep 1000";
     let output = Command::new(AGENT)
-        .args(["run", "--in", "vm", "--hosts", "2", "--time-limit", "3"])
-        .args(["--fault", "1 kill 2", "--", "sleep", "1000"])
+        .args(["lab", "--hosts", "2", "--time-limit", "5", "sh", "-c", script])
         .output()?;
     assert_eq!(output.status.code(), Some(124), "{output:?}");
     Ok(())
 }
 
-/// The command on host 1 only exits if it is cut off, and the one on host 3 only if it is killed.
-fn faults() -> Result<()> {
-    let script = "case $QUORATE_HOST in \
-                  1) while busybox ping -c 1 -W 5 10.77.0.2 >/dev/null; do sleep 0.1; done; \
-                     echo lost;; \
-                  2) echo fine;; \
-                  3) sleep 1000;; esac";
-    let run = || {
-        Command::new(AGENT)
-            .args(["run", "--in", "vm", "--hosts", "3", "--time-limit", "240"])
-            .args(["--fault", "1 kill 3", "--fault", "0.5 cut 2 1", "--", "sh", "-c", script])
-            .output()
-    };
+const SCRIPT: &str = r#"
+set -eux
+lab() { "$0" "$@"; }
+fails_with() { code=$1; shift; "$@" && exit 1 || test $? = "$code"; }
 
-    let mut output = run()?;
-    if output.status.code() == Some(125) {
-        println!("the machines did not boot, retrying: {output:?}");
-        output = run()?;
-    }
+WORD=first lab start 2 sh -c 'echo $WORD | tee file; sleep 1000'
+test "$(lab wait first)" = '2| first'
+fails_with 124 lab wait --host 1 --timeout 1 first
+fails_with 1 lab exec 1 cat file
+fails_with 125 lab exec 3 true
 
-    // We get the highest exit code, which comes from the host that lost power.
-    assert_eq!(output.status.code(), Some(128 + 9), "{output:?}");
+# A kill keeps the files, and makes `wait` forget the output.
+lab fault kill 2
+fails_with 124 lab wait --timeout 1 first
+test "$(lab exec 2 cat file)" = first
 
-    let mut lines: Vec<_> = std::str::from_utf8(&output.stdout)?.lines().collect();
-    lines.sort_unstable();
-    assert_eq!(lines, ["1| lost", "2| fine"]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    let order = (said.find("0.5 cut 2 1"), said.find("1 kill 3"));
-    ensure!(matches!(order, (Some(first), Some(second)) if first < second), "{said}");
+lab fault cut 2 1
+fails_with 1 lab exec 1 busybox ping -c 1 -W 2 10.77.0.2
+lab fault heal
+lab fault power-off 2
+lab fault power-on 2
+lab exec 1 busybox ping -c 1 -W 20 10.77.0.2
+
+# A program that fails ends the test at once.
+lab start 1 sh -c 'exit 7'
+lab wait never
+"#;
+
+fn script() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let output = Command::new(AGENT)
+        .args(["lab", "--hosts", "2", "bash", "-c", SCRIPT, AGENT])
+        .current_dir(&directory)
+        .output()?;
+    assert_eq!(output.status.code(), Some(7), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// What Cargo and CTest expect from a runner.
+fn like_the_host() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    // More than any buffer on the path, and not text.
+    let bytes = Vec::from_iter((0..=u8::MAX).cycle().take(300_000));
+    let input = directory.path().join("input");
+    std::fs::write(&input, &bytes)?;
+
+    let script =
+        r#"tee output && rm input && echo "$LD_LIBRARY_PATH $QUORATE_REQUIRE_RDMA $1" >&2"#;
+    let output = Command::new(AGENT)
+        .args(["run", "--quiet", "--require-rdma=if-networked"])
+        .args(["sh", "-c", script, "sh", "--two words"])
+        .env("LD_LIBRARY_PATH", "/opt/lib")
+        .current_dir(&directory)
+        .stdin(std::fs::File::open(&input)?)
+        .output()?;
+
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "/opt/lib 1 --two words\n");
+    ensure!(output.status.success() && output.stdout == bytes, "{}", output.status);
+    ensure!(std::fs::read(directory.path().join("output"))? == bytes && !input.exists());
+    Ok(())
+}
+
+fn tcp_alone() -> Result<()> {
+    let output = Command::new(AGENT)
+        .args(["run", "--require-rdma=if-networked", "sh", "-c", "! busybox nc 127.0.0.1 9"])
+        .output()?;
+    let says_why = String::from_utf8_lossy(&output.stderr).contains("only used TCP");
+    ensure!(output.status.code() == Some(123) && says_why, "{output:?}");
     Ok(())
 }
 
