@@ -53,8 +53,9 @@ const RUST: [&str; 7] = [
     "docs/library/shards.md",
 ];
 
-/// The pages that walk through the C and C++ examples, which need a build of the library.
-const C: [&str; 2] = ["docs/start/c.md", "docs/library/rocksdb.md"];
+/// The pages that need a build of the C library. `.ci/c-api` runs the examples of the first two,
+/// and `.ci/soft-roce-tutorial` follows the third.
+const C: [&str; 3] = ["docs/start/c.md", "docs/library/rocksdb.md", "docs/library/testing-rdma.md"];
 
 struct Block {
     /// The page and the line.
