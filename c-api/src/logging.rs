@@ -3,10 +3,12 @@
 use crate::arguments::{c_string, required};
 use crate::error::{Code, Error, callback, entry};
 use std::ffi::{c_char, c_int, c_void};
+use tracing::span::{Attributes, Id};
 use tracing::{Level, Subscriber};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::{self, DefaultFields, FormatFields};
 use tracing_subscriber::layer::{self, Layer, SubscriberExt};
+use tracing_subscriber::registry::LookupSpan;
 
 /// Log levels, with the values of syslog(3).
 pub const QUORATE_LOG_ERROR: c_int = 3;
@@ -24,15 +26,27 @@ unsafe impl Send for Logger {}
 // SAFETY: it also requires that the calls may be concurrent.
 unsafe impl Sync for Logger {}
 
-impl<S: Subscriber> Layer<S> for Logger {
-    fn on_event(&self, event: &tracing::Event<'_>, _: layer::Context<'_, S>) {
+/// The start of each line in a span, such as `replica{id=1}: `.
+struct Prefix(String);
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Logger {
+    fn on_new_span(&self, fields: &Attributes<'_>, id: &Id, context: layer::Context<'_, S>) {
+        let Some(span) = context.span(id) else { return };
+        let mut prefix = format!("{}{{", span.name());
+        let _ = DefaultFields::new().format_fields(format::Writer::new(&mut prefix), fields);
+        span.extensions_mut().insert(Prefix(prefix + "}: "));
+    }
+
+    fn on_event(&self, event: &tracing::Event<'_>, context: layer::Context<'_, S>) {
         let level = match *event.metadata().level() {
             Level::ERROR => QUORATE_LOG_ERROR,
             Level::WARN => QUORATE_LOG_WARNING,
             Level::INFO => QUORATE_LOG_INFO,
             _ => QUORATE_LOG_DEBUG,
         };
-        let mut line = String::new();
+        let span = context.event_span(event);
+        let prefix = span.and_then(|span| Some(span.extensions().get::<Prefix>()?.0.clone()));
+        let mut line = prefix.unwrap_or_default();
         let _ = DefaultFields::new().format_fields(format::Writer::new(&mut line), event);
         let line = c_string(&line);
         // SAFETY: the function and its argument stay valid, and `line` outlives the call.

@@ -93,8 +93,9 @@ pub use buggify::Buggify;
 pub use configuration::{Address, Configuration, ConfigurationError, Configurations, Member};
 pub use message::{Accept, Message, Row, RowFlags, Run, SourceState};
 pub use paxos::{
-    ActivationError, Change, Gap, LATE_SLOTS, Lag, LogRead, MemberChange, Notice, Paxos, ReadReady,
-    ReconfigurationError, Repair, Restored, Shipment, State, TransferError, chosen_by_finalization,
+    ActivationError, Change, Decision, Gap, LATE_SLOTS, Lag, LogRead, MemberChange, Notice, Paxos,
+    ReadReady, ReconfigurationError, Repair, Restored, Shipment, State, TransferError,
+    chosen_by_finalization,
 };
 pub use payload::{Payload, ReplyPayload};
 pub use role::RoleName;

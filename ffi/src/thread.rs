@@ -9,6 +9,7 @@
 //! * **The [`CpuMask`] of the thread that started the replica,** minus any [`DedicatedCore`]. DPDK
 //!   and SPDK processes pin their main thread, and keep a library away from it by starting the
 //!   library from another thread.
+//! * **The `tracing` span of the code that started it,** which tells the logs of replicas apart.
 //!
 //! Creating a thread takes up to 200 µs, as long as dozens of commits. A replica's thread therefore
 //! leaves that to a [`Launcher`].
@@ -21,6 +22,7 @@ use std::io;
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel, sync_channel};
 use std::thread::{Builder, JoinHandle, Scope, ScopedJoinHandle};
+use tracing::Span;
 
 const STACK_BYTES: usize = 8 << 20;
 
@@ -61,7 +63,8 @@ pub fn spawn<T: Send + 'static>(
     name: impl Into<String>,
     run: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    with_builder(name.into(), |builder| builder.spawn(on_shared_cores(run)))
+    let span = Span::current();
+    with_builder(name.into(), |builder| builder.spawn(on_shared_cores(move || span.in_scope(run))))
 }
 
 /// Starts a thread whose result is not needed. If the current thread has a [`Launcher`], this only
@@ -74,10 +77,12 @@ pub fn spawn_background(
     run: impl FnOnce() + Send + 'static,
 ) -> io::Result<Background> {
     let (is_running, ended) = channel();
+    // The launcher's own span would not name the shard.
+    let span = Span::current();
     let work: Box<dyn FnOnce() + Send> = Box::new(move || {
         // Dropped after everything that `run` owns, even if it panics.
         let _is_running = is_running;
-        run();
+        span.in_scope(run);
     });
     let launch = Launch { name, work };
     let rejected = match LAUNCHER.with_borrow(Option::clone) {

@@ -11,7 +11,7 @@ use quorate::{AnyStateMachine, Builder, Handle, NodeId, StartError};
 use quorate_consensus::Incarnation;
 use quorate_ffi::thread::CpuMask;
 use quorate_pmem_log::{Log, LogOptions};
-use quorate_replica::Node;
+use quorate_replica::{Node, replica_span};
 use quorate_transport::Transport;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,6 +94,7 @@ impl Host {
     /// transport, the client port or a thread cannot be started.
     pub fn start(builder: Builder) -> Result<Self, StartError> {
         let mut builder = Template::new(builder, shard_options, SEGMENT_BYTES)?;
+        let _span = replica_span(builder.node(), None).entered();
         let options = builder.node_options(builder.members())?;
         if options.dedicated_core.is_some() {
             let message = "shards do not support a dedicated core: remove `dedicated_core`";
@@ -229,6 +230,7 @@ impl ShardBuilder<'_> {
         let mut members = given.clone();
         let builder = host.builder.lock();
         let own = builder.node();
+        let _span = replica_span(own, Some(id)).entered();
         if members.is_empty() {
             members = builder.members().to_vec();
         } else if !members.iter().any(|(node, _)| *node == own) {

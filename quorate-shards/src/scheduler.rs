@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
+use tracing::Span;
 
 /// Maximum time that the host's thread blocks.
 const PARK_MAX: Nanos = Nanos::from_millis(1_000);
@@ -200,7 +201,7 @@ impl Control {
 }
 
 impl Replicas for Scheduler {
-    type Task = (ShardId, Task);
+    type Task = (ShardId, Task, Span);
 
     const IS_MANY: bool = true;
 
@@ -237,23 +238,23 @@ impl Replicas for Scheduler {
         received
     }
 
-    fn next_task(&mut self) -> Option<(ShardId, Task)> {
+    fn next_task(&mut self) -> Option<Self::Task> {
         while let Some((id, busy)) = self.turns.pop_front() {
             if let Some(task) = self.with_node(id, Hosted::next_task).flatten() {
                 self.turns.push_back((id, true));
                 self.executing = Some(id);
-                return Some((id, task));
+                return Some((id, task, self.shards[&id].replica.span().clone()));
             }
             self.end_shard(id, busy);
         }
         None
     }
 
-    fn run((_, task): &mut (ShardId, Task)) {
-        task.run();
+    fn run((_, task, span): &mut Self::Task) {
+        span.in_scope(|| task.run());
     }
 
-    fn complete(&mut self, (id, task): (ShardId, Task)) {
+    fn complete(&mut self, (id, task, _): Self::Task) {
         self.executing = None;
         if let Some(shard) = self.ended.take() {
             // Drop the state machine first, because the shard counts as stopped once it is dropped.
@@ -381,6 +382,7 @@ impl Scheduler {
     /// Calls into a replica. If it panics, only that shard is stopped.
     fn with_node<R>(&mut self, id: ShardId, call: impl FnOnce(&mut Hosted) -> R) -> Option<R> {
         let shard = self.shards.get_mut(&id)?;
+        let _span = shard.replica.span().clone().entered();
         // After a panic the node is dropped and not used again, so its state does not matter.
         let returned = catch_unwind(AssertUnwindSafe(|| call(&mut shard.replica))).ok();
         if returned.is_none() {

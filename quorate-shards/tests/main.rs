@@ -5,6 +5,7 @@
 mod builder;
 mod clients;
 mod hosts;
+mod logs;
 mod members;
 mod runner;
 mod scheduling;

@@ -467,6 +467,7 @@ impl Builder {
     /// or the transport or the client port cannot be set up.
     pub fn start(mut self, machine: impl AnyStateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
+        let _span = quorate_replica::replica_span(options.internal.node, None).entered();
         if let Some(node) =
             self.member_data.keys().find(|it| !options.internal.contacts.contains(it))
         {

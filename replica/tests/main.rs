@@ -10,6 +10,7 @@ mod cluster;
 mod commit_notice;
 mod disk;
 mod divergence;
+mod falling_behind;
 mod large_values;
 mod new_leader;
 mod passive;

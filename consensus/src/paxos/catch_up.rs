@@ -22,10 +22,10 @@
 //! A log read waits until everything that the core emitted before it is durable. Otherwise it could
 //! return an older, different value for a slot.
 
-use super::LogRead;
 use super::peers::Peer;
 use super::source_rates::SourceRates;
 use super::state::State;
+use super::{Decision, LogRead};
 use crate::buggify::Point;
 use crate::flow::{FlowWindow, RetryTimeout};
 use crate::trace::{Word, trace};
@@ -60,6 +60,8 @@ pub(super) struct CatchUp {
     /// The highest commit slot of any peer.
     target: Slot,
     requested: Option<Request>,
+    /// The source of the last request, until this replica has caught up.
+    source: Option<NodeId>,
     /// The deadline of the last request that we abandoned. Until then, its reply may just be slow.
     abandoned_until: Nanos,
     /// The source to use when the state machine and the log have freed memory.
@@ -83,6 +85,7 @@ impl CatchUp {
             log_first,
             target: Slot::ZERO,
             requested: None,
+            source: None,
             abandoned_until: Nanos(0),
             paused: None,
             rates: SourceRates::default(),
@@ -97,6 +100,7 @@ impl CatchUp {
     pub(super) fn raise_target(&mut self, now: Nanos, own_commit: Slot, commit: Slot) {
         if self.target <= own_commit {
             self.rates.stop();
+            self.source = None;
             self.progressed_at = now;
         }
         self.target = self.target.max(commit);
@@ -196,7 +200,7 @@ impl CatchUp {
 
         match self.requested {
             Some(it) if state.now < it.deadline && !self.should_replace(state, it.source) => {}
-            Some(Request { source: failed, deadline, is_sent, .. }) => {
+            Some(Request { source: failed, first, deadline, is_sent }) => {
                 self.abandoned_until = deadline;
                 if self.window.stalled_for(state.now) >= self.timeout.get() {
                     self.timeout.back_off();
@@ -206,6 +210,7 @@ impl CatchUp {
                 // We may ask this peer again, but we no longer hold off a snapshot for its sake
                 // (rule K6).
                 if is_sent {
+                    state.outbox.explain(Decision::CatchUpTimedOut { source: failed, first });
                     state.note_lacking(failed, state.commit_slot.next());
                 }
                 let source = self.catch_up_source(state, Some(failed));
@@ -263,6 +268,11 @@ impl CatchUp {
         self.paused = None;
         self.persists_before = state.acceptor.emitted();
         let first = state.commit_slot.next();
+        let (previous, target) = (self.source.replace(source), self.target);
+        if previous != Some(source) {
+            state.outbox.explain(Decision::CatchUpSourceChosen { source, previous, first, target });
+        }
+
         let deadline = state.now + self.timeout.get();
         self.requested = Some(Request { source, first, deadline, is_sent: true });
         self.window.begin(state.now);

@@ -14,6 +14,7 @@
 
 use super::adoption::Adopter;
 use super::catch_up::CatchUp;
+use super::decision::Decision;
 use super::outbox::Notice;
 use super::read_index::Reads;
 use super::state::State;
@@ -28,6 +29,10 @@ use alloc::vec::Vec;
 /// A replica counts as late if its state machine is more than this many slots behind another's. If
 /// it became leader, it would be unavailable for a while. This limit does not affect safety.
 pub const LATE_SLOTS: u64 = 4096;
+
+const BOUND_BY_LEASE: &str = "a lease that it granted has not expired";
+const HIGHER_PROMISE: &str = "it has promised a higher ballot";
+const VOTE_IN_DOUBT: &str = "it may have lost votes, or is no longer a voter";
 
 /// Handles pre-votes and phase 1, on both the candidate's and the acceptor's side.
 pub(super) struct Election<'a> {
@@ -49,10 +54,19 @@ impl Election<'_> {
             self.state.outbox.notify(Notice::Leaderless);
         }
         self.state.role = Role::Follower;
+        if !self.state.may_campaign() {
+            let reason = if self.state.eligibility.may_lead {
+                "it is not a voter, or it may have lost votes or membership changes"
+            } else {
+                "it is not eligible, or its log or state machine is not ready"
+            };
+            return self.state.outbox.explain(Decision::NotCampaigning { reason });
+        }
         // A ballot of our own would have to wait for the same disk, and would disrupt the election
         // that we are already taking part in.
-        if !self.state.may_campaign() || self.timers.election.is_promising() {
-            return;
+        if self.timers.election.is_promising() {
+            let reason = "its promise to another candidate has not reached the disk";
+            return self.state.outbox.explain(Decision::NotCampaigning { reason });
         }
 
         if self.reads.lease.binds(self.state.now, self.next_ballot(), Ballot::ZERO) {
@@ -65,7 +79,7 @@ impl Election<'_> {
             if end > self.state.now {
                 self.timers.election.deadline = self.timers.election.deadline.min(end);
             }
-            return;
+            return self.state.outbox.explain(Decision::NotCampaigning { reason: BOUND_BY_LEASE });
         }
         self.begin_pre_vote();
     }
@@ -113,6 +127,9 @@ impl Election<'_> {
         self.state.role = Role::PreCandidate(PreCandidate { ballot, granted });
 
         let commit_slot = self.state.commit_slot;
+        let is_quorum_connected = self.state.is_quorum_connected();
+        let decision = Decision::PreVoteRequested { ballot, commit_slot, is_quorum_connected };
+        self.state.outbox.explain(decision);
         for node in self.other_voters() {
             self.state.outbox.send(node, Message::PreVote { ballot, commit_slot });
         }
@@ -137,8 +154,20 @@ impl Election<'_> {
             self.timers.election.refused = Some(RefusedPreVote { from, ballot, commit_slot, at });
         }
 
-        let needs_election = !has_leader && !self.is_fetching();
-        let granted = counts && ballot > promised && needs_election && !is_late && !is_bound;
+        let objections = [
+            (!counts, VOTE_IN_DOUBT),
+            (has_leader, "it is in contact with a leader"),
+            (ballot <= promised, HIGHER_PROMISE),
+            (self.is_fetching(), "it has won an election and is fetching values"),
+            (is_late, "the candidate's state machine is far behind"),
+            (is_bound, BOUND_BY_LEASE),
+        ];
+        let objection = objections.into_iter().find(|(applies, _)| *applies);
+        if let Some((_, reason)) = objection {
+            self.state.outbox.explain(Decision::PreVoteRefused { ballot, promised, reason });
+        }
+
+        let granted = objection.is_none();
         let incarnation = self.state.me().incarnation;
         self.state
             .outbox
@@ -180,8 +209,12 @@ impl Election<'_> {
             self.state.peers.get(from.node).is_some_and(|peer| peer.row.promised > promised);
         let Role::PreCandidate(candidate) = &mut self.state.role else { return };
         let is_repeated = candidate.granted.iter().any(|(member, _)| *member == from);
-        if candidate.ballot != ballot || !granted || is_repeated || is_outdated {
+        if candidate.ballot != ballot || is_repeated || is_outdated {
             return;
+        }
+        if !granted {
+            let by = from.node;
+            return self.state.outbox.explain(Decision::PreVoteLost { by, ballot, promised });
         }
         candidate.granted.push((from, promised));
         self.count_pre_votes();
@@ -283,20 +316,21 @@ impl Election<'_> {
         released: Ballot,
     ) {
         self.timers.election.observe_round(ballot.round);
-        let Some(doubted) = self.state.doubt_towards(from).filter(|_| ballot.node == from) else {
-            return;
-        };
         let promised = self.state.acceptor.promised();
+        let refusal = |reason| Decision::PromiseRefused { ballot, promised, reason };
+        let Some(doubted) = self.state.doubt_towards(from).filter(|_| ballot.node == from) else {
+            return self.state.outbox.explain(refusal(VOTE_IN_DOUBT));
+        };
         if ballot < promised {
             self.state.outbox.send(from, Message::Nack { ballot, promised });
-            return;
+            return self.state.outbox.explain(refusal(HIGHER_PROMISE));
         }
 
         // Don't reply while a lease binds us (rule R7), unless the leader of `released` has given
         // it up (R13). This applies even if a snapshot has already implied this promise (rule L7),
         // because it is the reply that would let the candidate lead.
         if self.reads.lease.binds(self.state.now, ballot, released) {
-            return;
+            return self.state.outbox.explain(refusal(BOUND_BY_LEASE));
         }
         if ballot > promised {
             let held = || HeldEvent::Prepare { from, ballot, first, released };

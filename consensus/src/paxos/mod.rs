@@ -25,6 +25,7 @@ mod activation;
 mod adoption;
 mod catch_up;
 mod checkpoint;
+mod decision;
 mod election;
 mod follower;
 mod interface;
@@ -65,6 +66,7 @@ use replication::Replication;
 use transitions::Transitions;
 
 pub use activation::ActivationError;
+pub use decision::Decision;
 pub use election::LATE_SLOTS;
 pub use follower::Gap;
 pub use leadership_transfer::TransferError;

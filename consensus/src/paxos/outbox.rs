@@ -1,5 +1,6 @@
 //! Effects that are waiting for the caller to poll them: messages, log reads and notices.
 
+use super::Decision;
 use crate::{Ballot, Entry, Message, NodeId, PersistNumber, Slot};
 use alloc::collections::VecDeque;
 
@@ -37,6 +38,8 @@ pub enum Notice {
     LogRepaired,
     /// The configuration in this slot needs a newer release. This replica no longer votes.
     UnsupportedConfiguration(Slot),
+    /// An explanation for the debug log.
+    Decided(Decision),
 }
 
 /// A read of this replica's log that a peer requested in order to catch up.
@@ -138,6 +141,13 @@ impl Outbox {
             self.notices.pop_front();
         }
         self.notices.push_back(notice);
+    }
+
+    /// Queues a decision, unless a burst of them could push out a notice that matters.
+    pub(super) fn explain(&mut self, decision: Decision) {
+        if self.notices.len() < NOTICES_MAX / 2 {
+            self.notices.push_back(Notice::Decided(decision));
+        }
     }
 
     pub(super) fn poll_message(&mut self) -> Option<(NodeId, Message)> {

@@ -153,6 +153,8 @@ pub(crate) struct Callers {
     relays: VecDeque<(Nanos, Relay)>,
     /// Number of requests that have failed here.
     pub(crate) failed: u64,
+    /// Why the last of them failed.
+    pub(crate) last_failure: Option<Failure>,
 }
 
 /// The size of the buffers in [`Callers::copies`].
@@ -226,11 +228,13 @@ impl Callers {
             return self.fail(caller, failure);
         }
         self.failed += 1;
+        self.last_failure = Some(failure.clone());
         body.fail(failure);
     }
 
     pub(crate) fn fail(&mut self, caller: Caller, failure: Failure) {
         self.failed += u64::from(caller.count());
+        self.last_failure = Some(failure.clone());
         match caller {
             Caller::Local(LocalIds { first, rest, .. }) => {
                 let ids = std::iter::once(first).chain(rest);

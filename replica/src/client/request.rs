@@ -381,6 +381,7 @@ pub(crate) struct Quota {
     /// The cluster's limit as of the applied slot, or the limit from the options until the cluster
     /// has one.
     command_bytes_max: AtomicUsize,
+    refused: AtomicU64,
 }
 
 const USAGE_BYTES_BITS: u32 = 40;
@@ -403,6 +404,7 @@ impl Quota {
     pub(crate) fn new(requests_max: usize, command_bytes_max: usize) -> Self {
         Self {
             used: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
             requests_max: requests_max.clamp(1, 1 << 23) as u64,
             command_bytes_max: AtomicUsize::new(command_bytes_max),
         }
@@ -430,6 +432,7 @@ impl Quota {
         let reservation = Reservation(self, added);
         let (requests, bytes) = (used >> USAGE_BYTES_BITS, used % (1 << USAGE_BYTES_BITS));
         if requests > self.requests_max || bytes > REQUEST_BYTES_MAX as u64 {
+            self.refused.fetch_add(1, Ordering::Relaxed);
             return Err(Reason::Busy);
         }
         Ok(reservation)
@@ -439,6 +442,11 @@ impl Quota {
     #[inline]
     pub(crate) fn release(&self, body: &Body) {
         self.used.fetch_sub(usage(body.requests(), body.length()), Ordering::Relaxed);
+    }
+
+    /// How many requests did not fit since startup.
+    pub(crate) fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
     }
 
     /// The number of waiting requests.

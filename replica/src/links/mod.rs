@@ -361,8 +361,10 @@ impl Links {
 
     /// Sends a control message whose loss the protocol can recover from.
     pub(crate) fn post(&mut self, to: NodeId, message: &Message) {
-        if let Err(error) = self.send(to, message) {
-            tracing::debug!(peer = %to, %error, "control message not sent");
+        match self.send(to, message) {
+            // The loss of the connection has already been logged.
+            Ok(()) | Err(PostError::Down(_)) => {}
+            Err(error) => tracing::debug!(peer = %to, %error, "control message not sent"),
         }
     }
 

@@ -6,7 +6,7 @@ use crate::client::request::Notification;
 use crate::node::parts::Running;
 use crate::state::digests::Sample;
 use crate::state::state_digests::{Standing, StateSample};
-use quorate_consensus::{Message, NodeId, Notice, Slot};
+use quorate_consensus::{Decision, Message, NodeId, Notice, Slot};
 
 impl Running<'_> {
     /// Handles a control message, other than those that a bootstrapping replica also handles.
@@ -66,7 +66,12 @@ impl Running<'_> {
                 self.on_digests(from, Sample { slot, digest }, confirmed);
             }
             // Rule D2: the peer asks another replica after a timeout.
-            Message::CatchUpRequest { first, .. } if self.parts.divergence.is_suspect(first) => {}
+            Message::CatchUpRequest { first, .. } if self.parts.divergence.is_suspect(first) => {
+                tracing::debug!(
+                    peer = %from, %first,
+                    "ignored a catch-up request, because this replica may have diverged"
+                );
+            }
             Message::MembersRequest { configuration, change } => {
                 self.on_members_request(from, configuration, &change);
             }
@@ -178,6 +183,41 @@ impl Running<'_> {
                 );
                 None
             }
+            Notice::Decided(decision) => {
+                if self.parts.metrics.log_limits.decisions.admit(&decision, self.parts.env.now()) {
+                    log_decision(decision);
+                }
+                None
+            }
+        }
+    }
+}
+
+fn log_decision(decision: Decision) {
+    match decision {
+        Decision::NotCampaigning { reason } => {
+            tracing::debug!(reason, "no leader is in contact, but this replica does not campaign");
+        }
+        Decision::PreVoteRequested { ballot, commit_slot, is_quorum_connected } => {
+            tracing::debug!(%ballot, %commit_slot, is_quorum_connected, "asking for pre-votes");
+        }
+        Decision::PreVoteLost { by, ballot, promised } => {
+            tracing::debug!(peer = %by, %ballot, %promised, "a peer refused its pre-vote");
+        }
+        Decision::PreVoteRefused { ballot, promised, reason } => {
+            let candidate = ballot.node;
+            tracing::debug!(%candidate, %ballot, %promised, reason, "this replica refused a pre-vote");
+        }
+        Decision::PromiseRefused { ballot, promised, reason } => {
+            let candidate = ballot.node;
+            tracing::debug!(%candidate, %ballot, %promised, reason, "this replica refused a vote");
+        }
+        Decision::CatchUpSourceChosen { source, previous, first, target } => {
+            let previous = previous.map(|node| node.0);
+            tracing::debug!(%source, previous, %first, %target, "catching up from a peer's log");
+        }
+        Decision::CatchUpTimedOut { source, first } => {
+            tracing::debug!(%source, %first, "a catch-up request timed out");
         }
     }
 }

@@ -474,7 +474,31 @@ impl Parts {
         inbox.expire(&expiry, is_congested, &env.shared.quota, &mut clients.sessions.callers);
         clients.log_reads.expire(&expiry);
         clients.deadlines.expire(now);
-        self.metrics.counters.requests_failed += clients.reads.expire(&expiry);
+        let expired_reads = clients.reads.expire(&expiry);
+        self.metrics.counters.requests_failed += expired_reads;
+        self.log_failed_requests(expired_reads);
+    }
+
+    fn log_failed_requests(&mut self, expired_reads: u64) {
+        let Self { clients, env, metrics, .. } = self;
+        let (limits, now) = (&mut metrics.log_limits, env.now());
+        let (quota, sessions) = (&env.shared.quota, &clients.sessions);
+        if let Some(count) = limits.refused_requests.set_total(quota.refused(), now) {
+            let waiting = quota.requests();
+            tracing::debug!(count, waiting, "rejected requests, because the queue was full");
+        }
+        if let Some(count) = limits.failed_requests.set_total(sessions.callers.failed, now) {
+            tracing::debug!(
+                count,
+                last_error = sessions.callers.last_failure.as_ref().map(tracing::field::display),
+                waiting = quota.requests(),
+                in_flight = sessions.local.in_flight(),
+                "requests failed"
+            );
+        }
+        if let Some(count) = limits.expired_reads.add(expired_reads, now) {
+            tracing::debug!(count, waiting = clients.reads.len(), "reads expired");
+        }
     }
 
     /// Pauses the timeouts while this replica or its leader executes a long command (rule S17).
@@ -489,6 +513,13 @@ impl Parts {
         let grace = crate::options::nanos(self.env.options.execution_grace);
         let time = self.busy_timer.pause(is_occupied, now, grace);
         if time > Nanos(0) {
+            if self.metrics.log_limits.paused_timeouts.add(1, now).is_some() {
+                let is_local = self.application.is_occupied(now);
+                tracing::debug!(
+                    state_machine = if is_local { "this replica's" } else { "the leader's" },
+                    "pausing request timeouts while a state machine runs a long task"
+                );
+            }
             self.inbox.pause(time);
             self.clients.sessions.pause(time, now);
             self.clients.reads.pause(time);

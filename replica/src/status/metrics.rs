@@ -34,6 +34,13 @@ impl Page {
             [(build, 1.0)],
         );
 
+        self.family(
+            Kind::Gauge,
+            "quorate_cluster_info",
+            "Always 1; the label holds the cluster's ID. Absent until the replica has joined one.",
+            status.cluster.map(|id| (format!("cluster_id=\"{id:016x}\""), 1.0)),
+        );
+
         let roles = [RoleName::Leader, RoleName::Follower, RoleName::Candidate, RoleName::Learner];
         let role = |role: RoleName| (format!("role=\"{role}\""), flag(status.role == role));
         self.family(
@@ -132,6 +139,18 @@ impl Page {
             "quorate_peer_lag_slots",
             "Slots that the peer has not accepted yet; 0 unless this replica is the leader.",
             |peer| peer.lag.unwrap_or(0) as f64,
+        );
+        family(
+            Kind::Gauge,
+            "quorate_peer_commit_slot",
+            "The last committed slot that the peer has reported.",
+            |peer| peer.commit_slot.0 as f64,
+        );
+        family(
+            Kind::Gauge,
+            "quorate_peer_applied_slot",
+            "The last applied slot that the peer has reported.",
+            |peer| peer.applied_slot.0 as f64,
         );
         family(
             Kind::Gauge,

@@ -123,6 +123,13 @@ pub enum Problem {
     )]
     StateMachineSlow { subject: String, seconds: u64 },
     #[error(
+        "the state machine is falling behind: committed commands wait {seconds} s before it \
+         applies them, and {slots} slots are waiting now. This is normal just after a restart. \
+         Otherwise the state machine is too slow for the load, so check this host's CPU and the \
+         state machine's storage"
+    )]
+    StateMachineBehind { slots: u64, seconds: u64 },
+    #[error(
         "the front end (the code that serves client connections) has blocked the replica's thread \
          for {seconds} s; no commands run until it returns. Look for a blocking call or a long \
          loop in that code"

@@ -9,6 +9,7 @@ use quorate_transport::Wake;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use tracing::Span;
 
 /// A replica that is driven by threads. When it is dropped, even by a panic, its handles report it
 /// as stopped and its queued requests fail.
@@ -17,6 +18,7 @@ pub struct Hosted {
     /// Dropped first, so that the replica only counts as stopped once its files are released.
     node: Node,
     guard: StopGuard,
+    span: Span,
 }
 
 #[derive(Debug)]
@@ -48,13 +50,19 @@ impl Hosted {
     /// [`Node::checkpoint_steps`] itself.
     #[must_use]
     pub fn stepped(node: Node) -> Self {
-        Self { guard: StopGuard(Arc::clone(node.shared())), node }
+        Self { guard: StopGuard(Arc::clone(node.shared())), node, span: Span::current() }
     }
 
     /// The replica.
     #[must_use]
     pub fn node(&self) -> &Node {
         &self.node
+    }
+
+    /// The span in which the replica was created. Enter it if several replicas share a thread.
+    #[must_use]
+    pub fn span(&self) -> &Span {
+        &self.span
     }
 
     /// Makes clients wake the transport from now on. Returns whether the replica may sleep, which

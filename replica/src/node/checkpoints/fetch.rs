@@ -241,6 +241,12 @@ impl Fetch {
         }
         let transfer = self.transfer.get_or_insert_with(|| Transfer::new(source, timeouts, now));
         if transfer.source.node != source {
+            tracing::debug!(
+                %source,
+                previous = %transfer.source.node,
+                last_answer = ?transfer.source.state,
+                "fetching the checkpoint from another peer"
+            );
             transfer.source = Source::new(source, now);
         }
         transfer.source.state = None;

@@ -86,6 +86,17 @@ impl Stagger {
         !self.is_flag_set() && !self.is_waiting
     }
 
+    /// Why work that is due has to wait, unless it is only waiting for its flag to reach the peers.
+    pub(super) fn obstacle(&self) -> Option<&'static str> {
+        match self.state {
+            _ if !self.is_waiting => None,
+            State::Announced(_) => None,
+            State::Working(_) => Some("the last one is still running"),
+            State::Idle if self.flagged_since.is_empty() => Some("it is a peer's turn"),
+            State::Idle => Some("a peer is taking one"),
+        }
+    }
+
     /// Runs at each periodic check. Returns whether the work that is due may start now.
     pub(super) fn update(&mut self, now: Nanos, seen: &Situation<'_>) -> bool {
         let flagged = || seen.peers.iter().filter(|peer| peer.is_checkpointing).map(|it| it.node);

@@ -97,19 +97,43 @@ impl Running<'_> {
             links.transport.reset(from, "the peer forwarded an incomplete command group");
         } else if !self.core.is_leader() {
             // Rule R14. Ballots increase with each hop, so a command cannot be forwarded in a loop.
-            if let Some(leader) = self.core.other_leader().filter(|leader| *leader != from) {
-                links.post(leader, &Message::Forward { groups });
+            match self.core.other_leader() {
+                Some(leader) if leader != from => links.post(leader, &Message::Forward { groups }),
+                _ => self.log_dropped_forward(from, "there is no leader to relay them to"),
             }
         } else if batcher.take_forwarded(groups) {
             *has_late_arrivals = true;
             self.core.on_forwarded(from);
+        } else {
+            self.log_dropped_forward(from, "too many are waiting to be proposed");
+        }
+    }
+
+    #[cold]
+    fn log_dropped_forward(&mut self, peer: NodeId, reason: &str) {
+        let Parts { metrics, env, .. } = self.parts;
+        if let Some(times) = metrics.log_limits.dropped_forwards.add(1, env.now()) {
+            tracing::debug!(%peer, times, reason, "dropped forwarded commands");
+        }
+    }
+
+    #[cold]
+    fn log_held_proposals(&mut self) {
+        let Parts { metrics, env, .. } = self.parts;
+        if metrics.log_limits.held_proposals.add(1, env.now()).is_some() {
+            tracing::debug!(
+                window_bytes = self.core.window_bytes(),
+                commit_slot = %self.core.commit_slot(),
+                applied_slot = %self.core.applied_slot(),
+                "holding back proposals until the state machine has caught up"
+            );
         }
     }
 
     fn propose_batches(&mut self) {
         let Parts { application, env, divergence, .. } = &*self.parts;
         if application.is_backlogged(self.core, env, divergence) {
-            return;
+            return self.log_held_proposals();
         }
         let mut room = self.parts.log.room();
         while self.parts.batcher.has_resolved()

@@ -5,6 +5,7 @@ use crate::node::integrity::divergence::Agreement;
 use crate::node::parts::Parts;
 use crate::status::{Availability, PeerStatus, Problem};
 use quorate_consensus::{Nanos, Paxos};
+use std::mem::discriminant;
 
 /// The clock skew at which we report a problem. It is generous because rows can be a few seconds
 /// late under overload.
@@ -40,6 +41,7 @@ impl Parts {
                 .or_else(|| self.missing_state(core))
                 .or_else(|| self.membership_problem(core))
                 .or_else(|| self.commit_problem(core))
+                .or_else(|| self.apply_problem(core))
                 .or_else(|| self.outage_problem(core))
                 .or_else(|| leadership_problem(core))
                 .or_else(|| self.checkpoint_problem())
@@ -94,6 +96,13 @@ impl Parts {
         let waiting = self.env.now().since(self.metrics.commits.waiting_since?);
         let seconds = waiting.0 / 1_000_000_000;
         (waiting >= STALL_MAX && core.leader().is_some()).then_some(Problem::NoCommit { seconds })
+    }
+
+    fn apply_problem(&self, core: &Paxos) -> Option<Problem> {
+        let wait = self.metrics.apply_wait.get();
+        let slots = core.commit_slot().0.saturating_sub(core.applied_slot().0);
+        let seconds = wait.0 / 1_000_000_000;
+        (wait >= STALL_MAX && slots > 0).then_some(Problem::StateMachineBehind { slots, seconds })
     }
 
     /// Reports that the replica is unavailable when none of the known causes applies.
@@ -193,6 +202,37 @@ pub(crate) fn may_stop_commands(problem: &Problem) -> bool {
             | NotMember
             | NoCommit { .. }
     )
+}
+
+/// Logs when a problem begins or ends, if nothing else does. Most problems are logged by the event
+/// that causes them, but these only arise as time passes.
+pub(crate) fn log_change(old: Option<&Problem>, new: Option<&Problem>) {
+    use Problem::*;
+    let is_gradual = |problem: &&Problem| {
+        matches!(
+            problem,
+            DiskStalled { .. }
+                | StatesDiffer { .. }
+                | StateMissing { .. }
+                | StateMachineSlow { .. }
+                | StateMachineBehind { .. }
+                | FrontEndSlow { .. }
+                | NoCommit { .. }
+                | NoReply { .. }
+                | WritesSlowed { .. }
+                | LeasesSuspended
+                | ClockSkew { .. }
+                | TimeAhead { .. }
+        )
+    };
+    if old.map(discriminant) == new.map(discriminant) {
+        return;
+    }
+    if let Some(problem) = new.filter(is_gradual) {
+        tracing::warn!("{problem}");
+    } else if new.is_none() && old.filter(is_gradual).is_some() {
+        tracing::info!("the problem has ended; this replica is healthy again");
+    }
 }
 
 /// Reports the first link that has fallen back from its configured transport. Any other problem

@@ -1,9 +1,11 @@
 //! Builds and publishes the replica's status.
 
 use crate::client::request::Notification;
+use crate::logging::RateLimits;
 use crate::node::environment::Environment;
 use crate::node::requests::members::completed;
-use crate::node::status::health::transport_problem;
+use crate::node::status::apply_wait::ApplyWait;
+use crate::node::status::health::{log_change, transport_problem};
 use crate::node::{Node, Phase};
 use crate::options::NodeOptions;
 use crate::status::distribution::{Distribution, Quantiles};
@@ -24,12 +26,17 @@ const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
 /// Once the status is this old, we publish it without waiting for an idle iteration.
 pub(crate) const REPORT_AGE_MAX: Nanos = Nanos::from_millis(52);
 
+/// A state machine that keeps committed slots waiting for this long is worth a debug event.
+const LONG_APPLY_WAIT: Nanos = Nanos::from_millis(250);
+
 /// Counters and distributions since the start.
 pub(crate) struct Metrics {
     pub(crate) counters: Counters,
     pub(crate) histograms: Histograms,
     pub(crate) stages: Stages,
     pub(crate) commits: Commits,
+    pub(crate) apply_wait: ApplyWait,
+    pub(crate) log_limits: RateLimits,
     /// This replica's proposals that are not applied yet, with the times needed to measure commit
     /// latency.
     pub(crate) proposed: VecDeque<(Slot, Nanos)>,
@@ -80,9 +87,23 @@ impl Metrics {
             histograms: Histograms::new(),
             stages: Stages::default(),
             commits: Commits::default(),
+            apply_wait: ApplyWait::default(),
+            log_limits: RateLimits::default(),
             proposed: VecDeque::new(),
             problem: None,
             reported_at: Nanos(0),
+        }
+    }
+
+    fn sample_apply_wait(&mut self, core: &Paxos, before: Nanos, now: Nanos) {
+        let (applied_slot, commit_slot) = (core.applied_slot(), core.commit_slot());
+        self.apply_wait.sample(applied_slot, commit_slot, now.since(before));
+        let wait = self.apply_wait.get();
+        if wait >= LONG_APPLY_WAIT && self.log_limits.slow_applies.add(1, now).is_some() {
+            tracing::debug!(
+                wait_ms = wait.0 / 1_000_000, %applied_slot, %commit_slot,
+                "committed commands are waiting for the state machine"
+            );
         }
     }
 
@@ -181,9 +202,15 @@ impl Node {
         let before = std::mem::replace(&mut self.parts.metrics.reported_at, now);
         if let Some(core) = self.phase.core() {
             self.parts.metrics.commits.sample(core, before, now);
+            if self.parts.checkpoints.is_restoring() || self.parts.application.has_failed() {
+                self.parts.metrics.apply_wait = ApplyWait::default();
+            } else {
+                self.parts.metrics.sample_apply_wait(core, before, now);
+            }
         }
         let status = self.status();
         if self.parts.metrics.problem != status.problem {
+            log_change(self.parts.metrics.problem.as_ref(), status.problem.as_ref());
             self.parts.metrics.problem.clone_from(&status.problem);
             // The availability follows from the problem (rule S16), so a quiescent replica must not
             // fall asleep before its checks have seen the new one.

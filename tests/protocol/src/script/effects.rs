@@ -63,7 +63,11 @@ impl Cluster {
             if let Notice::Leading(ballot) = notice {
                 self.ledger.one_leader_per_ballot(node, ballot);
             }
-            self.note(show::notice(node, &notice));
+            if let Notice::Decided(_) = notice {
+                self.chat(|| show::notice(node, &notice));
+            } else {
+                self.note(show::notice(node, &notice));
+            }
         }
         busy
     }

@@ -236,6 +236,7 @@ pub fn notice(node: NodeId, notice: &Notice) -> String {
         Notice::UnsupportedConfiguration(slot) => {
             format!("{node:?} cannot decode the configuration in {slot:?}")
         }
+        Notice::Decided(decision) => format!("{node:?} decides: {decision:?}"),
     }
 }
 

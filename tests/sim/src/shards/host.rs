@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{StorageBackend, SyncSteps};
 use quorate_replica::threads::{Hosted, Replicas};
-use quorate_replica::{CheckpointSteps, Handle, Node, Task};
+use quorate_replica::{CheckpointSteps, Handle, Node};
 use quorate_shards::links::{Multiplexer, ShardId};
 use quorate_shards::scheduler::{Control, Scheduler};
 use quorate_transport::{Transport, Wake};
@@ -36,7 +36,7 @@ struct Process {
     /// By shard: the replica that was opened last.
     opened: BTreeMap<usize, Opened>,
     /// A task that lasts across turns, and its end.
-    slow_task: Option<((ShardId, Task), u64)>,
+    slow_task: Option<(<Scheduler as Replicas>::Task, u64)>,
 }
 
 struct Opened {
@@ -78,7 +78,7 @@ impl Host {
 
     /// The shard whose task lasts across turns.
     pub(super) fn executing_shard(&self) -> Option<usize> {
-        let ((shard, _), _) = self.process.as_ref()?.slow_task.as_ref()?;
+        let ((shard, ..), _) = self.process.as_ref()?.slow_task.as_ref()?;
         Some(shard.0.into())
     }
 

@@ -54,7 +54,7 @@ impl Running<'_> {
 
     /// Returns whether the work that is `due` may start now (rule K18).
     fn wait_for_peers(&mut self, due: Option<Urgency>) -> bool {
-        let Parts { application, checkpoints, env, links, .. } = self.parts;
+        let Parts { application, checkpoints, env, links, metrics, .. } = self.parts;
         let core = &*self.core;
         let within = Nanos(2 * nanos(env.options.election_timeout_max()).0);
         let peer = |node| {
@@ -84,6 +84,13 @@ impl Running<'_> {
             hang_timeout: env.options.internal.hang_timeout(),
         };
         let may_start = checkpoints.update_stagger(env.now(), &seen);
+        if let Some(reason) = checkpoints.stagger().obstacle()
+            && metrics.log_limits.postponed_checkpoints.add(1, env.now()).is_some()
+        {
+            let busy = peers.iter().find(|peer| peer.is_checkpointing).map(|peer| peer.node.0);
+            let urgency = due.map(tracing::field::debug);
+            tracing::debug!(reason, peer = busy, urgency, "postponing a checkpoint");
+        }
         self.core.set_checkpointing(checkpoints.stagger().is_flag_set() && !peers.is_empty());
         may_start
     }

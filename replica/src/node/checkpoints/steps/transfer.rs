@@ -161,7 +161,8 @@ impl Running<'_> {
 
     /// Arranges a snapshot for `peer` if that is possible, and reports the result to it.
     fn prepare_snapshot_for(&mut self, peer: NodeId) {
-        let Parts { application, checkpoints, divergence, env, links, log, .. } = self.parts;
+        let Parts { application, checkpoints, divergence, env, links, log, metrics, .. } =
+            self.parts;
         let mut state = SourceState::Unavailable;
         if divergence.is_trusted() && !application.has_failed() {
             checkpoints.on_nothing_to_send(peer, env.now());
@@ -170,6 +171,18 @@ impl Running<'_> {
             if !is_blocked && let Some(bytes) = checkpoints.prepared_bytes(env.now()) {
                 state = SourceState::Preparing { bytes };
             }
+        }
+        if state == SourceState::Unavailable
+            && metrics.log_limits.refused_snapshots.add(1, env.now()).is_some()
+        {
+            tracing::debug!(
+                %peer,
+                has_diverged = !divergence.is_trusted(),
+                state_machine_failed = application.has_failed(),
+                log_failed = log.has_failed(),
+                checkpoint_error = checkpoints.error(),
+                "cannot prepare a snapshot for a peer"
+            );
         }
         links.post(peer, &Message::SnapshotStatus { state });
     }

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use epoch::Epochs;
 use local::LocalSession;
 use proxy::SessionProxy;
-use quorate_consensus::batch::SessionCommand;
+use quorate_consensus::batch::{GroupHeader, SessionCommand};
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Ballot, Nanos, NodeId};
 use tokio::sync::watch;
@@ -261,7 +261,7 @@ impl Sessions {
         at: Moment,
         metrics: &mut Metrics,
     ) {
-        let Metrics { counters, histograms, .. } = metrics;
+        let Metrics { counters, histograms, log_limits, .. } = metrics;
         match outcome {
             Outcome::Applied { session, first, count, duplicates, replies } => {
                 counters.commands_applied += u64::from(count);
@@ -284,15 +284,26 @@ impl Sessions {
             }
             Outcome::Gap(group, expected) => {
                 counters.session_gaps += 1;
+                if let Some(times) = log_limits.session_gaps.add(1, at.now) {
+                    log_skipped(&group, expected, times, "an earlier command is missing");
+                }
                 match self.own(group.session) {
                     Some((session, _)) => session.on_gap(&group, at.now),
                     None => self.proxy.on_gap(&group, expected),
                 }
             }
-            Outcome::Deferred(group, expected, kept) => match self.own(group.session) {
-                Some((session, _)) => session.on_deferred(at.now),
-                None => self.proxy.on_deferred(&group, expected, kept.as_deref().unwrap_or(table)),
-            },
+            Outcome::Deferred(group, expected, kept) => {
+                if let Some(times) = log_limits.deferred_commands.add(1, at.now) {
+                    let reason = "they were late, or their batch ran out of work or reply budget";
+                    log_skipped(&group, expected, times, reason);
+                }
+                match self.own(group.session) {
+                    Some((session, _)) => session.on_deferred(at.now),
+                    None => {
+                        self.proxy.on_deferred(&group, expected, kept.as_deref().unwrap_or(table));
+                    }
+                }
+            }
             Outcome::NoSession(id) => match self.own(id) {
                 Some((session, callers)) => session.on_closed(callers),
                 None => self.proxy.on_no_session(id),
@@ -309,4 +320,16 @@ impl Sessions {
             }
         }
     }
+}
+
+#[cold]
+fn log_skipped(group: &GroupHeader, expected: u64, times: u64, reason: &str) {
+    tracing::debug!(
+        first_sequence = group.first_sequence,
+        count = group.count,
+        expected,
+        times,
+        reason,
+        "deferred commands until their sender resends them"
+    );
 }
