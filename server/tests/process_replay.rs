@@ -259,7 +259,7 @@ fn all_keys(address: &str) -> Vec<String> {
     keys.into_iter().map(name).collect()
 }
 
-/// The position and the command in each line of `log inspect --command`.
+/// The position, and the database and command, in each line of `log inspect --command`.
 fn find(directory: &str, command: &str) -> Vec<(String, String)> {
     let printed = replayed(&["log", "inspect", directory, "--command", command]);
     let rows = printed.lines().skip(1).take_while(|line| !line.is_empty());
@@ -401,8 +401,8 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
 
     let directory = cluster.replica(1).config.replica.directory.to_string_lossy().into_owned();
     let found = find(&directory, "flushdb,FLUSHALL");
-    let last = "FLUSHDB (not known to be committed: run `quorate status`, and look again)";
-    let names = ["EXEC (SET, FLUSHALL)", "EVAL (FLUSHALL)", "EVAL (SET x40, FLUSHALL)", last];
+    let last = "0 FLUSHDB (not known to be committed: run `quorate status`, and look again)";
+    let names = ["0 FLUSHALL (in EXEC)", "3 FLUSHALL (in EVAL)", "3 FLUSHALL (in EVAL)", last];
     assert!(replayed(&["replay", &directory]).contains("warning: the newest writes are missing"));
     assert_eq!(found.iter().map(|(_, name)| name).collect::<Vec<_>>(), names);
     let only = |key: &str| format!("{{\"key\":\"{key}\",\"value\":\"1\"}}\n");
@@ -415,7 +415,7 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
     assert_eq!(keys_in(Path::new(&file)), only("first"));
 
     let listed = replayed(&["log", "inspect", &directory]);
-    assert!(listed.contains("Z  commands: EXEC, SET, FLUSHALL"), "{listed}");
+    assert!(listed.contains(r#"db  0  SET "a" (in EXEC)"#), "{listed}");
     for (arguments, expected) in [
         (["log", "inspect", &directory, "--command=FLUSHAL"], "not a write command"),
         (["replay", &directory, "--to", "2020-01-01T00:00:00Z"], "before the first write"),
@@ -424,4 +424,35 @@ fn commands_are_found_and_undone_inside_transactions_and_scripts_and_by_time() {
         let printed = error_of(&arguments);
         assert!(printed.contains(expected), "{printed}");
     }
+}
+
+#[test]
+fn inspect_shows_databases_and_keys() {
+    let mut cluster = Cluster::prepare_of(1, "undo-keys", "file", |_| {});
+    cluster.start_all();
+    pipeline(
+        &cluster.address(1),
+        &[
+            &["DEL", "lock\n1"],
+            &["SELECT", "7"],
+            &["DEL", "customers", "orders"],
+            &["MULTI"],
+            &["DEL", "a"],
+            &["SELECT", "12"],
+            &["DEL", "b"],
+            &["EXEC"],
+        ],
+    );
+    Client::new(&cluster.address(1)).insist("SET later 1");
+    cluster.kill_all();
+
+    let directory = cluster.replica(1).config.replica.directory.to_string_lossy().into_owned();
+    let found: Vec<_> = find(&directory, "DEL").into_iter().map(|(_, row)| row).collect();
+    let expected = [
+        r#"0 DEL "lock\n1""#,
+        r#"7 DEL "customers" and 1 more"#,
+        r#"7 DEL "a" (in EXEC)"#,
+        r#"12 DEL "b" (in EXEC)"#,
+    ];
+    assert_eq!(found, expected);
 }

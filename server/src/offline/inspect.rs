@@ -1,4 +1,4 @@
-//! `quorate log inspect`: lists a log's records with their timestamps and command names, or
+//! `quorate log inspect`: lists a log's records with their timestamps, commands and keys, or
 //! searches it for specific commands.
 //!
 //! This shows what was logged without executing anything, so it needs no memory for the data set
@@ -17,12 +17,14 @@ use quorate_cli::point_in_time::format_time;
 use quorate_consensus::batch::{CONTROL_SESSION, Part, ResetTime, take_group, take_item};
 use quorate_consensus::{Entry, ValueKind};
 use quorate_pmem_log::{LogReader, RecordSummary, Report};
-use quorate_store::{OPERATIONS, for_each_command_name};
+use quorate_store::{CommandSummary, OPERATIONS, summarize};
 use std::io::{self, BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
 
 /// Payload bytes per read of the log.
 const READ_BYTES: usize = 4 << 20;
+/// A longer key is cut off.
+const KEY_BYTES_MAX: usize = 1024;
 /// A slot's commit is only recorded in the log along with a later slot. `quorate status` writes a
 /// probe, which provides one.
 const UNCONFIRMED: &str = "  (not known to be committed: run `quorate status`, and look again)";
@@ -78,7 +80,7 @@ impl Output {
     }
 }
 
-/// Prints every record.
+/// Prints every record, followed by its commands.
 fn list(log: &LogReader, start: Option<HistoryStart>, out: &mut Output) -> Result<Report> {
     out.write(|out| {
         writeln!(
@@ -100,7 +102,7 @@ fn find(
     wanted: &[&str],
     out: &mut Output,
 ) -> Result<u64> {
-    out.write(|out| writeln!(out, "{:<16} {:<24}  command", "position", "time"));
+    out.write(|out| writeln!(out, "{:<16} {:<24}  db  command", "position", "time"));
     let recovered = log.recovered();
     let replaced_below = log
         .checkpoints()
@@ -119,20 +121,20 @@ fn find(
         for Entry { slot, value, .. } in entries.drain(..) {
             let batch = decoder.decode(Some(value.kind), &value.bytes);
             for (number, command) in (1..).zip(&batch.commands) {
-                let mut is_wanted = false;
-                for_each_command_name(command, &mut |name| is_wanted |= wanted.contains(&name));
-                if !is_wanted {
+                let rows = rows(command, |name| wanted.contains(&name));
+                if rows.is_empty() {
                     continue;
                 }
-                matches += 1;
                 let note = match start {
                     _ if slot > recovered.commit_slot => UNCONFIRMED,
                     Some(start) if start.slot < slot => "",
                     _ => "  (too old to undo)",
                 };
                 let (position, time) = (format!("{slot}.{number}"), batch.time());
-                let names = command_names(command);
-                out.write(|out| writeln!(out, "{position:<16} {time:<24}  {names}{note}"));
+                for row in rows {
+                    matches += 1;
+                    out.write(|out| writeln!(out, "{position:<16} {time:<24}  {row}{note}"));
+                }
             }
         }
     }
@@ -169,17 +171,46 @@ pub(super) fn history_line(start: Option<HistoryStart>) -> String {
 /// Formats a command's name along with any nested commands: `FLUSHALL`, or
 /// `EXEC (SET x2, FLUSHALL)`.
 pub(super) fn command_names(command: &[u8]) -> String {
-    let mut outer = None;
-    let mut inner = Tally::default();
-    for_each_command_name(command, &mut |name| match outer {
-        None => outer = Some(name.to_ascii_uppercase()),
-        Some(_) => inner.add(name),
-    });
-    match outer {
-        None => "an internal command".into(),
-        Some(outer) if inner.0.is_empty() => outer,
-        Some(outer) => format!("{outer} ({inner})"),
+    let summaries = summarize(command);
+    let Some((outer, inner)) = summaries.split_first() else { return "an internal command".into() };
+    let (outer, mut names) = (outer.name.to_ascii_uppercase(), Tally::default());
+    inner.iter().for_each(|it| names.add(it.name));
+    if inner.is_empty() { outer } else { format!("{outer} ({names})") }
+}
+
+/// Formats the database, the name and the first key of a command and of each command inside it, if
+/// its name or that of the enclosing command `is_wanted`: `2  DEL "a" and 3 more (in EXEC)`.
+fn rows(command: &[u8], is_wanted: impl Fn(&str) -> bool) -> Vec<String> {
+    let summaries = summarize(command);
+    let Some((outer, inner)) = summaries.split_first() else { return Vec::new() };
+    let row = |it: &CommandSummary<'_>| {
+        let mut row = format!("{:>2}  {}", it.database, it.name.to_ascii_uppercase());
+        if let Some(key) = it.first_key {
+            row += &format!(" {}", quote_key(key));
+        }
+        if it.keys > 1 {
+            row += &format!(" and {} more", it.keys - 1);
+        }
+        row
+    };
+    if inner.is_empty() {
+        return Vec::from_iter(is_wanted(outer.name).then(|| row(outer)));
     }
+    let wanted = inner.iter().filter(|it| is_wanted(outer.name) || is_wanted(it.name));
+    wanted.map(|it| format!("{} (in {})", row(it), outer.name.to_ascii_uppercase())).collect()
+}
+
+/// Quotes a key so that it cannot forge a line or control the terminal. Printable Unicode stays as
+/// it is, so that `grep` finds it.
+fn quote_key(key: &[u8]) -> String {
+    let mut text = String::from('"');
+    for chunk in key[..key.len().min(KEY_BYTES_MAX)].utf8_chunks() {
+        // Unlike `escape_debug`, this leaves single quotes alone.
+        let quoted = format!("{:?}", chunk.valid());
+        text += &quoted[1..quoted.len() - 1];
+        text += &chunk.invalid().escape_ascii().to_string();
+    }
+    text + if key.len() > KEY_BYTES_MAX { "\"..." } else { "\"" }
 }
 
 /// Command names with their counts, in order of first appearance.
@@ -209,13 +240,9 @@ impl std::fmt::Display for Tally {
 }
 
 fn print_record(out: &mut dyn Write, record: &RecordSummary, batch: &Batch) -> io::Result<()> {
-    let mut names = Tally::default();
-    for command in &batch.commands {
-        for_each_command_name(command, &mut |name| names.add(name));
-    }
     writeln!(
         out,
-        "{:>8} {:>10} {:>6} {:>12} {:>8} {:>12} {:>9}  {:<24}  {}{}{names}",
+        "{:>8} {:>10} {:>6} {:>12} {:>8} {:>12} {:>9}  {:<24}  {}",
         record.segment,
         record.offset,
         record.epoch,
@@ -225,8 +252,14 @@ fn print_record(out: &mut dyn Write, record: &RecordSummary, batch: &Batch) -> i
         record.payload_bytes,
         batch.time(),
         kind(record),
-        if names.0.is_empty() { "" } else { ": " },
-    )
+    )?;
+    for (number, command) in (1..).zip(&batch.commands) {
+        let position = format!("{}.{number}", record.slot);
+        for row in rows(command, |_| true) {
+            writeln!(out, "{position:>39}  db {row}")?;
+        }
+    }
+    Ok(())
 }
 
 /// The client commands of a record.
@@ -287,5 +320,18 @@ impl Decoder {
             }
         }
         batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_cannot_forge_output() {
+        assert_eq!(quote_key("user:'é' 客户".as_bytes()), "\"user:'é' 客户\"");
+        assert_eq!(quote_key(b"\"\n\x1b[2J\xff\\"), r#""\"\n\u{1b}[2J\xff\\""#);
+        assert_eq!(quote_key("\u{202e}\u{9b}".as_bytes()), r#""\u{202e}\u{9b}""#);
+        assert!(quote_key(&[b'k'; 5_000]).ends_with("k\"..."));
     }
 }

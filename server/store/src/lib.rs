@@ -39,7 +39,7 @@ pub use data::collection::{Collection, Kind};
 pub use data::database::{DATABASES, Database, Item};
 pub use events::{Event, Recorded, TooManyEvents};
 pub use formats::checkpoint::{FrozenStore, FrozenView, IMAGE_FORMAT};
-pub use formats::command::{Command, Malformed, Setting, command_name, for_each_command_name};
+pub use formats::command::{Command, CommandSummary, Malformed, Setting, command_name, summarize};
 pub use formats::items::{Args, Items, ItemsIter, OwnedArgs, PackedItems, Span};
 pub use formats::reply::{Token, take_reply};
 pub use formats::restore::CheckpointError;

@@ -129,17 +129,50 @@ pub fn command_name(command: &[u8]) -> &'static str {
     }
 }
 
-/// Calls `each` with the lowercase name of an encoded command, and then with the names of the
-/// commands inside it, if it is a transaction or a resolved script. The leader resolves a
-/// transaction that contains a script into one flat list of writes.
-pub fn for_each_command_name(command: &[u8], each: &mut dyn FnMut(&'static str)) {
-    let inner = match Command::decode(split_database(command).1) {
-        Ok(Command::Transaction { commands, .. }) => Some(commands),
-        Ok(Command::Effects { writes, .. }) => Some(writes),
-        _ => None,
+/// What a log listing shows of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandSummary<'a> {
+    /// The lowercase name.
+    pub name: &'static str,
+    /// The database that the command runs in.
+    pub database: u8,
+    /// The first of its keys, if it has any.
+    pub first_key: Option<&'a [u8]>,
+    /// The number of its keys.
+    pub keys: usize,
+}
+
+/// Summarizes an encoded command, followed by the commands inside it, if it is a transaction or a
+/// resolved script. The leader resolves a transaction that contains a script into one flat list of
+/// writes. Internal commands are left out.
+pub fn summarize(command: &[u8]) -> Vec<CommandSummary<'_>> {
+    let (mut database, outer) = split_database(command);
+    let mut commands = vec![(database, outer)];
+    match Command::decode(outer) {
+        // Each of a script's writes names its database, whereas a transaction contains `SELECT`.
+        Ok(Command::Effects { writes, .. }) => commands.extend(writes.iter().map(split_database)),
+        Ok(Command::Transaction { commands: inner, .. }) => {
+            for command in inner.iter() {
+                match Command::decode(command) {
+                    Ok(Command::Select { database: selected }) => database = selected,
+                    _ => commands.push((database, command)),
+                }
+            }
+        }
+        _ => {}
+    }
+
+    let summary = |(database, command)| {
+        let keys = match Command::decode(command) {
+            Ok(Command::Call { operation, args, .. }) => {
+                operation.keys.among(operation.name, &args.iter().collect::<Vec<_>>())
+            }
+            _ => Vec::new(),
+        };
+        let (name, first_key) = (command_name(command), keys.first().copied());
+        CommandSummary { name, database, first_key, keys: keys.len() }
     };
-    let commands = std::iter::once(command).chain(inner.iter().flat_map(Items::iter));
-    commands.map(command_name).filter(|name| !name.is_empty()).for_each(each);
+    commands.into_iter().map(summary).filter(|summary| !summary.name.is_empty()).collect()
 }
 
 impl<'a> Command<'a> {
