@@ -6,7 +6,7 @@ use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
 use crate::local::selection;
 use crate::point_in_time;
-use crate::setup::{CA_DAYS, Host};
+use crate::setup::{CA_DAYS, Host, Name};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -21,7 +21,7 @@ pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
-    /// Log level (error, warn, info, debug, trace) or a filter like `quorate=debug,info`.
+    /// Log level (error, warn, info, debug, trace) or a filter like `quorate_replica=debug`.
     #[arg(long, global = true, default_value = "info", value_name = "FILTER")]
     pub log: String,
     /// Log format.
@@ -235,7 +235,14 @@ pub struct SetupArgs {
     /// Remove this host from every configuration file, but keep its directory. Can be repeated.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub remove: Vec<Host>,
-    /// Issue new certificates for all hosts, reusing their existing keys.
+    /// Make every certificate valid for this DNS name or IP address too, such as a load balancer's.
+    /// Later runs remember it. Can be repeated.
+    #[arg(long = "name", value_name = "NAME", value_delimiter = ',')]
+    pub names: Vec<Name>,
+    /// Remove this name from every certificate. Can be repeated.
+    #[arg(long = "remove-name", value_name = "NAME", value_delimiter = ',')]
+    pub removed_names: Vec<Name>,
+    /// Issue new certificates for all hosts, with the same keys and names.
     #[arg(long)]
     pub renew: bool,
     /// Number of days that new certificates are valid.

@@ -1,5 +1,6 @@
 //! The certificate authority of `quorate setup`.
 
+use super::Name;
 use anyhow::Result;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -29,7 +30,7 @@ impl Authority {
     fn params(&self) -> Result<CertificateParams> {
         // A unique name lets clients trust the CAs of several clusters at once.
         let id = hex::encode(&Sha256::digest(self.key.public_key_raw())[..8]);
-        let mut params = params(&format!("Quorate CA {id}"), Vec::new(), CA_DAYS)?;
+        let mut params = params(&format!("Quorate CA {id}"), CA_DAYS)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         Ok(params)
@@ -40,9 +41,16 @@ impl Authority {
         Ok(self.params()?.self_signed(&self.key)?.pem())
     }
 
-    /// A new certificate for replica `node` at `host`, in PEM.
-    pub(super) fn issue(&self, node: u16, host: &str, key: &KeyPair, days: u16) -> Result<String> {
-        let mut params = params(&format!("Quorate replica {node}"), vec![host.to_owned()], days)?;
+    /// A new certificate for replica `node`, in PEM.
+    pub(super) fn issue(
+        &self,
+        node: u16,
+        names: &[Name],
+        key: &KeyPair,
+        days: u16,
+    ) -> Result<String> {
+        let mut params = params(&format!("Quorate replica {node}"), days)?;
+        params.subject_alt_names = names.iter().map(Name::to_san).collect::<Result<_>>()?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // A replica both accepts connections and dials its peers.
@@ -54,8 +62,8 @@ impl Authority {
     }
 }
 
-fn params(common_name: &str, hosts: Vec<String>, days: u16) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new(hosts)?;
+fn params(common_name: &str, days: u16) -> Result<CertificateParams> {
+    let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     // The default serial number is derived from the key, so it would repeat after a renewal.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! DIR/                 mode 0700; stays with the operator
-//!   members.toml       the hosts and their IDs
+//!   members.toml       the hosts, their IDs, and the names that they share
 //!   ca.key             never copied to a host
 //!   admin.password  app.password
 //!   ca.crt  secret  users
@@ -18,10 +18,12 @@
 
 mod authority;
 mod host;
+mod names;
 pub(crate) mod ownership;
 
 pub use authority::CA_DAYS;
 pub use host::Host;
+pub use names::Name;
 
 use crate::arguments::SetupArgs;
 use crate::config::{Config, MemberConfig};
@@ -64,6 +66,9 @@ const SHARED: [&str; 3] = [CA_CERTIFICATE, SECRET, USERS];
 struct Roster {
     /// The highest ID ever assigned. IDs are not reused, because a removed replica may still run.
     last_node: u16,
+    /// The names that every certificate has, besides its own host's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    names: Vec<Name>,
     #[serde(rename = "member")]
     members: Vec<Member>,
 }
@@ -105,6 +110,20 @@ impl Roster {
                  they appear in that file",
                 args.dir.join(ROSTER).display()
             );
+        }
+
+        for name in &args.removed_names {
+            ensure!(
+                !args.names.contains(name),
+                "cannot add and remove the name {name} at the same time: pass it either to --name \
+                 or to --remove-name"
+            );
+        }
+        self.names.retain(|name| !args.removed_names.contains(name));
+        for name in &args.names {
+            if !self.names.contains(name) {
+                self.names.push(name.clone());
+            }
         }
 
         let mut added = Vec::new();
@@ -168,6 +187,10 @@ impl Roster {
 }
 
 impl SetupArgs {
+    fn changes_names(&self) -> bool {
+        !self.names.is_empty() || !self.removed_names.is_empty()
+    }
+
     fn host_directory(&self, host: &Host) -> PathBuf {
         self.dir.join(host.directory_name())
     }
@@ -212,7 +235,7 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
     }
     // Never regenerate the secret or the CA, because the new files would not work with the running
     // cluster.
-    let signs = args.renew || !added.is_empty();
+    let signs = args.renew || !added.is_empty() || args.changes_names();
     for name in SHARED.iter().chain(&[ADMIN_PASSWORD]).chain(signs.then_some(&CA_KEY)) {
         let path = args.dir.join(name);
         ensure!(
@@ -228,6 +251,7 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
         );
     }
     warn_about_unknown_password(&args.dir)?;
+    check_removed_names(args, &roster)?;
     let renews_ca = signs && renew_ca_if_due(args)?;
     let header = "# Maintained by `quorate setup`. Do not edit.\n";
     write(&args.dir.join(ROSTER), &(header.to_owned() + &toml::to_string(&roster)?), PUBLIC)?;
@@ -242,6 +266,11 @@ pub fn run(args: &SetupArgs) -> Result<ExitCode> {
             (true, false) => format!("updated {}", changed.join(", ")),
         };
         println!("replica {}: {}: {outcome}", member.node, directory.display());
+        let names = certified_names(&directory.join("replica.crt")).unwrap_or_default();
+        if names.len() > 1 {
+            let names: Vec<_> = names.iter().map(Name::to_string).collect();
+            println!("  its certificate is valid for {}", names.join(", "));
+        }
     }
     print_next_steps(args, &roster, is_new, &added);
     if renews_ca {
@@ -350,10 +379,25 @@ fn write_host(
     };
     ownership::check(&files.key)?;
     ownership::check(&files.certificate)?;
-    if args.renew || !files.key.exists() || !files.certificate.exists() {
+    // A certificate keeps the names that it has, even if someone else issued it.
+    let old_names = certified_names(&files.certificate);
+    let mut names = vec![host.name.parse()?];
+    for name in roster.names.iter().chain(old_names.iter().flatten()) {
+        if !names.contains(name) && !args.removed_names.contains(name) {
+            names.push(name.clone());
+        }
+    }
+    let lacks_name = |old: &Vec<Name>| roster.names.iter().any(|name| !old.contains(name));
+    let has_removed = |old: &Vec<Name>| args.removed_names.iter().any(|name| old.contains(name));
+    let has_other_names = match &old_names {
+        Ok(old) => lacks_name(old) || has_removed(old),
+        Err(_) => args.changes_names(),
+    };
+    if args.renew || has_other_names || !files.key.exists() || !files.certificate.exists() {
+        old_names?;
         let authority = authority(&args.dir)?;
         note("replica.key", create(&files.key, SERVICE, new_key)?);
-        let certificate = authority.issue(*node, &host.name, &read_key(&files.key)?, args.days)?;
+        let certificate = authority.issue(*node, &names, &read_key(&files.key)?, args.days)?;
         let replaced = read(&files.certificate)?;
         note("replica.crt", write(&files.certificate, &certificate, PUBLIC)?);
         if let Err(error) = files.check() {
@@ -387,6 +431,37 @@ fn write_host(
         note(CONFIG, write(&path, &text, PUBLIC)?);
     }
     Ok(changed)
+}
+
+/// The names in a certificate file; none if it doesn't exist.
+fn certified_names(path: &Path) -> Result<Vec<Name>> {
+    let Some(text) = read(path)? else { return Ok(Vec::new()) };
+    names::of_certificate(&text).map_err(|error| {
+        anyhow::anyhow!(
+            "cannot carry over the names in {}, so it was not replaced: {error}. Renew it with \
+             the tool that issued it, or delete it and run this command again",
+            path.display()
+        )
+    })
+}
+
+/// Refuses to remove a host's own name, which its peers check, and warns about a likely typo.
+fn check_removed_names(args: &SetupArgs, roster: &Roster) -> Result<()> {
+    for name in &args.removed_names {
+        ensure!(
+            roster.members.iter().all(|member| member.host.name != name.to_string()),
+            "cannot remove the name {name}, because a replica runs there. To remove that replica, \
+             use --remove"
+        );
+        let has_name = |member: &Member| {
+            let path = args.host_directory(&member.host).join("replica.crt");
+            certified_names(&path).is_ok_and(|names| names.contains(name))
+        };
+        if !roster.members.iter().any(has_name) {
+            eprintln!("warning: no certificate has the name {name}; check its spelling");
+        }
+    }
+    Ok(())
 }
 
 /// A configuration file without its members.
@@ -438,7 +513,8 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
     let config = quoted(&args.host_directory(first).join(CONFIG));
 
     // Running the same command again is a natural way to get these instructions back.
-    let is_repeated = added.is_empty() && args.remove.is_empty() && !args.renew;
+    let is_repeated =
+        added.is_empty() && args.remove.is_empty() && !args.renew && !args.changes_names();
     if is_new || is_repeated {
         println!("\n{}", if is_new { "Next:" } else { "If the cluster is not running yet:" });
         if shares_machine {
@@ -476,7 +552,7 @@ fn print_next_steps(args: &SetupArgs, roster: &Roster, is_new: bool, added: &[Me
         if !args.remove.is_empty() {
             println!("  - Remove the old ones: quorate member remove NODE --config {config}");
         }
-        println!("  - Copy each updated {CONFIG} to its host. No restart is needed.");
+        println!("  - Copy each updated file to its host. No restart is needed.");
     } else {
         println!("\nNext: copy each replica.crt to its host. No restart is needed.");
     }
