@@ -18,9 +18,9 @@ tests:
             exp_annotations: &outage_text
               summary: No replica reports that the cluster accepts writes.
               action: >-
-                Run `quorate status`. Usually a majority of replicas is down, or memory or disk
-                space has run out. If it finds no problem, check that Prometheus can scrape the
-                replicas.
+                Run `quorate status`. Usually a majority of replicas is down, memory or disk space
+                has run out, or clients cannot connect. If it finds no problem, check that
+                Prometheus can scrape the replicas.
 
   - name: all replicas are down, and never were up
     interval: 15s
@@ -154,3 +154,17 @@ tests:
             exp_annotations:
               summary: The last successful backup is more than 26 hours old.
               action: Check the job that runs `quorate backup`.
+
+  - name: a lasting lockout alerts, and a short one does not
+    interval: 15s
+    input_series:
+      - {series: 'quorate_clients_locked_out{instance="a"}', values: 1x8}
+      - {series: 'quorate_clients_locked_out{instance="b"}', values: 0 0 0 0 1 1 1 0 0}
+    alert_rule_test:
+      - eval_time: 90s
+        alertname: QuorateClientsLockedOut
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: New client connections to a keep failing, and none succeeds.
+              action: Open that replica's status page, which says why the last one failed.

@@ -17,8 +17,9 @@ groups:
         annotations:
           summary: No replica reports that the cluster accepts writes.
           action: >-
-            Run `quorate status`. Usually a majority of replicas is down, or memory or disk space
-            has run out. If it finds no problem, check that Prometheus can scrape the replicas.
+            Run `quorate status`. Usually a majority of replicas is down, memory or disk space has
+            run out, or clients cannot connect. If it finds no problem, check that Prometheus can
+            scrape the replicas.
 
       - alert: QuorateNotSafeToStop
         expr: max by (job) (quorate_safe_to_stop) == 0
@@ -113,6 +114,14 @@ groups:
         annotations:
           summary: "Replicated time is {{ $value }} seconds ahead of the clocks, so keys expire early."
           action: Check that the clocks are right, then run `quorate reset-time`.
+
+      - alert: QuorateClientsLockedOut
+        expr: quorate_clients_locked_out == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "New client connections to {{ $labels.instance }} keep failing, and none succeeds."
+          action: Open that replica's status page, which says why the last one failed.
 
       - alert: QuorateConnectionsRejected
         expr: increase(quorate_client_connections_rejected_total[5m]) > 0

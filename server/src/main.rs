@@ -35,10 +35,7 @@ fn main() -> ExitCode {
     // The files that we create contain user data or credentials, so keep them private.
     umask(Mode::RWXG | Mode::RWXO);
     let code = run(&cli, allocator_error).unwrap_or_else(|error| {
-        logging::print(&format!("error: {}", chain(&error)));
-        if let Some(hint) = hint::find(&error) {
-            logging::print(&format!("hint: {hint}"));
-        }
+        logging::report_error(&chain(&error), hint::find(&error).as_deref());
         ExitCode::from(2)
     });
     logging::finish();

@@ -20,6 +20,7 @@ mod process_kill;
 mod process_limits;
 mod process_linearizability;
 mod process_log_command;
+mod process_logging;
 mod process_members;
 mod process_monitoring;
 mod process_nics;

@@ -11,6 +11,8 @@ use rcgen::{
 };
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -525,4 +527,67 @@ fn every_test_that_the_security_policy_cites_exists() {
     for name in names {
         assert!(code.contains(&format!("fn {name}(")), "SECURITY.md cites {name}");
     }
+}
+
+const SHARED_NAMES: &str = "queue.example, 192.0.2.1, 2001:db8::1";
+
+#[test]
+fn shared_names_reach_every_certificate() {
+    let generated = Generated::new(2);
+    let certificates_with_names =
+        |line: &str| generated.succeed(line).matches(SHARED_NAMES).count();
+    assert_eq!(certificates_with_names("setup --name Queue.example,192.0.2.1,2001:db8::1"), 2);
+    assert_eq!(certificates_with_names("setup --renew"), 2);
+    assert_eq!(certificates_with_names(&format!("setup {}", generated.host(3))), 3);
+    let before = generated.snapshot();
+    generated.succeed("setup --name queue.example");
+    assert_eq!(generated.snapshot(), before);
+
+    generated.succeed("setup --remove-name queue.example");
+    assert!(!generated.succeed("setup --renew").contains("queue.example"));
+    generated.fail(&format!("setup --remove-name {}", Generated::ip(1)), "a replica runs there");
+    generated.fail("setup --name queue.example:6379", "without a port");
+}
+
+#[test]
+fn renewal_keeps_foreign_names() {
+    let generated = Generated::new(1);
+    let company = ca("company", 365, None);
+    generated.issue(&company, "*.queue.example", BOTH, "");
+    assert!(generated.succeed("setup --renew").contains(", *.queue.example"));
+
+    // We can't issue this kind of name, so the certificate has to stay.
+    let mut params = params("replica", 365);
+    params.subject_alt_names = vec![rcgen::SanType::URI("spiffe://queue".try_into().unwrap())];
+    let certificate = params.signed_by(&KeyPair::generate().unwrap(), &company).unwrap().pem();
+    replace(&generated.file(1, "replica.crt"), &certificate);
+    generated.fail("setup --renew", "spiffe://queue");
+    assert_eq!(read(&generated.file(1, "replica.crt")), certificate);
+}
+
+#[test]
+#[ignore = "slow"]
+fn failing_connections_raise_an_alert() {
+    let generated = Generated::start();
+    let (client_port, http) = (generated.host(1), generated.http_address());
+    let has_metric = |sample: &str| get(&http, "/metrics").1.contains(&format!("\n{sample}\n"));
+    let send = |bytes: &[u8]| {
+        let mut stream = TcpStream::connect(&client_port).unwrap();
+        stream.write_all(bytes).unwrap();
+        stream.shutdown(std::net::Shutdown::Write).unwrap();
+        let _ = stream.read_to_end(&mut Vec::new());
+    };
+
+    // Port scans and health checks don't count.
+    send(b"");
+    send(b"GET / HTTP/1.0\r\n\r\n");
+    assert!(has_metric("quorate_client_handshakes_failed_total 0"));
+
+    wait("a lockout", PATIENCE, || {
+        send(b"\x16 is how a handshake starts");
+        has_metric("quorate_accepts_writes 0").then_some(())
+    });
+    assert!(has_metric("quorate_clients_locked_out 1"));
+    assert_eq!([get(&http, "/ready").0, get(&http, "/ready/cluster").0], [200, 200]);
+    generated.fail("status", "clients cannot connect");
 }

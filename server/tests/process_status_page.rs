@@ -47,14 +47,12 @@ fn the_page_is_static_and_reads_only_metrics_that_exist() {
 
     for sample in [
         "quorate_replica_id 1\n",
-        "quorate_member_info{member=\"3\",kind=\"voter\"} 1\n",
+        "quorate_cluster_info{cluster_id=",
+        &format!("{{member=\"3\",kind=\"voter\",address=\"{}\"}} 1\n", cluster.address(3)),
         "quorate_peer_link_info{peer=\"2\",transport=\"tcp\",fallback_reason=\"\"} 1\n",
     ] {
         assert!(metrics.contains(sample), "no {sample} in {metrics}");
     }
-    let address = cluster.address(2);
-    let (host, _) = address.rsplit_once(':').unwrap();
-    assert!(!metrics.contains(host), "the metrics reveal an address: {metrics}");
 }
 
 #[test]
@@ -74,4 +72,17 @@ fn readiness_checks_of_many_open_pages_do_not_delay_other_requests() {
     });
     let answered = answered.count();
     assert!(answered < 20, "the request waited for {answered} checks");
+}
+
+#[test]
+fn remedy_names_the_host() {
+    let (mut cluster, endpoints) = start_with_endpoints("page-remedy");
+    let endpoint = &endpoints[usize::from(cluster.leader()) - 1];
+    let follower = cluster.follower(&[]);
+    cluster.kill(follower);
+    let parts = [format!("start replica {follower}"), format!("at {}", cluster.address(follower))];
+    cluster.wait("the remedy", || {
+        let reason = get(endpoint, "/ready/cluster").1;
+        parts.iter().all(|part| reason.contains(part)).then_some(())
+    });
 }

@@ -3,27 +3,42 @@
 //! A dedicated thread writes log lines to standard error, so that a failing or blocked output (a
 //! full disk, a stopped terminal, a pipe without a reader) can't affect any other thread. If that
 //! thread's queue is full, lines are dropped.
+//!
+//! The filter can change while the process runs, because a restart would destroy the evidence that
+//! the operator is looking for.
 
 use crate::arguments::LogFormat;
 use anyhow::{Context, Result, anyhow};
+use quorate_resp::{AUDIT_TARGET, LogFilter};
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
+use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{Registry, fmt, reload};
 
 /// Maximum number of queued lines.
 const QUEUE_LINES: usize = 4096;
 /// Maximum time to wait for the queue to drain when the process or a thread exits.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The target of the span that identifies the replica.
+const SPAN_TARGET: &str = "quorate_replica::logging";
+const VALID_FILTER: &str = "a level (error, warn, info, debug or trace), or a filter such as \
+                            `quorate_replica=debug,warn`";
+
 static QUEUE: OnceLock<Queue> = OnceLock::new();
+static FORMAT: OnceLock<LogFormat> = OnceLock::new();
+static FILTER: OnceLock<Filter> = OnceLock::new();
 
 enum Message {
     Line(Vec<u8>),
@@ -83,25 +98,74 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
         }
         let lost = dropped.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            let _ = writeln!(
-                output,
+            let message = format!(
                 "{lost} log lines were dropped because standard error could not keep up; check \
                  the process or disk that receives it, or log less with --log"
             );
+            let line = json_line(Level::WARN, &message, None).unwrap_or(message + "\n");
+            let _ = output.write_all(line.as_bytes());
         }
     }
 }
 
-/// Parses comma-separated filter directives. We clean them up first, because [`Targets`] would read
-/// an empty directive as the level `error`, and a space as part of a module name.
-fn parse_filter(filter: &str) -> Result<Targets> {
-    let directives: Vec<_> = filter.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
-    directives.join(",").parse().map_err(|error| {
-        anyhow!(
-            "invalid filter in --log {filter}: {error}. Use a level such as `debug`, or a filter \
-             such as `quorate=debug,info`"
-        )
-    })
+/// Parses comma-separated filter directives. Modules that none of them covers log at `info`.
+///
+/// [`Targets`] alone would read an empty directive as the level `error`, a space as part of a
+/// module name, and a misspelled level as a module. Each would hide the lines that matter.
+fn parse_filter(filter: &str) -> Option<Targets> {
+    let mut directives = vec!["info"];
+    for directive in filter.split(',').map(str::trim).filter(|it| !it.is_empty()) {
+        // Redis has its own names for the levels.
+        let directive = match directive.to_ascii_lowercase().as_str() {
+            "verbose" => "debug",
+            "notice" => "info",
+            "warning" => "warn",
+            "nothing" => "off",
+            _ => directive,
+        };
+        if !directive.starts_with("quorate") && !directive.contains('=') {
+            directive.parse::<LevelFilter>().ok()?;
+        }
+        directives.push(directive);
+    }
+    if directives.len() == 1 {
+        return None;
+    }
+    // A span that is disabled when the replica starts would stay disabled under any later filter.
+    let targets: Targets = directives.join(",").parse().ok()?;
+    Some(targets.with_target(SPAN_TARGET, Level::ERROR))
+}
+
+#[derive(Debug)]
+struct Filter {
+    text: Mutex<String>,
+    targets: reload::Handle<Targets, Registry>,
+    /// Whether the filter at startup included the audit log. A client must not turn that off.
+    is_audited: bool,
+}
+
+impl LogFilter for Filter {
+    fn get(&self) -> String {
+        self.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set(&self, filter: &str) -> Result<(), &'static str> {
+        let mut targets = parse_filter(filter).ok_or(VALID_FILTER)?;
+        if self.is_audited {
+            targets = targets.with_target(AUDIT_TARGET, Level::INFO);
+        }
+        let mut text = self.text.lock().unwrap_or_else(PoisonError::into_inner);
+        filter.clone_into(&mut text);
+        // This only fails once the subscriber is gone, and ours is global.
+        let _ = self.targets.reload(targets);
+        Ok(())
+    }
+}
+
+/// The process's log filter, once logging has started.
+#[must_use]
+pub fn filter() -> Option<&'static dyn LogFilter> {
+    FILTER.get().map(|filter| filter as &dyn LogFilter)
 }
 
 /// Starts logging to standard error.
@@ -109,28 +173,66 @@ fn parse_filter(filter: &str) -> Result<Targets> {
 /// # Errors
 /// When the filter is malformed, or the system cannot create a thread.
 pub fn start(filter: &str, format: LogFormat) -> Result<()> {
-    let targets = parse_filter(filter)?;
+    FORMAT.get_or_init(|| format);
+    let targets = parse_filter(filter)
+        .ok_or_else(|| anyhow!("invalid filter in --log {filter}: it must be {VALID_FILTER}"))?;
     let queue = Queue::start(io::stderr()).context(
         "cannot start the logging thread (check the limits on threads and memory with `ulimit -a`)",
     )?;
     let queue = QUEUE.get_or_init(|| queue).clone();
     std::panic::set_hook(Box::new(report_panic));
 
-    let logs = tracing_subscriber::fmt()
-        .with_max_level(LevelFilter::TRACE)
-        .with_writer(move || queue.clone())
-        .log_internal_errors(false);
+    let is_audited = targets.would_enable(AUDIT_TARGET, &Level::INFO);
+    let (layer, targets) = reload::Layer::new(targets);
+    FILTER.get_or_init(|| Filter { text: Mutex::new(filter.into()), targets, is_audited });
+
+    let filtered = tracing_subscriber::registry().with(layer);
+    let logs = fmt::layer().with_writer(move || queue.clone()).log_internal_errors(false);
     match format {
-        LogFormat::Text => logs.with_target(false).with_ansi(false).finish().with(targets).init(),
-        LogFormat::Json => logs.json().finish().with(targets).init(),
+        LogFormat::Text => filtered.with(logs.with_target(false).with_ansi(false)).init(),
+        LogFormat::Json => filtered.with(logs.json().with_span_list(false)).init(),
     }
     Ok(())
+}
+
+/// Formats a line like the subscriber does, if the log format is JSON.
+fn json_line(level: Level, message: &str, hint: Option<&str>) -> Option<String> {
+    if FORMAT.get() != Some(&LogFormat::Json) {
+        return None;
+    }
+    let mut timestamp = String::new();
+    let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
+    let mut line = serde_json::json!({
+        "timestamp": timestamp,
+        "level": level.as_str(),
+        "fields": { "message": message },
+        "target": "quorate",
+    });
+    if let Some(hint) = hint {
+        line["fields"]["hint"] = hint.into();
+    }
+    Some(format!("{line}\n"))
+}
+
+/// Reports the error that ends the process, in the log format but whatever the filter is.
+pub fn report_error(message: &str, hint: Option<&str>) {
+    if let Some(line) = json_line(Level::ERROR, message, hint) {
+        return write(&line);
+    }
+    print(&format!("error: {message}"));
+    if let Some(hint) = hint {
+        print(&format!("hint: {hint}"));
+    }
 }
 
 /// Prints a line to standard error, after all queued log lines.
 pub fn print(line: &str) {
     // An error may quote a remote process.
     let line: String = line.split('\n').map(|part| crate::output::escape(part) + "\n").collect();
+    write(&line);
+}
+
+fn write(line: &str) {
     // Either output may be closed.
     let _ = match QUEUE.get() {
         Some(queue) => queue.clone().write_all(line.as_bytes()),
@@ -153,14 +255,17 @@ fn report_panic(panic: &PanicHookInfo<'_>) {
         BacktraceStatus::Captured => format!("\n{backtrace}"),
         _ => String::new(),
     };
-    print(&format!("thread '{}' {panic}{backtrace}", thread.name().unwrap_or("unnamed")));
+    let message = format!("thread '{}' {panic}{backtrace}", thread.name().unwrap_or("unnamed"));
+    match json_line(Level::ERROR, &message, None) {
+        Some(line) => write(&line),
+        None => print(&message),
+    }
     finish();
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Mutex;
 
     /// An output that blocks while the lock is held.
     #[derive(Clone, Default)]
@@ -198,8 +303,22 @@ mod tests {
     #[test]
     fn spaces_and_empty_directives_hide_no_lines() {
         let targets = parse_filter("warn, quorate_replica=info,").unwrap();
-        assert!(targets.would_enable("quorate_server", &tracing::Level::WARN));
-        assert!(targets.would_enable("quorate_replica", &tracing::Level::INFO));
-        assert!(!targets.would_enable("quorate_server", &tracing::Level::INFO));
+        assert!(targets.would_enable("quorate_server", &Level::WARN));
+        assert!(targets.would_enable("quorate_replica", &Level::INFO));
+        assert!(!targets.would_enable("quorate_server", &Level::INFO));
+    }
+
+    #[test]
+    fn other_modules_stay_at_info() {
+        let targets = parse_filter("quorate_replica=debug").unwrap();
+        assert!(targets.would_enable("quorate_server", &Level::INFO));
+        assert!(!targets.would_enable("quorate_server", &Level::DEBUG));
+    }
+
+    #[test]
+    fn misspelled_level_is_refused() {
+        assert!(parse_filter(" ").is_none());
+        assert!(parse_filter("debgu").is_none() && parse_filter("quorate=debgu").is_none());
+        assert!(parse_filter("WARNING").is_some() && parse_filter("quorate_replica").is_some());
     }
 }

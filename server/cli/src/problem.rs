@@ -3,7 +3,8 @@
 use crate::hint::Hint;
 use crate::verdict::Verdict;
 use bytesize::ByteSize;
-use quorate::status::{Problem, Status};
+use quorate::members::Address;
+use quorate::status::{PeerStatus, Problem, Status};
 use quorate::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -32,8 +33,14 @@ pub enum ServerProblem {
     )]
     VoterDisconnected { from: NodeId, node: NodeId },
     #[error(
+        "replica {from} has no connection to replica {node}, although replica {witness} is \
+         connected to both. Check the firewalls and routes between those two, in both directions. \
+         Do not stop another replica"
+    )]
+    VoterUnreachable { from: NodeId, node: NodeId, witness: NodeId },
+    #[error(
         "replica {node} is starting or has a problem, so it cannot take over. Do not stop another \
-         replica; `quorate status` shows the details"
+         replica; its status page and `quorate status` show the details"
     )]
     VoterUnhealthy { node: NodeId },
     #[error(
@@ -41,6 +48,12 @@ pub enum ServerProblem {
          leader: check the network between them. Do not stop any replica until this is fixed"
     )]
     VoterCutOff { node: NodeId },
+    #[error(
+        "replica {one} is not connected to all other voters, and neither is replica {other}. Both \
+         are running, so check the firewalls and routes between them, in both directions. Do not \
+         stop any replica until this is fixed"
+    )]
+    VotersPartitioned { one: NodeId, other: NodeId },
     #[error("this replica would fail to restart: {error}")]
     RestartWouldFail { error: String },
     #[error(
@@ -65,6 +78,11 @@ pub enum ServerProblem {
          address"
     )]
     PeerHandshakeFails { peer: NodeId, error: String },
+    #[error(
+        "new clients cannot connect: {failures} attempts have failed in {seconds} s, and none has \
+         succeeded. The last one failed because {cause}"
+    )]
+    ClientsLockedOut { failures: u64, seconds: u64, cause: String, is_outage: bool },
     #[error(
         "the data set has reached its memory limit ({bytes} bytes), so commands that add data \
          fail"
@@ -128,13 +146,17 @@ impl ServerProblem {
             Self::DirectoryGone { .. }
             | Self::VoterBehind { .. }
             | Self::VoterDisconnected { .. }
+            | Self::VoterUnreachable { .. }
             | Self::VoterCutOff { .. }
+            | Self::VotersPartitioned { .. }
             | Self::VoterUnhealthy { .. } => false,
             Self::CertificateUnusable { .. } | Self::PeerHandshakeFails { .. } => false,
             Self::RestartWouldFail { .. } => false,
             // It takes three voters to survive the loss of one.
             Self::RecoveryUnfinished { voters, .. } => *voters >= 3,
             Self::CertificateExpires { seconds_left, .. } => *seconds_left >= 0,
+            // Anyone who can reach the port can cause this, so it must not affect readiness.
+            Self::ClientsLockedOut { .. } => true,
             Self::MemoryFull { .. }
             | Self::HardLimitExceeded { .. }
             | Self::DiskLow { .. }
@@ -154,7 +176,12 @@ impl ServerProblem {
     /// Whether this problem affects clients, even though it does not make a restart unsafe.
     #[must_use]
     pub fn is_degradation(&self) -> bool {
-        self.rejects_writes() || matches!(self, Self::Replica(Problem::TimeAhead { .. }))
+        self.rejects_writes()
+            || matches!(
+                self,
+                Self::ClientsLockedOut { is_outage: true, .. }
+                    | Self::Replica(Problem::TimeAhead { .. })
+            )
     }
 
     /// Whether the server keeps working until its next restart or reconnect. Such a problem must
@@ -168,6 +195,54 @@ impl ServerProblem {
             // Replicas still accept an expired CA, and clients have their own copy of it.
             Self::CertificateExpires { key, .. } => key.ends_with(".tls_ca"),
             _ => false,
+        }
+    }
+
+    /// The message and its hint, followed by the address and any link error of each replica that
+    /// the operator has to attend to. `status` is that of the replica with the problem.
+    #[must_use]
+    pub fn describe(&self, status: &Status) -> String {
+        let mut text = self.with_hint();
+        let is_down = |peer: &&PeerStatus| !(peer.link.control_up && peer.link.data_up);
+        let disconnected = || status.peers.iter().filter(is_down);
+        for node in self.replicas_to_check(status.node, disconnected().map(|peer| peer.node)) {
+            if let Some(Address { client, peer, .. }) =
+                status.addresses.iter().find(|address| address.node == node)
+            {
+                text += &format!(". Replica {node} is at {client} (peer address {peer})");
+            }
+            let error = disconnected().find(|peer| peer.node == node).map(|it| &it.link.last_error);
+            if let Some(error) = error.filter(|error| !error.is_empty()) {
+                text += &format!(". Last error on the link to replica {node}: {error}");
+            }
+        }
+        text
+    }
+
+    fn replicas_to_check(&self, own: NodeId, down: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+        match self {
+            Self::VoterBehind { node, .. }
+            | Self::VoterDisconnected { node, .. }
+            | Self::VoterUnreachable { node, .. }
+            | Self::VoterUnhealthy { node }
+            | Self::VoterCutOff { node }
+            | Self::DiskLow { node, .. }
+            | Self::PeerHandshakeFails { peer: node, .. }
+            | Self::UsersDiffer { peer: node }
+            | Self::Replica(
+                Problem::WritesSlowed { peer: node }
+                | Problem::StatesDiffer { peer: node, .. }
+                | Problem::TransportFallback { peer: node, .. },
+            ) => vec![*node],
+            Self::VotersPartitioned { one, other } => vec![*one, *other],
+            Self::Replica(Problem::Diverged { .. } | Problem::CheckpointFailed { .. }) => vec![own],
+            Self::Replica(
+                Problem::NoCluster { .. }
+                | Problem::NoLeader
+                | Problem::NoCommit { .. }
+                | Problem::NoReply { .. },
+            ) => down.collect(),
+            _ => Vec::new(),
         }
     }
 }

@@ -18,7 +18,8 @@ pub const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 #[serde(default)]
 pub struct Verdict {
     /// A write from this replica has just committed, the data set is below its memory and disk
-    /// limits, and nothing prevents clients from connecting, such as an expired certificate.
+    /// limits, and clients can connect: the certificate is valid, and new connections don't keep
+    /// failing.
     pub accepts_writes: bool,
     /// This replica serves clients, votes, and has made a recent write durable.
     pub ready: bool,
@@ -30,7 +31,7 @@ pub struct Verdict {
     pub reason: String,
     /// Problems that need attention but don't make a restart unsafe.
     pub warnings: Vec<String>,
-    /// Problems that don't make a restart unsafe but do affect clients, because writes are rejected
-    /// or keys expire early.
+    /// Problems that don't make a restart unsafe but do affect clients, because they cannot
+    /// connect, writes are rejected or keys expire early.
     pub degradations: Vec<String>,
 }

@@ -9,6 +9,9 @@ use crate::wire::keyword::is;
 use quorate_store::Args;
 use quorate_store::category::ADMIN;
 
+/// The `tracing` target of the audit log.
+pub const AUDIT_TARGET: &str = module_path!();
+
 /// The limit on the logged words of a command, before they are escaped.
 const LOGGED_BYTES_MAX: usize = 4 << 10;
 const TOO_LONG: &str = "ERR the command is too long for the audit log, which allows 4096 bytes. \
@@ -19,8 +22,9 @@ const TOO_LONG: &str = "ERR the command is too long for the audit log, which all
 const READ_ONLY: [&str; 6] = ["get", "getuser", "help", "len", "list", "users"];
 
 /// Settings whose values are safe to log. Tools may also try others, such as `requirepass`.
-const PUBLIC_SETTINGS: [&str; 7] = [
+const PUBLIC_SETTINGS: [&str; 8] = [
     "command-time-limit",
+    "loglevel",
     "maxmemory",
     "maxmemory-policy",
     "notify-keyspace-events",

@@ -36,6 +36,8 @@ pub struct Settings {
     pub tls: Option<Tls>,
     /// If set, plaintext connections move to this event loop while they send only store commands.
     pub event_loop: Option<Arc<EventLoop>>,
+    /// What `CONFIG SET loglevel` changes; `None` if the process has no log.
+    pub log_filter: Option<&'static dyn LogFilter>,
 }
 
 impl Default for Settings {
@@ -53,8 +55,21 @@ impl Default for Settings {
             sentinel_name: "mymaster".into(),
             tls: None,
             event_loop: None,
+            log_filter: None,
         }
     }
+}
+
+/// The filter that decides which events the process logs.
+pub trait LogFilter: std::fmt::Debug + Sync {
+    /// Returns the filter in the form in which it was set.
+    fn get(&self) -> String;
+
+    /// Replaces the filter.
+    ///
+    /// # Errors
+    /// If the filter is malformed, says what it should look like.
+    fn set(&self, filter: &str) -> Result<(), &'static str>;
 }
 
 /// Size limits, which the cluster may change at any time. See [`crate::Backend::size_limits`].

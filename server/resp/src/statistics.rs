@@ -6,6 +6,7 @@
 use crate::clients::Clients;
 use crate::commands::table;
 use crate::hard_limits::HardLimitErrors;
+use crate::lockout::{Culprit, Lockout, LockoutDetector};
 use crate::memory::{BufferScale, ClientMemory};
 use crate::slow_log::SlowLog;
 use quorate::sockets::PendingLogins;
@@ -24,8 +25,12 @@ pub struct Statistics {
     pub accepted: AtomicU64,
     /// Connections rejected because of the client limit.
     pub rejected: AtomicU64,
+    /// Connections whose TLS handshake failed, or that sent plaintext although TLS is required.
+    pub failed_handshakes: AtomicU64,
     /// Failed logins.
     pub denied: AtomicU64,
+    /// Whether new connections keep failing.
+    pub(crate) lockout: LockoutDetector,
     /// Requests received so far.
     pub commands: AtomicU64,
     /// Error replies so far.
@@ -68,9 +73,35 @@ impl Statistics {
         Self { memory: Arc::new(ClientMemory::with_limit(bytes)), ..self }
     }
 
+    /// Counts a connection that was rejected because of the client limit.
+    pub(crate) fn on_rejected(&self) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
+        let cause = "the connection limit is reached. Find the clients that leak connections, or \
+                     raise client.connections_max";
+        self.lockout.on_failure(cause, Culprit::Application, || self.served(), Instant::now());
+    }
+
+    /// Records that a connection has failed its handshake or its login.
+    pub(crate) fn on_failed_connection(&self, cause: &str) {
+        self.lockout.on_failure(cause, Culprit::Anyone, || self.served(), Instant::now());
+    }
+
+    /// Returns the recent failures if new connections keep failing, and none succeeds.
+    pub fn lockout(&self) -> Option<Lockout> {
+        self.lockout.check(|| self.served(), Instant::now())
+    }
+
+    /// The number of commands that only an application would have sent.
+    fn served(&self) -> u64 {
+        let is_from_anyone = |name| matches!(name, "auth" | "hello" | "quit" | "reset" | "quorate");
+        let commands = table().iter().zip(&self.by_command);
+        let served = commands.filter(|(spec, _)| !is_from_anyone(spec.name));
+        served.map(|(_, [calls, _])| calls.load(Ordering::Relaxed)).sum()
+    }
+
     /// `CONFIG RESETSTAT`.
     pub(crate) fn reset(&self, expired_keys: u64) {
-        let connections = [&self.accepted, &self.rejected, &self.denied];
+        let connections = [&self.accepted, &self.rejected, &self.failed_handshakes, &self.denied];
         let requests = [&self.commands, &self.errors, &self.hits, &self.misses];
         let counters = connections.into_iter().chain(requests);
         let counters = counters.chain([&self.input_bytes, &self.output_bytes]);
@@ -118,7 +149,9 @@ impl Statistics {
             connected: AtomicU64::new(0),
             accepted: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
+            failed_handshakes: AtomicU64::new(0),
             denied: AtomicU64::new(0),
+            lockout: LockoutDetector::default(),
             commands: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             last_backup_seconds: AtomicU64::new(0),

@@ -12,9 +12,9 @@ use quorate::{Handle, NodeId};
 use quorate_cli::hint::Hint;
 use quorate_cli::problem::{ServerInfo, ServerProblem, ServerStatus};
 use quorate_machine::Keyspace;
-use quorate_resp::Statistics;
 use quorate_resp::pubsub::Broker;
 use quorate_resp::users::Users;
+use quorate_resp::{Lockout, Statistics};
 use std::io;
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::os::unix::fs::MetadataExt;
@@ -199,6 +199,15 @@ impl Health {
                 .push(ServerProblem::DirectoryGone { directory: directory.display().to_string() });
         }
         problems.extend(self.checked.certificates.problems());
+        let lockout = self.checked.statistics.lockout();
+        problems.extend(lockout.map(|Lockout { failures, duration, cause, is_outage }| {
+            ServerProblem::ClientsLockedOut {
+                failures,
+                seconds: duration.as_secs(),
+                cause,
+                is_outage,
+            }
+        }));
         let memory = self.keyspace.memory();
         if (1..=memory.used).contains(&memory.max) {
             problems.push(ServerProblem::MemoryFull { bytes: memory.max });
@@ -262,7 +271,7 @@ impl Health {
                 (std::mem::discriminant(problem), problem.is_warning(), problem.hint())
             };
             for problem in problems.iter().filter(|problem| !logged.contains(&kind(problem))) {
-                tracing::warn!("{}", problem.with_hint());
+                tracing::warn!("{}", problem.describe(&status));
             }
             logged = problems.iter().map(kind).collect();
 

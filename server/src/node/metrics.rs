@@ -35,8 +35,8 @@ pub async fn text(server: &Monitored) -> String {
     page.gauges([
         (
             "quorate_accepts_writes",
-            "1 if a write from this replica has just committed and the data set is below its \
-             memory and disk limits.",
+            "1 if a write from this replica has just committed, the data set is below its memory \
+             and disk limits, and clients can connect.",
             f64::from(verdict.accepts_writes),
         ),
         (
@@ -84,8 +84,7 @@ pub async fn text(server: &Monitored) -> String {
     page.into_text()
 }
 
-/// Metrics about the members and the links to them. Addresses are left out, because this port is
-/// unauthenticated.
+/// Metrics about the members and the links to them.
 fn topology(page: &mut Page, status: &Status) {
     page.gauges([("quorate_replica_id", "ID of this replica.", f64::from(status.node.0))]);
 
@@ -97,7 +96,11 @@ fn topology(page: &mut Page, status: &Status) {
         Kind::Gauge,
         "quorate_member_info",
         "Always 1; one series for each member of the cluster.",
-        members.map(|(node, kind)| (format!("member=\"{node}\",kind=\"{kind}\""), 1.0)),
+        members.map(|(node, kind)| {
+            let address = status.client_addresses().find(|(member, _)| *member == node);
+            let address = label_value(address.map_or("", |(_, address)| address));
+            (format!("member=\"{node}\",kind=\"{kind}\",address=\"{address}\""), 1.0)
+        }),
     );
 
     let link = |PeerStatus { node, link, .. }: &PeerStatus| {
@@ -141,11 +144,18 @@ fn store(page: &mut Page, keyspace: &Keyspace) {
 
 fn clients(page: &mut Page, statistics: &Statistics) {
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    page.gauges([(
-        "quorate_client_connections",
-        "Open client connections.",
-        load(&statistics.connected) as f64,
-    )]);
+    page.gauges([
+        (
+            "quorate_client_connections",
+            "Open client connections.",
+            load(&statistics.connected) as f64,
+        ),
+        (
+            "quorate_clients_locked_out",
+            "1 if new client connections keep failing, and none succeeds.",
+            f64::from(statistics.lockout().is_some()),
+        ),
+    ]);
     page.counters([
         (
             "quorate_client_connections_accepted_total",
@@ -156,6 +166,11 @@ fn clients(page: &mut Page, statistics: &Statistics) {
             "quorate_client_connections_rejected_total",
             "Client connections rejected because of the connection limit.",
             load(&statistics.rejected),
+        ),
+        (
+            "quorate_client_handshakes_failed_total",
+            "Client connections that failed their TLS handshake, or did not use the required TLS.",
+            load(&statistics.failed_handshakes),
         ),
         (
             "quorate_client_commands_total",

@@ -573,6 +573,7 @@ fn front_end_settings(
         sentinel_name: config.client.sentinel_name.clone(),
         tls,
         event_loop,
+        log_filter: quorate_cli::logging::filter(),
         ..resp::Settings::default()
     })
 }

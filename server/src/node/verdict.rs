@@ -8,7 +8,6 @@ use super::health::{CONNECTED, Health, SOUND};
 use bytes::BytesMut;
 use quorate::status::{Availability, PeerStatus, Problem, Status};
 use quorate::{NodeId, Slot};
-use quorate_cli::hint::Hint;
 use quorate_cli::problem::ServerProblem;
 use quorate_cli::verdict::{EVIDENCE_TIMEOUT, Verdict};
 use quorate_store::Command;
@@ -133,8 +132,12 @@ fn has_own_write(status: &Status, slot: Slot) -> bool {
         && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS)
 }
 
-fn is_expired(problem: &ServerProblem) -> bool {
-    matches!(problem, ServerProblem::CertificateExpires { seconds_left: ..0, .. })
+fn keeps_clients_out(problem: &ServerProblem) -> bool {
+    use ServerProblem::{CertificateExpires, ClientsLockedOut};
+    matches!(
+        problem,
+        CertificateExpires { seconds_left: ..0, .. } | ClientsLockedOut { is_outage: true, .. }
+    )
 }
 
 /// The first problem that fails a check of this scope.
@@ -144,12 +147,20 @@ fn first_obstacle(problems: &[ServerProblem], scope: Scope) -> Option<&ServerPro
 
 fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: bool) -> Verdict {
     let seconds = EVIDENCE_TIMEOUT.as_secs();
+    let describe = |problem: &ServerProblem| problem.describe(status);
     // A committed slot stays committed, so we can use a peer's report here no matter how old it is.
     let commits = status.peers.iter().map(|peer| peer.commit_slot);
     let unready = if let Some(problem) = first_obstacle(problems, Scope::Replica) {
-        Some(problem.with_hint())
+        // If a broken link is why this replica has no leader, the operator needs to hear that.
+        let is_leaderless = *problem == ServerProblem::Replica(Problem::NoLeader);
+        match unavailable_voter(status, slot) {
+            Some(link @ ServerProblem::VoterUnreachable { .. }) if is_leaderless => {
+                Some(describe(&link))
+            }
+            _ => Some(describe(problem)),
+        }
     } else if commits.fold(status.commit_slot, Slot::max) < slot {
-        Some(Problem::NoCommit { seconds }.with_hint())
+        Some(describe(&Problem::NoCommit { seconds }.into()))
     } else if !status.votes {
         Some(
             "this replica is a learner, so it does not vote. To make it a voter, run `quorate \
@@ -157,26 +168,26 @@ fn judge(status: &Status, problems: &[ServerProblem], slot: Slot, has_write: boo
                 .into(),
         )
     } else if status.applied_slot.min(status.durable_slot) < slot {
-        Some(ServerProblem::VoterBehind { node: status.node, slot }.with_hint())
+        Some(describe(&ServerProblem::VoterBehind { node: status.node, slot }))
     } else {
-        (!has_write).then(|| Problem::NoReply { seconds }.with_hint())
+        (!has_write).then(|| describe(&Problem::NoReply { seconds }.into()))
     };
 
     let ready = unready.is_none();
     let reason = unready
-        .or_else(|| Some(first_obstacle(problems, Scope::Cluster)?.with_hint()))
-        .or_else(|| Some(unavailable_voter(status, slot)?.with_hint()));
+        .or_else(|| first_obstacle(problems, Scope::Cluster).map(describe))
+        .or_else(|| unavailable_voter(status, slot).as_ref().map(describe));
     let texts = |is_degradation| {
         let selected =
             |it: &&ServerProblem| it.is_warning() && it.is_degradation() == is_degradation;
-        problems.iter().filter(selected).map(Hint::with_hint).collect()
+        problems.iter().filter(selected).map(describe).collect()
     };
     Verdict {
         // Even if the replica's own write succeeded, clients can't write if the load balancer has
-        // dropped this replica, or if its certificate has expired.
+        // dropped this replica, or if they can't connect.
         accepts_writes: has_write
             && first_obstacle(problems, Scope::Replica).is_none()
-            && !problems.iter().any(|it| it.rejects_writes() || is_expired(it)),
+            && !problems.iter().any(|it| it.rejects_writes() || keeps_clients_out(it)),
         ready,
         safe_to_stop: reason.is_none(),
         reason: reason.unwrap_or_default(),
@@ -196,18 +207,39 @@ pub fn unavailable_voter(status: &Status, slot: Slot) -> Option<ServerProblem> {
         // A peer that is still fetching a checkpoint may vote, but could not serve as leader.
         voted_slot >= slot && has_same_value && peer.applied_slot >= slot
     };
-    let unavailable = other_voters(status).find_map(|node| match connected_peer(status, node) {
-        None => Some(ServerProblem::VoterDisconnected { from: status.node, node }),
-        Some(peer) if !peer.votes || peer.log_failed || peer.app_tag & SOUND == 0 => {
-            Some(ServerProblem::VoterUnhealthy { node })
+    let peers = || other_voters(status).map(|node| (node, connected_peer(status, node)));
+    if let Some((node, _)) = peers().find(|(_, peer)| peer.is_none()) {
+        return Some(lost_connection(status, node));
+    }
+
+    // All voters are running, so a missing connection is a broken link. If both of its ends report
+    // that, it probably causes their other problems. Even without those, two followers that reach
+    // only the leader could not elect its successor.
+    let peers = || peers().filter_map(|(_, peer)| peer);
+    let mut cut_off = peers().filter(|peer| peer.app_tag & CONNECTED == 0).map(|peer| peer.node);
+    let (one, other) = (cut_off.next(), cut_off.next());
+    if let (Some(one), Some(other)) = (one, other) {
+        return Some(ServerProblem::VotersPartitioned { one, other });
+    }
+    for peer in peers() {
+        if !peer.votes || peer.log_failed || peer.app_tag & SOUND == 0 {
+            return Some(ServerProblem::VoterUnhealthy { node: peer.node });
         }
-        Some(peer) => (!has_slot(peer)).then_some(ServerProblem::VoterBehind { node, slot }),
-    });
-    // Two followers that reach only the leader could not elect its successor. This comes last,
-    // because a voter that is down also makes all others report a missing connection.
-    let mut peers = other_voters(status).filter_map(|node| connected_peer(status, node));
-    let is_cut_off = |peer: &&PeerStatus| peer.app_tag & CONNECTED == 0;
-    unavailable.or_else(|| Some(ServerProblem::VoterCutOff { node: peers.find(is_cut_off)?.node }))
+        if !has_slot(peer) {
+            return Some(ServerProblem::VoterBehind { node: peer.node, slot });
+        }
+    }
+    one.map(|node| ServerProblem::VoterCutOff { node })
+}
+
+/// Tells a broken link from a stopped replica, by whether another voter can still reach `node`.
+fn lost_connection(status: &Status, node: NodeId) -> ServerProblem {
+    let mut peers = other_voters(status).filter_map(|other| connected_peer(status, other));
+    let from = status.node;
+    match peers.find(|peer| peer.app_tag & CONNECTED != 0) {
+        Some(witness) => ServerProblem::VoterUnreachable { from, node, witness: witness.node },
+        None => ServerProblem::VoterDisconnected { from, node },
+    }
 }
 
 pub(super) fn other_voters(status: &Status) -> impl Iterator<Item = NodeId> {

@@ -201,6 +201,11 @@ impl From<io::Error> for AdminError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             _ if client::is_certificate_missing(&error) => Self::NoCertificate,
+            _ if client::is_alert(&error) => Self::Tls(format!(
+                "the replica is running, but refused this client ({error}). Check that the \
+                 certificate in {CERTIFICATE_VARIABLE} is valid, and that client.tls_ca on that \
+                 replica includes its CA"
+            )),
             // Linux reports a socket timeout as "Resource temporarily unavailable".
             io::ErrorKind::WouldBlock => Self::NoReply(TIMED_OUT.into()),
             _ => Self::Io(error),

@@ -27,8 +27,8 @@ pub(super) fn unsupported(name: &[u8]) -> ErrorText {
     format!(
         "ERR Unknown option or number of arguments for CONFIG SET - '{}'. CONFIG SET supports only \
          maxmemory, command-time-limit and proto-max-bulk-len (each in a command of its own), and \
-         notify-keyspace-events, slowlog-log-slower-than and slowlog-max-len. Other Redis \
-         settings either do not exist in Quorate or can only be set in its configuration file",
+         loglevel, notify-keyspace-events, slowlog-log-slower-than and slowlog-max-len. Other \
+         Redis settings either do not exist in Quorate or can only be set in its configuration file",
         name[..name.len().min(128)].escape_ascii()
     )
     .into()
@@ -71,6 +71,7 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
     let slow_log = &session.statistics.slow_log;
     let mut notifications = backend.broker().notifications();
     let (mut threshold_us, mut len_max) = slow_log.limits();
+    let mut log_level = None;
     for at in (0..pairs.len()).step_by(2) {
         let name = pairs.at(at);
         let value = pairs.get(at + 1).ok_or(SYNTAX_ERROR)?;
@@ -87,6 +88,9 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
         } else if is(name, "slowlog-max-len") {
             let length = parse_integer(value).filter(|it| (0..=LEN_MAX as i64).contains(it));
             len_max = length.ok_or_else(|| invalid(&format!("between 0 and {LEN_MAX}")))? as usize;
+        } else if is(name, "loglevel") {
+            let filter = session.settings.log_filter.ok_or_else(|| unsupported(name))?;
+            log_level = Some((filter, String::from_utf8_lossy(value)));
         } else if is(name, "maxmemory-policy") {
             // The setup guides for job queues and JuiceFS tell users to set this policy. It is the
             // only one we have, so accept it.
@@ -102,6 +106,11 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
         }
     }
 
+    // This is the only change that can still fail, so it goes first.
+    if let Some((filter, level)) = log_level {
+        let invalid = |expected| format!("ERR CONFIG SET failed - loglevel must be {expected}");
+        filter.set(&level).map_err(invalid)?;
+    }
     backend.broker().set_notifications(notifications);
     slow_log.set_limits(threshold_us, len_max);
     Ok(())
@@ -116,6 +125,7 @@ fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &m
         ("appendonly", "yes".to_owned()),
         ("command-time-limit", backend.time_limit().as_millis().to_string()),
         ("databases", DATABASES.to_string()),
+        ("loglevel", settings.log_filter.map_or_else(|| "nothing".into(), |it| it.get())),
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", backend.memory().max.to_string()),
         ("maxmemory-policy", "noeviction".to_owned()),

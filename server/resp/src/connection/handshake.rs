@@ -9,6 +9,8 @@ use crate::settings::{Settings, Tls};
 use crate::statistics::Statistics;
 use quorate::sockets::Connection;
 use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
@@ -16,6 +18,8 @@ use tokio_rustls::server::TlsStream;
 
 /// The first byte of a TLS connection. No Redis request starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
+/// The first byte of a client library's request.
+const RESP_ARRAY: u8 = b'*';
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of input that is discarded after an error.
@@ -61,27 +65,38 @@ impl Tls {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
+        let client = stream.get_ref().peer_addr().ok();
         if first != [TLS_HANDSHAKE] {
             if !self.is_required {
                 return Ok(Accepted::Plaintext(stream));
             }
             let reason = "this port requires TLS, but the client sent plaintext. Enable TLS in \
                           that client";
-            warn(statistics, &stream, reason);
+            if first == [RESP_ARRAY] {
+                on_failure(statistics, client, reason);
+            } else {
+                warn(statistics, client, reason);
+            }
             let advice = "Enable it in your client, as in `redis-cli --tls --cacert ca.crt`";
             reject(&mut stream, &format!("{TLS_REQUIRED}. {advice}\r\n")).await?;
             return Err(io::ErrorKind::InvalidData.into());
         }
 
         let handshake = self.certificates.acceptor().accept(stream).into_fallible();
-        match timeout(HANDSHAKE_TIMEOUT, handshake).await? {
+        let Ok(handshake) = timeout(HANDSHAKE_TIMEOUT, handshake).await else {
+            let reason = "the TLS handshake timed out. If this persists, check the network, \
+                          including its MTU";
+            on_failure(statistics, client, reason);
+            return Err(io::ErrorKind::TimedOut.into());
+        };
+        match handshake {
             Ok(stream) => Ok(Accepted::Encrypted(Box::new(stream))),
             Err((error, mut stream)) => {
                 let reason = format!(
                     "the TLS handshake failed ({error}). If this persists, check the client's TLS \
-                     settings and this replica's certificate"
+                     settings, this replica's certificate and its intermediates, and client.tls_ca"
                 );
-                warn(statistics, &stream, &reason);
+                on_failure(statistics, client, &reason);
                 // The client receives the reason as a TLS alert.
                 close(&mut stream, DISCARDED_BYTES_MAX).await;
                 Err(error)
@@ -90,10 +105,15 @@ impl Tls {
     }
 }
 
-fn warn(statistics: &Statistics, stream: &Connection, reason: &str) {
+fn on_failure(statistics: &Statistics, client: Option<SocketAddr>, reason: &str) {
+    statistics.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+    statistics.on_failed_connection(reason);
+    warn(statistics, client, reason);
+}
+
+fn warn(statistics: &Statistics, client: Option<SocketAddr>, reason: &str) {
     if statistics.tls_warning_is_due() {
-        let client =
-            stream.get_ref().peer_addr().map_or_else(|_| "unknown".into(), |at| at.to_string());
+        let client = client.map_or_else(|| "unknown".into(), |at| at.to_string());
         tracing::warn!(
             client,
             "rejected a client connection: {reason} (logged at most once a minute)"

@@ -100,7 +100,7 @@ pub async fn serve<B: Backend>(
                             Ok((Incoming::Socket(socket), peer))
                         }
                         Err(socket) => {
-                            statistics.rejected.fetch_add(1, Ordering::Relaxed);
+                            statistics.on_rejected();
                             socket.inspect(|socket| reject(socket, &settings));
                             continue;
                         }
@@ -122,7 +122,7 @@ pub async fn serve<B: Backend>(
         let closing = listener.closing();
         let is_full = !has_evicted && connections.len() + closing.count() >= settings.max_clients;
         if is_full && !statistics.pending_logins.evict_oldest() && !closing.evict_oldest() {
-            statistics.rejected.fetch_add(1, Ordering::Relaxed);
+            statistics.on_rejected();
             match (stream, Arc::clone(&rejections).try_acquire_owned()) {
                 (Incoming::Socket(stream), Ok(permit)) if settings.tls.is_some() => {
                     let settings = Arc::clone(&settings);

@@ -4,6 +4,7 @@
 //! This lets `ACL SETUSER` apply to open connections without every request taking a lock.
 
 use super::Session;
+use crate::commands::Spec;
 use crate::next_action::NextAction;
 use crate::users::{PasswordHash, User, Users};
 use quorate::sockets::{LoginFlag, PendingLogin};
@@ -32,6 +33,8 @@ pub(super) struct Login {
     /// Lets the socket's buffers grow while there is a user.
     socket_flag: LoginFlag,
     failures: u8,
+    /// Whether the connection has shown that new clients can use this replica.
+    has_succeeded: bool,
 }
 
 /// The outcome of `AUTH`.
@@ -56,6 +59,7 @@ impl Login {
             pending_login: None,
             socket_flag: LoginFlag::default(),
             failures: 0,
+            has_succeeded: false,
         }
     }
 }
@@ -80,6 +84,22 @@ impl Session {
             self.login.pending_login =
                 Some(self.statistics.pending_logins.enter(move || client.abort()));
         }
+    }
+
+    /// Called for each command that was authorized.
+    #[inline]
+    pub(super) fn on_authorized(&mut self, spec: &Spec) {
+        // `quorate status` must be able to report a lockout without ending it.
+        if !self.login.has_succeeded && spec.name != "quorate" {
+            self.login.has_succeeded = true;
+            self.statistics.lockout.on_success();
+        }
+    }
+
+    /// Called for each command that was rejected because the client has not logged in.
+    pub(super) fn on_missing_login(&self) {
+        let cause = "the client did not log in. Give it a username and a password";
+        self.statistics.on_failed_connection(cause);
     }
 
     /// Returns the authenticated user, taking into account any changes to the users since the
@@ -111,7 +131,7 @@ impl Session {
             if self.settings.users.must_leave_connections(&user)
                 && !self.statistics.clients.assign(&self.client, &user, places)
             {
-                self.statistics.rejected.fetch_add(1, Ordering::Relaxed);
+                self.statistics.on_rejected();
                 // Clients recognize this message and reconnect later.
                 let error = Some("ERR max number of clients reached");
                 return LoginAttempt { error, next_action: Some(NextAction::CLOSE) };
@@ -127,6 +147,9 @@ impl Session {
         let next_action =
             if *failures < FAILURES_MAX { NextAction::Delay } else { NextAction::Close };
         let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
+        let cause = "the username or password is wrong, or the user is disabled. Check the \
+                     clients' credentials and this replica's users";
+        self.statistics.on_failed_connection(cause);
         if self.statistics.login_warning_is_due() {
             tracing::warn!(
                 peer = %self.client.address(),

@@ -227,8 +227,15 @@ impl Session {
             {
                 Ok(())
             }
-            Some(user) => spec.authorize(user, args),
-            None => Err("NOAUTH Authentication required.".into()),
+            Some(user) => {
+                spec.authorize(user, args)?;
+                self.on_authorized(spec);
+                Ok(())
+            }
+            None => {
+                self.on_missing_login();
+                Err("NOAUTH Authentication required.".into())
+            }
         }
     }
 

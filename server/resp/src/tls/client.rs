@@ -136,3 +136,10 @@ pub fn is_certificate_missing(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     cause == Some(&Error::AlertReceived(AlertDescription::CertificateRequired))
 }
+
+/// Whether the replica has sent an alert. In TLS 1.3, a client only learns in this way, and after
+/// its handshake, that the replica does not accept its certificate.
+#[must_use]
+pub fn is_alert(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(Error::AlertReceived(_)))
+}

@@ -4,7 +4,7 @@ import { html, svg } from './dom.js';
 
 /** The time that a chart covers, in milliseconds. */
 export const WINDOW = 60000;
-/** A legend shows a value for this long, which spans the idle time between readiness checks. */
+/** An idle replica's legend keeps a value for this long, which spans two readiness checks. */
 const LEGEND_AGE_MAX = 12000;
 
 /** The smallest of 1, 2, 4, 6 and 8 times a power of ten that is at least `value`. */
@@ -42,9 +42,10 @@ export function chart({ id, title, note, series, format, axisMin, empty }, histo
   }));
 
   const legend = series.map(({ key, label }, index) => {
-    const latest = history.findLast((it) => it[key] !== undefined && end - it.at < LEGEND_AGE_MAX);
+    const last = history.findLast((it) => it[key] !== undefined || it.isStalled);
+    const latest = last && end - last.at < LEGEND_AGE_MAX ? last[key] : undefined;
     return html('div', { class: `series-${index}` },
-      html('dt', {}, label), html('dd', {}, latest ? format(latest[key]) : '–'));
+      html('dt', {}, label), html('dd', {}, latest === undefined ? '–' : format(latest)));
   });
 
   const isEmpty = lines.flat().length === 0;

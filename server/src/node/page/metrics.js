@@ -26,31 +26,37 @@ export function snapshot(text) {
   if (!id) throw new Error('not the metrics of a replica');
   const role = all('quorate_role').find((it) => it.value).role;
 
-  const kinds = new Map(all('quorate_member_info').map((it) => [+it.member, it.kind]));
-  const ids = new Set([id, ...kinds.keys(), ...all('quorate_peer_up').map((it) => +it.peer)]);
+  const known = new Map(all('quorate_member_info').map((it) => [+it.member, it]));
+  const ids = new Set([id, ...known.keys(), ...all('quorate_peer_up').map((it) => +it.peer)]);
   const members = [...ids].sort((a, b) => a - b).map((member) => {
     const sample = (name) => all(name).find((it) => +it.peer === member) ?? {};
     const link = sample('quorate_peer_link_info');
+    const slot = (own, peer) => (member === id ? value(own) : sample(peer).value ?? 0);
     return {
       id: member,
       isSelf: member === id,
-      kind: kinds.get(member),
+      kind: known.get(member)?.kind,
+      address: known.get(member)?.address,
       isUp: member === id || sample('quorate_peer_up').value === 1,
       transport: link.transport,
       isFallback: sample('quorate_peer_transport_fallback').value === 1,
       fallbackReason: link.fallback_reason,
-      lag: sample('quorate_peer_lag_slots').value ?? 0,
+      missingVotes: sample('quorate_peer_lag_slots').value ?? 0,
+      commitSlot: slot('quorate_commit_slot', 'quorate_peer_commit_slot'),
+      appliedSlot: slot('quorate_applied_slot', 'quorate_peer_applied_slot'),
       silentSeconds: sample('quorate_peer_last_contact_seconds').value,
     };
   });
 
   return {
     id,
+    cluster: all('quorate_cluster_info')[0]?.cluster_id,
     role,
     members,
     leader: value('quorate_leader'),
     hasProblem: value('quorate_healthy') !== 1,
     acceptsWrites: value('quorate_accepts_writes') === 1,
+    isLockedOut: value('quorate_clients_locked_out') === 1,
     isReady: value('quorate_ready') === 1,
     // The verdict can be a few seconds older than the state of the links.
     isSafeToStop: value('quorate_safe_to_stop') === 1
@@ -59,7 +65,7 @@ export function snapshot(text) {
     storageBackend: all('quorate_durability_info')[0].storage_backend,
     version: all('quorate_build_info')[0].version,
     startedAt: value('process_start_time_seconds'),
-    commitSlot: value('quorate_commit_slot'),
+    commitSlot: Math.max(...members.map((it) => it.commitSlot)),
     keys: value('quorate_store_keys'),
     dataBytes: value('quorate_store_bytes'),
     dataBytesMax: value('quorate_store_max_bytes'),
@@ -68,9 +74,11 @@ export function snapshot(text) {
     diskFreeBytes: value('quorate_disk_available_bytes'),
     clients: value('quorate_client_connections'),
     writes: value('quorate_commands_applied_total'),
+    waiting: value('quorate_commands_in_flight') + value('quorate_waiting_requests'),
     reads: value('quorate_reads_total') + value('quorate_stale_reads_total'),
     requestLatency: histogram('quorate_request_duration_seconds_bucket'),
     commitLatency: histogram('quorate_commit_duration_seconds_bucket'),
+    syncLatency: histogram('quorate_log_fsync_duration_seconds_bucket'),
   };
 }
 
@@ -85,12 +93,16 @@ export function rates(before, after, seconds) {
   if (hasRestarted) return {};
   const latency = (name, rank) => quantile(before[name], after[name], rank);
   return {
+    // Without this, an outage would look the same as an idle cluster.
+    isStalled: !after.leader || !after.isReady || (after.waiting > 0 && before.waiting > 0),
     writes: (after.writes - before.writes) / seconds,
     reads: (after.reads - before.reads) / seconds,
     requestP50: latency('requestLatency', 0.5),
     requestP99: latency('requestLatency', 0.99),
     commitP50: latency('commitLatency', 0.5),
     commitP99: latency('commitLatency', 0.99),
+    syncP50: latency('syncLatency', 0.5),
+    syncP99: latency('syncLatency', 0.99),
   };
 }
 

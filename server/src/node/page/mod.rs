@@ -1,8 +1,8 @@
 //! The read-only status page: static files that are embedded in the binary.
 //!
 //! The page has no API of its own. Its script polls `/metrics` and `/ready/cluster`, so it cannot
-//! reveal anything that they do not. For the same reason it shows only one replica's view: asking
-//! the others would mean publishing their addresses on an unauthenticated port.
+//! reveal anything that they do not. It shows the cluster as this replica sees it, so that it
+//! still works when the others cannot be reached.
 //!
 //! `tests/system/status-page` tests it in a browser, and takes the screenshot for the docs.
 

@@ -5,11 +5,14 @@ import { html, show, svg } from './dom.js';
 import { isWell } from './metrics.js';
 
 const TRANSPORTS = new Map([['rdma', 'RDMA'], ['shm', 'Shared memory'], ['tcp', 'TCP']]);
+/** A state machine that is this many slots behind its own log is pointed out. */
+const UNAPPLIED_SLOTS_MAX = 50;
 /** The diagram has no space for more replicas. The table lists them all. */
 const DIAGRAM_MEMBERS_MAX = 9;
 
 const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 const integer = (value) => Math.round(value).toLocaleString('en-US');
+const located = ({ id, address }) => (address ? `${id} (${address})` : id);
 const plural = (count, noun) => `${integer(count)} ${noun}${count === 1 ? '' : 's'}`;
 
 /** Formats `value` with three digits, in the largest of `units` that fits. */
@@ -51,7 +54,8 @@ function otherPages() {
 /** The verdict when there is no current data. */
 function staleVerdict({ replica, failure, updatedAt }) {
   if (failure === 'loading') return { level: 'unknown', title: 'Loading' };
-  const name = replica ? `Replica ${replica.id}` : 'The replica';
+  const own = replica?.members.find((it) => it.isSelf);
+  const name = own ? `Replica ${located(own)}` : 'The replica';
   const cause = {
     starting: 'is starting.',
     hung: 'is hung: its event loop has stopped. Check its disk, and restart it if this persists.',
@@ -89,20 +93,23 @@ function liveVerdict({ replica, problems }) {
     const reachable = voters.filter((it) => it.isUp).length;
     const quorum = Math.floor(voters.length / 2) + 1;
     if (reachable >= quorum || !voters.some((it) => it.isSelf)) {
-      return verdict('bad', 'No leader', `Replica ${id} does not know of a leader.`);
+      return verdict('bad', 'No leader', `Replica ${id} is not in contact with a leader.`);
     }
+    const missing = voters.filter((it) => !it.isUp).map((it) => `replica ${located(it)}`);
     return verdict('bad', 'No quorum',
       `Replica ${id} can reach ${reachable} of ${voters.length} voters, counting itself. `
         + `It needs ${quorum}.`,
-      'Start the replicas that are down with their existing data directories, or repair the network. '
-        + 'If the others can reach each other, they may be serving without this one');
+      `Check ${missing.join(' and ')}. Start any that is down, keeping its data. If they are `
+        + 'running, the network is at fault, and they may be serving without this replica');
   }
   if (replica.role === 'learner' && replica.acceptsWrites && !replica.hasProblem) {
     const summary = `${leads} Replica ${id} serves clients, but does not vote.`;
     return { level: 'unknown', title: 'Learner', summary };
   }
   if (!replica.isReady) return verdict('bad', `Replica ${id} is not ready`, leads);
-  if (!replica.acceptsWrites) return verdict('bad', 'Rejecting writes', leads);
+  if (!replica.acceptsWrites) {
+    return verdict('bad', replica.isLockedOut ? 'Clients cannot connect' : 'Rejecting writes', leads);
+  }
   if (!replica.isSafeToStop) {
     return verdict('warning', 'Degraded',
       `${leads} Writes are committing, but it is not safe to stop another replica.`);
@@ -144,7 +151,7 @@ function link(member, replica) {
   if (!member.isUp) return { level: 'bad', label: 'Disconnected' };
   const label = TRANSPORTS.get(member.transport) ?? member.transport;
   // An idle cluster may stop its heartbeats, so silence matters only while a vote is missing.
-  if (replica.role === 'leader' && member.lag > 0 && member.silentSeconds >= 2) {
+  if (replica.role === 'leader' && member.missingVotes > 0 && member.silentSeconds >= 2) {
     return { level: 'bad', label, detail: `No response for ${age(member.silentSeconds)}` };
   }
   if (!member.isFallback) return { level: 'good', label };
@@ -155,25 +162,36 @@ function link(member, replica) {
 function role(member, replica) {
   if (member.isSelf) return replica.role;
   if (member.id === replica.leader) return 'leader';
-  // Only a leader hears from its followers. Other replicas know just the configuration.
-  const follows = replica.role === 'leader' && member.isUp && member.kind === 'voter';
+  const follows = replica.leader && member.isUp && member.kind === 'voter';
   return follows ? 'follower' : (member.kind ?? 'unknown');
+}
+
+const muted = (text) => html('span', { class: 'muted' }, text);
+
+/** How many committed slots a member has yet to apply, according to its last report. */
+function lag(member, replica) {
+  // Without a link or a leader, the cluster may have moved on since the last report.
+  if (!replica.leader || !member.isUp) return muted('unknown');
+  const unapplied = member.commitSlot - member.appliedSlot;
+  return [
+    plural(replica.commitSlot - member.appliedSlot, 'slot'),
+    unapplied > UNAPPLIED_SLOTS_MAX
+      && html('div', { class: 'detail' }, `${integer(unapplied)} wait for its state machine`),
+  ];
 }
 
 function memberRow(member, replica, href) {
   const name = `Replica ${member.id}`;
   const { level, label, detail } = link(member, replica);
-  const muted = (text) => html('span', { class: 'muted' }, text);
-  let lag = muted('unknown');
-  if (member.id === replica.leader) lag = muted('–');
-  else if (replica.role === 'leader' && member.kind) lag = plural(member.lag, 'slot');
+  const [host, port] = member.address?.split(/(?=:\d+$)/) ?? [];
   return html('tr', { id: `replica-${member.id}` },
-    html('th', { scope: 'row' }, href && !member.isSelf ? html('a', { href }, name) : name),
+    html('th', { scope: 'row' }, href && !member.isSelf ? html('a', { href }, name) : name,
+      html('div', { class: 'address' }, host, html('wbr', {}), port)),
     html('td', { class: `role ${role(member, replica)}` }, capitalize(role(member, replica))),
     html('td', {}, member.isSelf ? muted('this replica') : [
       html('span', { class: `pill ${level}` }, label),
       detail && html('div', { class: 'detail' }, detail)]),
-    html('td', { class: 'number' }, lag));
+    html('td', { class: 'number' }, lag(member, replica)));
 }
 
 /** The members on an ellipse, with this replica at the top. It knows only its own links. */
@@ -225,12 +243,19 @@ function charts(replica) {
       ...latencies('request'),
       empty: 'No writes through this replica',
     },
-    {
+    // Only the leader can time a commit. A follower's share of it is the write to its disk.
+    replica.role === 'leader' ? {
       id: 'commit-latency',
       title: 'Commit latency',
       note: 'proposal to quorum',
       ...latencies('commit'),
-      empty: replica.role === 'leader' ? 'No commits' : 'Only the leader measures this',
+      empty: 'No commits',
+    } : {
+      id: 'sync-latency',
+      title: 'Log latency',
+      note: 'fsync, on this replica',
+      ...latencies('sync'),
+      empty: 'No fsyncs',
     },
   ];
 }
@@ -244,16 +269,19 @@ export function render(state) {
   if (!replica) return;
 
   document.querySelector('main').hidden = false;
-  show('identity', `replica ${replica.id} · version ${replica.version}`,
+  show('identity', replica.cluster && `cluster ${replica.cluster} · `,
+    `replica ${replica.id} · version ${replica.version}`,
     ` · storage: ${replica.storageBackend}`);
   show('freshness', failure
     ? html('span', { class: 'pill stale' }, `Updated ${age((now - updatedAt) / 1000)} ago`)
     : html('span', { class: 'pill good' }, 'Live'));
   show('tiles', tiles(replica));
-  show('viewpoint', `as seen from replica ${replica.id}`,
-    replica.role !== 'leader' && '; only the leader knows their lag');
+  show('viewpoint', `as seen from replica ${replica.id}`);
   show('diagram', replica.members.length <= DIAGRAM_MEMBERS_MAX && diagram(replica));
   const pages = otherPages();
   show('members', replica.members.map((it) => memberRow(it, replica, pages.get(it.id))));
-  show('charts', charts(replica).map((it) => chart(it, history, history.at(-1)?.at ?? now)));
+  // Stale data stays in the charts, but their legends must not pass it off as current.
+  const end = history.at(-1)?.at ?? now;
+  const points = failure ? [...history, { at: end, isStalled: true }] : history;
+  show('charts', charts(replica).map((it) => chart(it, points, end)));
 }

@@ -1,0 +1,159 @@
+//! Detects that new clients are locked out, from what happens to their connections.
+//!
+//! We can't list everything that a client might object to, such as a missing intermediate
+//! certificate. So we only ask whether connections keep failing while none succeeds. A connection
+//! that doesn't speak TLS or RESP, like a port scan or an HTTP health check, is neither.
+
+use parking_lot::Mutex;
+use std::time::{Duration, Instant};
+
+/// Clients are locked out once this many connections have failed over at least [`DURATION_MIN`].
+const FAILURES_MIN: u64 = 3;
+const DURATION_MIN: Duration = Duration::from_secs(5);
+/// Failures are forgotten after this time, which is above the longest backoff of common clients.
+const MEMORY: Duration = Duration::from_secs(60);
+
+/// A run of failed connections without a successful one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Lockout {
+    /// How many connections have failed.
+    pub failures: u64,
+    /// The time from the first failure to the last.
+    pub duration: Duration,
+    /// Why the last one failed, and what to do.
+    pub cause: String,
+    /// Whether the application is probably affected. If older connections are still in use, the
+    /// failures may all come from a scanner, while the application has no need to reconnect.
+    pub is_outage: bool,
+}
+
+/// Who can make a connection fail.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Culprit {
+    Anyone,
+    /// Only the clients that are logged in can use up the connections.
+    Application,
+}
+
+#[derive(Debug)]
+struct Run {
+    failures: u64,
+    began_at: Instant,
+    failed_at: Instant,
+    cause: String,
+    culprit: Culprit,
+    /// The number of commands served at the last look, and when it last grew during this run.
+    served: u64,
+    served_at: Option<Instant>,
+}
+
+/// Follows the outcomes of new connections. `served` is a count of the clients' commands.
+#[derive(Debug, Default)]
+pub(crate) struct LockoutDetector(Mutex<Option<Run>>);
+
+impl LockoutDetector {
+    pub(crate) fn on_failure(
+        &self,
+        cause: &str,
+        culprit: Culprit,
+        served: impl FnOnce() -> u64,
+        now: Instant,
+    ) {
+        let mut current = self.0.lock();
+        let (failures, began_at, served, served_at) = match &*current {
+            Some(run) if now - run.failed_at < MEMORY => {
+                (run.failures + 1, run.began_at, run.served, run.served_at)
+            }
+            _ => (1, now, served(), None),
+        };
+        let cause = cause.into();
+        *current =
+            Some(Run { failures, began_at, failed_at: now, cause, culprit, served, served_at });
+    }
+
+    pub(crate) fn on_success(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// Returns the failures if clients are locked out at `now`. Call this every few seconds.
+    pub(crate) fn check(&self, served: impl FnOnce() -> u64, now: Instant) -> Option<Lockout> {
+        let mut current = self.0.lock();
+        let run = current.as_mut()?;
+        let served = served();
+        if std::mem::replace(&mut run.served, served) != served {
+            run.served_at = Some(now);
+        }
+
+        // A short burst, as from a TLS scanner, must end before an alert fires. Clients that have
+        // been failing for long have backed off, so their silence means less.
+        let duration = run.failed_at - run.began_at;
+        let is_recent = now - run.failed_at < duration.min(MEMORY);
+        let is_persistent = run.failures >= FAILURES_MIN && duration >= DURATION_MIN;
+        let is_in_use = run.served_at.is_some_and(|at| now - at < MEMORY);
+        (is_recent && is_persistent).then(|| Lockout {
+            failures: run.failures,
+            duration,
+            cause: run.cause.clone(),
+            is_outage: run.culprit == Culprit::Application || !is_in_use,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A detector that has seen failures at these seconds, and the time of second 0.
+    fn after(
+        seconds: impl IntoIterator<Item = u64>,
+        culprit: Culprit,
+    ) -> (LockoutDetector, Instant) {
+        let (detector, start) = (LockoutDetector::default(), Instant::now());
+        for second in seconds {
+            detector.on_failure("a cause", culprit, || 0, start + Duration::from_secs(second));
+        }
+        (detector, start)
+    }
+
+    fn is_locked_out(failures: impl IntoIterator<Item = u64>, now: u64) -> bool {
+        let (detector, start) = after(failures, Culprit::Anyone);
+        detector.check(|| 0, start + Duration::from_secs(now)).is_some()
+    }
+
+    #[test]
+    fn retrying_client_is_locked_out() {
+        assert!(is_locked_out(0..=5, 6));
+        assert!(is_locked_out([0, 30, 60], 89));
+    }
+
+    #[test]
+    fn occasional_failures_are_ignored() {
+        assert!(!is_locked_out([0; 1_000], 0));
+        assert!(!is_locked_out([0, 10], 10));
+        assert!(!is_locked_out([0, 100, 200, 300], 300));
+    }
+
+    #[test]
+    fn lockout_ends_with_the_failures() {
+        assert!(!is_locked_out(0..=10, 20));
+        assert!(!is_locked_out(0..=1_000, 1_060));
+    }
+
+    #[test]
+    fn one_success_ends_a_lockout() {
+        let (detector, start) = after(0..=5, Culprit::Anyone);
+        detector.on_success();
+        assert_eq!(detector.check(|| 0, start + DURATION_MIN), None);
+    }
+
+    #[test]
+    fn scanner_causes_no_outage() {
+        let is_outage = |culprit, served| {
+            let (detector, start) = after(0..=5, culprit);
+            detector.check(|| served, start + DURATION_MIN).map(|lockout| lockout.is_outage)
+        };
+        assert_eq!(is_outage(Culprit::Anyone, 1), Some(false));
+        assert_eq!(is_outage(Culprit::Anyone, 0), Some(true));
+        assert_eq!(is_outage(Culprit::Application, 1), Some(true));
+    }
+}
