@@ -693,7 +693,8 @@ impl Builder {
         // The variable lets a test runner rule out TCP without changes to the program.
         let required = adapter.required
             || matches!(device, Device::Nic)
-                && std::env::var_os("QUORATE_REQUIRE_RDMA").is_some_and(|value| value == "1");
+                && std::env::var_os("QUORATE_REQUIRE_RDMA")
+                    .is_some_and(|it| !it.is_empty() && it != "0");
         Ok(Some(quorate_transport_rdma::AdapterOptions { address, required, ..adapter.clone() }))
     }
 

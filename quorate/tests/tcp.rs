@@ -3,7 +3,7 @@
 use quorate::options::{Durability, StorageBackend};
 use quorate::status::RoleName;
 use quorate::{BytesMut, Consistency, Context, Replica, StartError, StateMachine};
-use quorate_rig::loopback_addresses;
+use quorate_rig::{loopback_addresses, machines::Nothing, until};
 use std::net::TcpListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -103,4 +103,14 @@ fn port_in_use_and_missing_member_are_reported() {
         Replica::builder(7).members(loopback_addresses(3)).storage_backend(StorageBackend::Memory);
     let error = builder.start(Sum::default()).unwrap_err().to_string();
     assert!(error.contains("replica 7 is not in the member list"), "{error}");
+}
+
+#[test]
+fn failed_init_gives_the_link_error() {
+    let builder = Replica::builder(2).members(loopback_addresses(2));
+    let replica = builder.storage_backend(StorageBackend::Memory).start(Nothing).unwrap();
+    until("the error of a connection attempt", || {
+        let init = replica.handle().init_with(Duration::ZERO, Duration::from_millis(50));
+        init.wait().unwrap_err().to_string().contains("link to replica 1: cannot connect")
+    });
 }

@@ -63,7 +63,7 @@ fn a_replica_starts_without_its_nic_reports_that_and_uses_it_later() {
 fn required_rdma_needs_a_device() {
     let (mut cluster, nics) = prepare_with("mlx5-roce", "file", |_| {});
     cluster.replica(1).config.rdma.required = true;
-    cluster.replica(2).environment.push(("QUORATE_REQUIRE_RDMA".into(), "1".into()));
+    cluster.replica(2).environment.push(("QUORATE_REQUIRE_RDMA".into(), "true".into()));
     for node in [1, 2] {
         nics.nic(node.into()).remove();
         cluster.restart(node);

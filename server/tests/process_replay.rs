@@ -312,7 +312,7 @@ fn a_flushall_under_load_is_undone_after_later_backups_and_checkpoints() {
     let directory = cluster.replica(1).config.replica.directory.to_string_lossy().into_owned();
     let found = find(&directory, "FLUSHALL");
     let (position, command) = &found[0];
-    assert!(command == "FLUSHALL" && !position.ends_with(".1"), "{found:?}");
+    assert!(command == "0 FLUSHALL" && !position.ends_with(".1"), "{found:?}");
     let printed = replayed(&["replay", &directory, "--before", position, "--export", &file]);
     assert!(printed.contains("before FLUSHALL"), "{printed}");
     assert!(printed.contains("1 of these keys have expired"), "{printed}");

@@ -216,6 +216,13 @@ impl ServerProblem {
                 text += &format!(". Last error on the link to replica {node}: {error}");
             }
         }
+        // The replica only reports the first fallback, but several point to its own NIC or switch.
+        let fallbacks = status.peers.iter().filter(|peer| peer.link.is_fallback()).count();
+        if fallbacks > 1 && matches!(self, Self::Replica(Problem::TransportFallback { .. })) {
+            let links = status.peers.len();
+            text +=
+                &format!(". In all, {fallbacks} of this replica's {links} links have fallen back");
+        }
         text
     }
 

@@ -106,7 +106,7 @@ fn topology(page: &mut Page, status: &Status) {
     let link = |PeerStatus { node, link, .. }: &PeerStatus| {
         // Other errors are left out: they change often, and each text would be a new series.
         let reason = label_value(if link.is_fallback() { &link.last_error } else { "" });
-        let transport = link.transport;
+        let transport = if link.data_up { link.transport } else { link.configured_transport };
         (format!("peer=\"{node}\",transport=\"{transport}\",fallback_reason=\"{reason}\""), 1.0)
     };
     page.family(

@@ -173,14 +173,24 @@ impl Bootstrap {
     }
 
     /// Fails the init requests that have timed out or were abandoned. Returns the cluster that one
-    /// of the remaining requests asks for, once its grace period is over.
-    pub(crate) fn poll_init_requests(&mut self, now: Nanos) -> Option<u64> {
+    /// of the remaining requests asks for, once its grace period is over. `link_error` returns the
+    /// last error on the link to a peer.
+    pub(crate) fn poll_init_requests(
+        &mut self,
+        now: Nanos,
+        link_error: impl Fn(NodeId) -> String,
+    ) -> Option<u64> {
         let has_expired = |request: &mut InitRequest| {
             request.init.reply.is_closed()
                 || now.since(request.arrived_at) >= nanos(request.init.timeout)
         };
         for request in self.init_requests.extract_if(.., has_expired).collect::<Vec<_>>() {
-            request.fail(Reason::NotInitialized(self.why_not_created(now)));
+            let mut reason = self.why_not_created(now);
+            let mut errors = self.missing().into_iter().map(|peer| (peer, link_error(peer)));
+            if let Some((peer, error)) = errors.find(|(_, error)| !error.is_empty()) {
+                reason += &format!(". Last error on the link to replica {peer}: {error}");
+            }
+            request.fail(Reason::NotInitialized(reason));
         }
 
         let cluster = self.record(now)?.cluster;

@@ -415,7 +415,8 @@ impl Node {
             return bootstrap.fail_init_requests(&Reason::LogFailed);
         }
 
-        let proposed = bootstrap.poll_init_requests(now);
+        let link_error = |peer| parts.links.transport.status(peer).last_error;
+        let proposed = bootstrap.poll_init_requests(now, link_error);
         let writer = bootstrap.writer();
         if let Some(message) = bootstrap.announcement(now) {
             parts.post_to_all(&message);
