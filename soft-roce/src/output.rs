@@ -6,6 +6,9 @@ use std::collections::VecDeque;
 use std::io::Write;
 use std::time::Duration;
 
+/// Keeps a program that never stops printing from defeating the timeout and Ctrl-C.
+const EVENTS_PER_CALL: usize = 1024;
+
 /// Maximum length of a line. Longer ones are split.
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// How much output `wait` can look back at.
@@ -44,7 +47,8 @@ impl Labeled {
     /// Shows the output that has arrived, and adds it to `history`. Returns the program's status if
     /// it has exited.
     pub(crate) fn forward(&mut self, history: &mut History) -> Result<Option<Status>> {
-        while let Some(event) = self.program.next(Duration::ZERO)? {
+        for _ in 0..EVENTS_PER_CALL {
+            let Some(event) = self.program.next(Duration::ZERO)? else { break };
             let (stdout, stderr, status) = match event {
                 Event::Stdout(piece) => (self.stdout.push(&piece), Vec::new(), None),
                 Event::Stderr(piece) => (Vec::new(), self.stderr.push(&piece), None),

@@ -14,9 +14,9 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
@@ -62,10 +62,22 @@ impl Queue {
         Ok(Self { messages, dropped })
     }
 
+    /// Queues a message that must not be dropped just because the queue is full right now. Returns
+    /// false if the thread stays blocked.
+    fn insist(&self, mut message: Message) -> bool {
+        let deadline = Instant::now() + FINISH_TIMEOUT;
+        loop {
+            match self.messages.try_send(message) {
+                Err(TrySendError::Full(unsent)) if Instant::now() < deadline => message = unsent,
+                result => return result.is_ok(),
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
     fn finish(&self) {
         let (written, wait) = sync_channel(1);
-        // The thread may be blocked, and the queue full.
-        if self.messages.try_send(Message::Finish(written)).is_ok() {
+        if self.insist(Message::Finish(written)) {
             let _ = wait.recv_timeout(FINISH_TIMEOUT);
         }
     }
@@ -111,7 +123,8 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
 /// Parses comma-separated filter directives. Modules that none of them covers log at `info`.
 ///
 /// [`Targets`] alone would read an empty directive as the level `error`, a space as part of a
-/// module name, and a misspelled level as a module. Each would hide the lines that matter.
+/// module name, and a misspelled level as a module. Each would hide the lines that matter. It also
+/// accepts directives about fields, with which a client could override the one for the audit log.
 fn parse_filter(filter: &str) -> Option<Targets> {
     let mut directives = vec!["info"];
     for directive in filter.split(',').map(str::trim).filter(|it| !it.is_empty()) {
@@ -123,8 +136,17 @@ fn parse_filter(filter: &str) -> Option<Targets> {
             "nothing" => "off",
             _ => directive,
         };
-        if !directive.starts_with("quorate") && !directive.contains('=') {
-            directive.parse::<LevelFilter>().ok()?;
+        let is_level = |text: &str| !text.is_empty() && text.parse::<LevelFilter>().is_ok();
+        let is_module =
+            |text: &str| text.chars().all(|it| it.is_alphanumeric() || "_:".contains(it));
+        let is_valid = match directive.split_once('=') {
+            Some((module, level)) => is_module(module) && is_level(level),
+            None => {
+                is_level(directive) || (directive.starts_with("quorate") && is_module(directive))
+            }
+        };
+        if !is_valid {
+            return None;
         }
         directives.push(directive);
     }
@@ -233,14 +255,15 @@ pub fn print(line: &str) {
 }
 
 fn write(line: &str) {
-    // Either output may be closed.
-    let _ = match QUEUE.get() {
-        Some(queue) => queue.clone().write_all(line.as_bytes()),
-        None => io::stderr().write_all(line.as_bytes()),
-    };
+    if let Some(queue) = QUEUE.get() {
+        queue.insist(Message::Line(line.into()));
+    } else {
+        // The output may be closed.
+        let _ = io::stderr().write_all(line.as_bytes());
+    }
 }
 
-/// Waits up to a second for queued log lines to be written.
+/// Waits briefly for queued log lines to be written.
 pub fn finish() {
     if let Some(queue) = QUEUE.get() {
         queue.finish();
@@ -316,8 +339,10 @@ mod tests {
     }
 
     #[test]
-    fn misspelled_level_is_refused() {
-        assert!(parse_filter(" ").is_none());
+    fn malformed_filters_are_refused() {
+        for filter in [" ", "quorate=", "quorate =debug", "quorate_resp::audit[{message}]=off"] {
+            assert!(parse_filter(filter).is_none(), "{filter}");
+        }
         assert!(parse_filter("debgu").is_none() && parse_filter("quorate=debgu").is_none());
         assert!(parse_filter("WARNING").is_some() && parse_filter("quorate_replica").is_some());
     }

@@ -2,7 +2,8 @@
 //!
 //! We can't list everything that a client might object to, such as a missing intermediate
 //! certificate. So we only ask whether connections keep failing while none succeeds. A connection
-//! that doesn't speak TLS or RESP, like a port scan or an HTTP health check, is neither.
+//! that doesn't speak TLS or RESP, like a port scan or an HTTP health check, counts as neither a
+//! failure nor a success.
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
@@ -41,7 +42,8 @@ struct Run {
     began_at: Instant,
     failed_at: Instant,
     cause: String,
-    culprit: Culprit,
+    /// How many of the failures only the application can have caused.
+    own_failures: u64,
     /// The number of commands served at the last look, and when it last grew during this run.
     served: u64,
     served_at: Option<Instant>,
@@ -60,15 +62,20 @@ impl LockoutDetector {
         now: Instant,
     ) {
         let mut current = self.0.lock();
-        let (failures, began_at, served, served_at) = match &*current {
-            Some(run) if now - run.failed_at < MEMORY => {
-                (run.failures + 1, run.began_at, run.served, run.served_at)
-            }
-            _ => (1, now, served(), None),
-        };
-        let cause = cause.into();
-        *current =
-            Some(Run { failures, began_at, failed_at: now, cause, culprit, served, served_at });
+        current.take_if(|run| now - run.failed_at >= MEMORY);
+        let run = current.get_or_insert_with(|| Run {
+            failures: 0,
+            began_at: now,
+            failed_at: now,
+            cause: String::new(),
+            own_failures: 0,
+            served: served(),
+            served_at: None,
+        });
+        run.failures += 1;
+        run.own_failures += u64::from(culprit == Culprit::Application);
+        run.failed_at = now;
+        cause.clone_into(&mut run.cause);
     }
 
     pub(crate) fn on_success(&self) {
@@ -84,8 +91,9 @@ impl LockoutDetector {
             run.served_at = Some(now);
         }
 
-        // A short burst, as from a TLS scanner, must end before an alert fires. Clients that have
-        // been failing for long have backed off, so their silence means less.
+        // Keep reporting after the last failure for as long as the run has lasted. A scanner's
+        // short burst then clears before an alert fires, while clients that have backed off stay
+        // reported between their retries.
         let duration = run.failed_at - run.began_at;
         let is_recent = now - run.failed_at < duration.min(MEMORY);
         let is_persistent = run.failures >= FAILURES_MIN && duration >= DURATION_MIN;
@@ -94,7 +102,7 @@ impl LockoutDetector {
             failures: run.failures,
             duration,
             cause: run.cause.clone(),
-            is_outage: run.culprit == Culprit::Application || !is_in_use,
+            is_outage: run.own_failures >= FAILURES_MIN || !is_in_use,
         })
     }
 }
@@ -155,5 +163,13 @@ mod tests {
         assert_eq!(is_outage(Culprit::Anyone, 1), Some(false));
         assert_eq!(is_outage(Culprit::Anyone, 0), Some(true));
         assert_eq!(is_outage(Culprit::Application, 1), Some(true));
+    }
+
+    #[test]
+    fn scanner_hides_no_outage() {
+        let (detector, start) = after(0..=5, Culprit::Application);
+        let now = start + DURATION_MIN;
+        detector.on_failure("a scan", Culprit::Anyone, || 1, now);
+        assert!(detector.check(|| 1, now).is_some_and(|lockout| lockout.is_outage));
     }
 }

@@ -65,9 +65,9 @@ impl Health {
                 Scope::Replica => verdict.ready,
                 Scope::Cluster => verdict.safe_to_stop,
             };
-            // Waiting won't fix either of these, but we still wait long enough to learn whether
-            // writes work. If there is no leader we keep waiting, because an election takes less
-            // time than the timeout.
+            // Waiting won't turn a learner into a voter or clear an obstacle, so we stop as soon as
+            // we know whether writes work. If there is no leader we keep waiting, because an
+            // election takes less time than the timeout.
             let is_unfit = !status.votes || first_obstacle(&problems, scope).is_some();
             let has_failed = status.availability == Availability::Unavailable;
             let is_final = is_unfit && status.leader.is_some() && (has_write || has_failed);
@@ -212,9 +212,9 @@ pub fn unavailable_voter(status: &Status, slot: Slot) -> Option<ServerProblem> {
         return Some(lost_connection(status, node));
     }
 
-    // All voters are running, so a missing connection is a broken link. If both of its ends report
-    // that, it probably causes their other problems. Even without those, two followers that reach
-    // only the leader could not elect its successor.
+    // All voters are running, so a missing connection is a broken link. If two peers each lack one,
+    // we report that first, because it probably explains their other problems. It is unsafe even if
+    // both are healthy, since followers that reach only the leader could not elect its successor.
     let peers = || peers().filter_map(|(_, peer)| peer);
     let mut cut_off = peers().filter(|peer| peer.app_tag & CONNECTED == 0).map(|peer| peer.node);
     let (one, other) = (cut_off.next(), cut_off.next());

@@ -389,11 +389,11 @@ fn write_host(
     }
     let lacks_name = |old: &Vec<Name>| roster.names.iter().any(|name| !old.contains(name));
     let has_removed = |old: &Vec<Name>| args.removed_names.iter().any(|name| old.contains(name));
-    let has_other_names = match &old_names {
+    let needs_name_change = match &old_names {
         Ok(old) => lacks_name(old) || has_removed(old),
         Err(_) => args.changes_names(),
     };
-    if args.renew || has_other_names || !files.key.exists() || !files.certificate.exists() {
+    if args.renew || needs_name_change || !files.key.exists() || !files.certificate.exists() {
         old_names?;
         let authority = authority(&args.dir)?;
         note("replica.key", create(&files.key, SERVICE, new_key)?);
