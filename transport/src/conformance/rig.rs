@@ -82,13 +82,29 @@ impl Rig {
         let deadline = Instant::now() + DEADLINE;
         while !done(self) {
             self.ends.iter().for_each(End::record_fallback);
-            self.ends[0].fallback.get().cloned().map_or(Ok(()), Err)?;
+            if let Some(fallback) = self.ends[0].fallback.get() {
+                return Err(format!("{fallback}{}", self.link_errors()));
+            }
             if Instant::now() > deadline {
                 return Err(format!("timed out waiting until {what}"));
             }
             self.turn();
         }
         Ok(())
+    }
+
+    /// Lists the last error of every link, because often only one end learns why it fell back.
+    fn link_errors(&self) -> String {
+        let mut text = String::new();
+        for (number, End { transport, .. }) in (1..).zip(&self.ends) {
+            for peer in transport.peers() {
+                let error = transport.status(peer).last_error;
+                if !error.is_empty() {
+                    text += &format!(". From replica {number} to {peer}: {error}");
+                }
+            }
+        }
+        text
     }
 
     /// Polls long enough for every operation in flight to take effect.
