@@ -125,14 +125,14 @@ pub(crate) fn check_lock(world: &mut World) {
     }
 }
 
-/// Whether a majority consists of healed replicas whose clocks are not far ahead of `node`'s clock.
-/// Otherwise rule T6 can only set time back to a clock that is far ahead.
-fn is_majority_as_early(world: &World, node: usize) -> bool {
-    let lead_ms =
-        |other: usize| world.replicas[other].wall_off_ms - world.replicas[node].wall_off_ms;
+/// Whether replicated time is far ahead of the clocks of a majority that consists of healed
+/// replicas. The leader hears from all of those, so rule T6 must set the time back to them.
+fn is_ahead_of_majority(world: &World) -> bool {
+    let (_, time_ms) = world.ledger.lock().newest_time_ms;
     world.is_majority_of_all(|voter| {
-        let other = index_of(voter.node);
-        world.core.contains(&other) && lead_ms(other) <= LEAD_MS_MAX
+        let node = index_of(voter.node);
+        let wall_ms = world.replicas[node].clock(world.now, world.shape.rates[node]).wall_ms;
+        world.core.contains(&node) && time_ms as i64 - wall_ms as i64 > LEAD_MS_MAX
     })
 }
 
@@ -147,11 +147,13 @@ fn check_reset(world: &mut World, node: usize) {
         if lead_ms <= LEAD_MS_MAX || world.violation.is_some() {
             return;
         }
-        if world.now >= limit && !is_majority_as_early(world, node) {
-            return;
-        }
         if world.now >= limit {
-            return world.fail(format!("T6: time is still {lead_ms} ms ahead after a reset"));
+            // The lead that `node` reports is not proof. It may rest on an old reading of the clock
+            // of a replica that is down.
+            if is_ahead_of_majority(world) {
+                world.fail(format!("T6: time is still {lead_ms} ms ahead after a reset"));
+            }
+            return;
         }
     }
 }

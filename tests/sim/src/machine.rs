@@ -3,6 +3,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
+use quorate_consensus::Slot;
 use quorate_linearizability::{KvInput, KvOutput};
 use quorate_replica::{AnyStateMachine, AnyView, CheckpointView, Context, StateMachine};
 use std::collections::{BTreeMap, BTreeSet};
@@ -171,8 +172,10 @@ pub(crate) struct Ledger {
     pub(crate) applied: BTreeMap<u32, u64>,
     /// Replicated time when each command was applied.
     pub(crate) applied_at_ms: BTreeMap<u32, u64>,
-    /// Newest replicated time, in milliseconds.
+    /// The highest replicated time so far, in milliseconds.
     pub(crate) time_ms: u64,
+    /// The newest slot and its time, which is lower than `time_ms` after a reset.
+    pub(crate) newest_time_ms: (Slot, u64),
     /// Process runs at which the lock is held.
     pub(crate) locked: BTreeSet<u64>,
     /// The first violation.
@@ -445,6 +448,7 @@ impl StateMachine for SimMachine {
             self.lock_deadline_ms().is_some_and(|deadline| deadline <= context.time_ms);
         let mut ledger = self.ledger.lock();
         ledger.time_ms = ledger.time_ms.max(context.time_ms);
+        ledger.newest_time_ms = ledger.newest_time_ms.max((context.slot, context.time_ms));
         if has_expired {
             self.state.remove(&LOCK_KEY);
             ledger.locked.remove(&self.epoch);
