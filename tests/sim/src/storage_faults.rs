@@ -120,9 +120,9 @@ impl World {
         let keeps_power = self.replicas[node].process.is_some() && seed.is_multiple_of(2);
         self.crash(node, if keeps_power { Survival::Everything } else { Survival::Subset });
         let replica = &mut self.replicas[node];
-        if keeps_power {
-            replica.medium.write_back();
-        }
+        // A process that was killed, now or earlier, leaves unsynced writes. A later power failure
+        // would revert those, and replace a corrupt watermark with an older valid one.
+        replica.medium.write_back();
         // The other copy of the superblock may already be unusable, because it was corrupted
         // earlier or torn by a crash, and only a complete start repairs it. In that case the disk
         // loses its superblock, which the guarantees count as a failed disk.
