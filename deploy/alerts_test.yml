@@ -167,4 +167,4 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: New client connections to a keep failing, and none succeeds.
-              action: Open that replica's status page, which says why the last one failed.
+              action: Open that replica's status page, which says why they failed.

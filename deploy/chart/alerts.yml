@@ -121,7 +121,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "New client connections to {{ $labels.instance }} keep failing, and none succeeds."
-          action: Open that replica's status page, which says why the last one failed.
+          action: Open that replica's status page, which says why they failed.
 
       - alert: QuorateConnectionsRejected
         expr: increase(quorate_client_connections_rejected_total[5m]) > 0

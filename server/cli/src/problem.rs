@@ -80,7 +80,7 @@ pub enum ServerProblem {
     PeerHandshakeFails { peer: NodeId, error: String },
     #[error(
         "new clients cannot connect: {failures} attempts have failed in {seconds} s, and none has \
-         succeeded. The last one failed because {cause}"
+         succeeded. They mostly failed because {cause}"
     )]
     ClientsLockedOut { failures: u64, seconds: u64, cause: String, is_outage: bool },
     #[error(

@@ -13,6 +13,8 @@ const FAILURES_MIN: u64 = 3;
 const DURATION_MIN: Duration = Duration::from_secs(5);
 /// Failures are forgotten after this time, which is above the longest backoff of common clients.
 const MEMORY: Duration = Duration::from_secs(60);
+/// How many different causes we count in one run of failures.
+const CAUSES_MAX: usize = 16;
 
 /// A run of failed connections without a successful one.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,7 +23,7 @@ pub struct Lockout {
     pub failures: u64,
     /// The time from the first failure to the last.
     pub duration: Duration,
-    /// Why the last one failed, and what to do.
+    /// The most frequent cause, and what to do. The last one might only describe a scanner.
     pub cause: String,
     /// Whether the application is probably affected. If older connections are still in use, the
     /// failures may all come from a scanner, while the application has no need to reconnect.
@@ -41,7 +43,8 @@ struct Run {
     failures: u64,
     began_at: Instant,
     failed_at: Instant,
-    cause: String,
+    /// Each cause, and how many connections have failed for it.
+    causes: Vec<(String, u64)>,
     /// How many of the failures only the application can have caused.
     own_failures: u64,
     /// The number of commands served at the last look, and when it last grew during this run.
@@ -67,7 +70,7 @@ impl LockoutDetector {
             failures: 0,
             began_at: now,
             failed_at: now,
-            cause: String::new(),
+            causes: Vec::new(),
             own_failures: 0,
             served: served(),
             served_at: None,
@@ -75,7 +78,11 @@ impl LockoutDetector {
         run.failures += 1;
         run.own_failures += u64::from(culprit == Culprit::Application);
         run.failed_at = now;
-        cause.clone_into(&mut run.cause);
+        if let Some((_, count)) = run.causes.iter_mut().find(|(known, _)| known == cause) {
+            *count += 1;
+        } else if run.causes.len() < CAUSES_MAX {
+            run.causes.push((cause.to_owned(), 1));
+        }
     }
 
     pub(crate) fn on_success(&self) {
@@ -98,10 +105,11 @@ impl LockoutDetector {
         let is_recent = now - run.failed_at < duration.min(MEMORY);
         let is_persistent = run.failures >= FAILURES_MIN && duration >= DURATION_MIN;
         let is_in_use = run.served_at.is_some_and(|at| now - at < MEMORY);
+        let (cause, _) = run.causes.iter().max_by_key(|(_, count)| *count)?;
         (is_recent && is_persistent).then(|| Lockout {
             failures: run.failures,
             duration,
-            cause: run.cause.clone(),
+            cause: cause.clone(),
             is_outage: run.own_failures >= FAILURES_MIN || !is_in_use,
         })
     }
@@ -170,6 +178,8 @@ mod tests {
         let (detector, start) = after(0..=5, Culprit::Application);
         let now = start + DURATION_MIN;
         detector.on_failure("a scan", Culprit::Anyone, || 1, now);
-        assert!(detector.check(|| 1, now).is_some_and(|lockout| lockout.is_outage));
+        let lockout = detector.check(|| 1, now).unwrap();
+        assert!(lockout.is_outage);
+        assert_eq!(lockout.cause, "a cause");
     }
 }

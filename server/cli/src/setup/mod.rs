@@ -439,7 +439,8 @@ fn certified_names(path: &Path) -> Result<Vec<Name>> {
     names::of_certificate(&text).map_err(|error| {
         anyhow::anyhow!(
             "cannot carry over the names in {}, so it was not replaced: {error}. Renew it with \
-             the tool that issued it, or delete it and run this command again",
+             the tool that issued it, or delete it and run this command again with `--name` for \
+             each name that you want to keep",
             path.display()
         )
     })
